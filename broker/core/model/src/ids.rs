@@ -1,4 +1,8 @@
-//! Ids and quantities as distinct types.
+//! IDs, offsets and timestamps, each as its own type.
+//!
+//! The *catalog* is the internal topic `_catalog`, which holds the definitions of topics and
+//! deployments. Their IDs derive from the offsets of the catalog records that created them. An
+//! *internal topic* stores the broker's own state.
 
 use std::fmt;
 
@@ -8,6 +12,7 @@ use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::Error;
 
+/// Defines a wrapper of a `u64` that counts upward, and is serialized as a plain number.
 macro_rules! quantity {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -20,16 +25,17 @@ macro_rules! quantity {
             /// The zero value.
             pub const ZERO: Self = Self(0);
 
-            /// `self + n`, or `None` past the end of u64.
+            /// Returns the sum of this value and `n`, or `None` if it overflows a `u64`.
             #[must_use]
             pub fn checked_add(self, n: u64) -> Option<Self> {
                 self.0.checked_add(n).map(Self)
             }
 
-            /// The next value.
+            /// Returns this value plus one.
             ///
             /// # Panics
-            /// Past 2⁶⁴ − 1, which at a million a second takes half a million years.
+            /// If the value is 2⁶⁴ − 1. At a million per second, reaching it takes half a million
+            /// years.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.checked_add(1).expect("u64 counter overflowed"))
@@ -39,57 +45,60 @@ macro_rules! quantity {
 }
 
 quantity! {
-    /// The position of a record in its partition, from 0. Never reused.
+    /// The position of a record in its partition, starting at 0. Offsets are never reused.
     Offset
 }
 quantity! {
-    /// A commit sequence number, from 1 and without gaps.
+    /// A commit sequence number (CSN): the position of a commit in the log. It starts at 1 and has
+    /// no gaps.
     Csn
 }
 quantity! {
-    /// The number of the broker's start that wrote an entry; each start adds one.
+    /// Identifies the run of the broker that wrote a log entry. Each start of the broker adds one.
     Epoch
 }
 quantity! {
-    /// Milliseconds since the Unix epoch.
+    /// A point in time, in milliseconds since the Unix epoch.
     Timestamp
 }
 
 impl Offset {
-    /// The number of offsets in `self..end`; 0 if `end` is before `self`.
+    /// Returns the number of offsets in `self..end`, which is 0 if `end` is before `self`.
     pub fn distance_to(self, end: Self) -> u64 {
         end.0.saturating_sub(self.0)
     }
 }
 
 impl Timestamp {
-    /// Adds milliseconds, saturating.
+    /// Returns the time `ms` milliseconds later. Saturates at the largest timestamp.
     #[must_use]
     pub fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
 
-    /// Subtracts milliseconds, saturating.
+    /// Returns the time `ms` milliseconds earlier. Saturates at the Unix epoch.
     #[must_use]
     pub fn minus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_sub(ms))
     }
 
-    /// Milliseconds from `self` to `later`; 0 if `later` is earlier.
+    /// Returns the milliseconds from this time to `later`, or 0 if `later` is earlier.
     pub fn ms_until(self, later: Self) -> u64 {
         later.0.saturating_sub(self.0)
     }
 }
 
-/// A topic id: the offset of the catalog record that created the topic, plus
-/// [`TopicId::FIRST_USER`].
+/// The ID of a topic: the offset of the catalog record that created the topic, plus
+/// [`TopicId::FIRST_USER`]. Lower IDs belong to internal topics.
 ///
-/// The id is known before the commit that creates the topic, because that commit expects a certain
-/// end of the catalog. It is never reused. Lower ids belong to internal topics.
+/// The ID is known before the commit that creates the topic, because that commit requires the
+/// catalog to end at a certain offset. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TopicId(pub u64);
 
+/// Defines the constants and lookups for the IDs and partitions of internal topics, from the table
+/// in `internal/topics.rs`.
 macro_rules! ids {
     (
         broker { $($(#[$doc:meta])* $id:literal $ID:ident $name:literal $view:ident: $View:ident,)* }
@@ -104,7 +113,7 @@ macro_rules! ids {
             /// The names of internal topics.
             pub(crate) const INTERNAL_NAMES: &[&str] = &[$($name,)* $($own_name,)* $($log_name,)*];
 
-            /// The name of an internal topic.
+            /// Returns the name of an internal topic, or `None` for a user's topic.
             pub(crate) fn internal_name(self) -> Option<&'static str> {
                 match self.0 {
                     $($id => Some($name),)*
@@ -114,12 +123,14 @@ macro_rules! ids {
                 }
             }
 
-            /// Whether this is an internal topic with a partition for each consumer.
+            /// Returns whether this is an internal topic with a partition for each consumer
+            /// deployment.
             pub fn is_per_consumer(self) -> bool {
                 matches!(self, $(Self::$OWN)|*)
             }
 
-            /// Whether an internal topic keeps only the newest record of each key.
+            /// Returns whether this is an internal topic that keeps only the newest record of each
+            /// key.
             pub fn is_compacted(self) -> bool {
                 match self {
                     $(Self::$OWN => $compacted,)*
@@ -135,15 +146,17 @@ macro_rules! ids {
             $(#[doc = concat!("The only partition of `", $log_name, "`.")]
             pub const $LOG: Self = Self::new(TopicId::$LOG, 0);)*
 
-            /// The partitions of internal topics that always exist, in recovery order.
+            /// The partitions of internal topics that always exist, in the order in which recovery
+            /// reads them.
             pub const INTERNAL: &[Self] = &[$(Self::$ID,)* $(Self::$LOG,)*];
 
-            $(#[doc = concat!("The partition of `", $own_name, "` that belongs to a deployment; None beyond 2³² deployments.")]
+            $(#[doc = concat!("Returns the partition of `", $own_name, "` that belongs to a deployment, or `None` if its ID exceeds 32 bits.")]
             pub fn $of(deployment: DeploymentId) -> Option<Self> {
                 Some(Self::new(TopicId::$OWN, u32::try_from(deployment.0).ok()?))
             })*
 
-            /// The partitions of internal topics that belong to a consumer.
+            /// Iterates over the partitions of internal topics that belong to a consumer
+            /// deployment.
             pub(crate) fn for_consumer(deployment: DeploymentId) -> impl Iterator<Item = Self> {
                 [$(Self::$of(deployment)),*].into_iter().flatten()
             }
@@ -153,16 +166,16 @@ macro_rules! ids {
 crate::internal_topics!(ids);
 
 impl TopicId {
-    /// The first id of a user's topic.
+    /// The lowest ID that a user's topic can have. Lower IDs are reserved for internal topics.
     pub const FIRST_USER: u64 = 32;
 
-    /// Whether this is one of the broker's internal topics.
+    /// Returns whether this is one of the broker's internal topics.
     pub fn is_internal(self) -> bool {
         self.0 < Self::FIRST_USER
     }
 }
 
-/// Internal topics print their name, user topics their number.
+/// Displays an internal topic by its name, and a user's topic as `t` and its ID.
 impl fmt::Display for TopicId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.internal_name() {
@@ -172,20 +185,21 @@ impl fmt::Display for TopicId {
     }
 }
 
-/// One partition of one topic.
+/// Identifies one partition of one topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 #[display("{topic}/{index}")]
 pub struct PartitionId {
-    /// The topic.
+    /// The ID of the topic that the partition belongs to.
     pub topic: TopicId,
-    /// The partition's number in its topic, from 0.
+    /// The partition's number in its topic, starting at 0.
     pub index: u32,
 }
 
 crate::serialize_as_array!(PartitionId [topic, index]);
 
 impl PartitionId {
-    /// The offset of the `_catalog` record that created it; None for partitions that always exist.
+    /// Returns the offset of the catalog record that created the topic or deployment to which this
+    /// partition belongs. Returns `None` for the internal partitions that always exist.
     pub fn created_at(self) -> Option<Offset> {
         if self.topic.is_per_consumer() {
             return Some(Offset(self.index.into()));
@@ -193,19 +207,20 @@ impl PartitionId {
         self.topic.0.checked_sub(TopicId::FIRST_USER).map(Offset)
     }
 
-    /// The partition of `_keys` that belongs to a topic; None for an internal one. Like that of a deployment, it
-    /// is numbered by the offset in `_catalog` that created its owner.
+    /// Returns the partition of `_keys` that holds the idempotency keys of a topic, or `None` for
+    /// an internal topic. As for a deployment, its number is the offset of the catalog record that
+    /// created the topic.
     pub fn keys_of_topic(topic: TopicId) -> Option<Self> {
         Self::keys_of(DeploymentId(topic.0.checked_sub(TopicId::FIRST_USER)?))
     }
 
-    /// Partition `index` of `topic`.
+    /// Returns the ID of partition `index` of `topic`.
     pub const fn new(topic: TopicId, index: u32) -> Self {
         Self { topic, index }
     }
 }
 
-/// A deployment id: the offset of the catalog record that created it. Never reused.
+/// The ID of a deployment: the offset of the catalog record that created it. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[derive(Display)]
 #[serde(transparent)]
@@ -213,41 +228,48 @@ impl PartitionId {
 pub struct DeploymentId(pub u64);
 
 impl DeploymentId {
+    /// The bit that is set in the IDs that [`forwarder`](Self::forwarder) returns.
     const FORWARDER: u64 = 1 << 63;
 
-    /// The owner of the cursors with which a shard tracks the forwarding queues of `topic` in `shard`. No deployment has such an ID.
+    /// Returns the pseudo-deployment that owns the cursors with which a shard tracks the records of
+    /// `topic` that `shard` forwards to it. No real deployment has such an ID.
     pub fn forwarder(shard: ShardId, topic: TopicId) -> Self {
         Self(Self::FORWARDER | u64::from(shard.0) << 47 | topic.0)
     }
 
-    /// Whether it is the ID of a [forwarder](Self::forwarder).
+    /// Returns whether this is the ID of a [forwarder](Self::forwarder), rather than of a real
+    /// deployment.
     pub fn is_forwarder(self) -> bool {
         self.0 >= Self::FORWARDER
     }
 }
 
-/// One deployment on one partition.
+/// Identifies a *lane*: one deployment on one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[derive(Display)]
 #[display("{deployment}@{source}")]
 pub struct LaneId {
-    /// The deployment.
+    /// The deployment that the lane belongs to.
     pub deployment: DeploymentId,
-    /// The partition it consumes.
+    /// The partition that the lane consumes.
     pub source: PartitionId,
 }
 
-/// The shard that an entry belongs to; a standalone broker is shard 0.
+/// The number of a *shard*: one of the logs of a cluster, which has a single owner. A standalone
+/// broker has only shard 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[derive(Display)]
 #[serde(transparent)]
 pub struct ShardId(pub u16);
 
 impl ShardId {
-    /// The shard that always exists: it commits all definitions, and stores groups, tokens and modules.
+    /// The *controller shard*, which always exists. It commits all definitions, and stores consumer
+    /// groups, tokens and modules.
     pub const CONTROLLER: Self = Self(0);
 }
 
+/// Defines an ID of `$bytes` bytes whose text form is hexadecimal. The parse error is the variant
+/// of [`Error`] with the same name.
 macro_rules! hex_id {
     ($(#[$doc:meta])* $name:ident $bytes:literal) => {
         $(#[$doc])*
@@ -269,10 +291,11 @@ macro_rules! hex_id {
 }
 
 hex_id! {
-    /// A cluster id: 128 random bits, created with the data directory.
+    /// The ID of a cluster: 128 random bits, created with the data directory.
     ClusterId 16
 }
 hex_id! {
-    /// A module's SHA-256, shown as 64 hexadecimal digits.
+    /// The SHA-256 of a WebAssembly module, which identifies it. Its text form has 64 hexadecimal
+    /// digits.
     ModuleDigest 32
 }

@@ -1,4 +1,9 @@
-//! Values passed between the broker and a module, and the reasons why a call fails.
+//! The values that pass between the broker and a WebAssembly module, and the reasons why an attempt
+//! fails.
+//!
+//! A consumer module returns a *verdict* for each record. An *attempt* is one try to process a
+//! record. A *replay* runs a module again on past records, and a *repair* is a replay whose result
+//! is applied.
 
 use std::str::FromStr;
 
@@ -11,38 +16,39 @@ use crate::{
 };
 
 named_enum! {
-    /// The kind of a deployment. A component may export several of the first three worlds; a
-    /// deployment uses one. The others need no module.
+    /// The kind of a deployment. The first three are WIT worlds of modules: a component may export
+    /// several, and a deployment uses one. The other kinds need no module.
     World {
-        /// Returns a verdict for each record.
+        /// A module that processes each record and returns a verdict.
         Consumer = "consumer",
-        /// Routes produced records to additional topics.
+        /// A module that routes produced records to additional topics.
         Router = "router",
-        /// Selects the records that a subscriber gets.
+        /// A module that selects the records that a subscriber gets.
         Filter = "filter",
-        /// Leases records to workers outside the broker.
+        /// A work queue, which leases records to workers outside the broker.
         Queue = "queue",
-        /// Copies records to additional topics, by their keys, headers and values.
+        /// A binding, which copies records to additional topics by their keys, headers and values.
         Binding = "binding",
-        /// Sends records to a URL.
+        /// An outgoing webhook, which sends records to a URL.
         Webhook = "webhook",
     }
 }
 
-/// Parses the world of a module.
+/// Parses the world of a module: `consumer`, `router` or `filter`.
 impl FromStr for World {
     type Err = UnknownName;
 
     fn from_str(text: &str) -> Result<Self, UnknownName> {
-        find_by_name("world", &Self::MODULE_WORLDS, Self::as_str, text).map_err(
-            |error| match text {
-                // The name of a template and of a WIT world.
-                "stream" => error.with_advice(
-                    "consumer or omit the world: a stream module is deployed as a consumer",
-                ),
-                _ => error,
-            },
-        )
+        let found = find_by_name("world", &Self::MODULE_WORLDS, Self::as_str, text);
+        match found {
+            // Users try this because it is the name of a project template and of a WIT world.
+            Err(error) if text == "stream" => {
+                let advice =
+                    "consumer or omit the world: a stream module is deployed as a consumer";
+                Err(error.with_advice(advice))
+            }
+            other => other,
+        }
     }
 }
 
@@ -50,85 +56,93 @@ impl World {
     /// The worlds that a module can export.
     pub const MODULE_WORLDS: [Self; 3] = [Self::Consumer, Self::Router, Self::Filter];
 
-    /// Whether a deployment of this world runs a module.
+    /// Returns whether a deployment of this kind runs a module.
     pub fn has_module(self) -> bool {
         Self::MODULE_WORLDS.contains(&self)
     }
 
-    /// Whether a deployment of this world gives each record of its sources an outcome. It has a
-    /// cursor for each partition then, and dead letters.
+    /// Returns whether a deployment of this kind gives each record of its sources an outcome. It
+    /// then has a cursor for each partition, and can have dead letters.
     pub fn has_lanes(self) -> bool {
         matches!(self, Self::Consumer | Self::Queue | Self::Webhook)
     }
 }
 
-/// A record as passed to a module.
+/// A record as the broker passes it to a module, with its position and its attempt number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
-    /// Its topic.
+    /// The topic that the record is in, or is being produced to.
     pub topic: TopicName,
-    /// Its partition.
+    /// The partition of the record.
     pub partition: u32,
-    /// None for a router, which is called before the record has an offset.
+    /// The offset of the record, or `None` for a router, which is called before the record has an
+    /// offset.
     pub offset: Option<Offset>,
-    /// The record.
+    /// The key, value, headers and create time of the record.
     pub record: Record,
-    /// None for a router.
+    /// When the record was appended, or `None` for a router, which is called before that.
     pub append_ts: Option<Timestamp>,
-    /// 1 for the first attempt.
+    /// The number of this attempt to process the record, starting at 1.
     pub attempt: u32,
-    /// When the first attempt failed; None in the first.
+    /// When the first attempt failed, or `None` during the first attempt.
     pub first_failed_ts: Option<Timestamp>,
 }
 
 /// A record that a module produces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Output {
-    /// The alias or topic to write to; None for the deployment's only output.
+    /// The alias or the name of the topic to write to, or `None` for the deployment's only output
+    /// topic.
     pub topic: Option<String>,
-    /// The record's key.
+    /// The key of the output record, if any.
     pub key: Option<Bytes>,
-    /// The record's value.
+    /// The value of the output record, or `None` for a tombstone.
     pub value: Option<Bytes>,
-    /// The record's headers. Those that are named like a [control](Header::CONTROLS) are data.
+    /// The headers of the output record. A header that has the name of a [control
+    /// header](Header::CONTROLS) is plain data here, and has no effect.
     pub headers: Vec<Header>,
-    /// `None` if the module has set no option, as for most outputs.
+    /// The options that control the output's delivery, or `None` if the module has set none, as for
+    /// most outputs.
     pub options: Option<Box<OutputOptions>>,
 }
 
-/// The fields of an output that control its delivery.
+/// The options with which a module controls the delivery of an output record.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OutputOptions {
-    /// The create time. The default is `deliver_at`, or else the time of the input.
+    /// The create time of the output. `None` means `deliver_at`, or else the time of the input
+    /// record.
     pub create_ts: Option<Timestamp>,
-    /// The time until which the output is delayed.
+    /// The time until which the output is delayed, or `None` to deliver it at once.
     pub deliver_at: Option<Timestamp>,
-    /// The time to live, in milliseconds.
+    /// The time to live of the output record in milliseconds, if it has its own.
     pub ttl_ms: Option<u64>,
-    /// The key by which a topic with a dedupe window recognizes duplicates.
+    /// The idempotency key by which a topic with a dedupe window recognizes duplicates of the
+    /// output.
     pub idempotency_key: Option<Bytes>,
 }
 
 impl OutputOptions {
-    /// The value of [`Output::options`].
+    /// Converts the options to the value of [`Output::options`], which is `None` if no option is
+    /// set.
     pub fn boxed(self) -> Option<Box<Self>> {
         (self != Self::default()).then(|| Box::new(self))
     }
 }
 
-/// A borrowed [`Output`].
+/// An [`Output`] whose topic, key, value and headers are borrowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutputRef<'a> {
-    /// See [`Output::topic`].
+    /// The alias or the name of the topic to write to, or `None` for the deployment's only output
+    /// topic.
     pub topic: Option<&'a str>,
-    /// Its create time is not set yet.
+    /// The key, value and headers of the output. The create time is not set yet.
     pub record: RecordParts<'a>,
-    /// See [`Output::options`].
+    /// The options that control the output's delivery, or `None` if the module has set none.
     pub options: Option<Box<OutputOptions>>,
 }
 
 impl Output {
-    /// Borrows its parts.
+    /// Returns a view of the output that borrows its topic, key, value and headers.
     pub fn borrowed(&self) -> OutputRef<'_> {
         let record = RecordParts {
             key: self.key.as_deref(),
@@ -141,7 +155,7 @@ impl Output {
 }
 
 impl OutputRef<'_> {
-    /// Copies its parts.
+    /// Copies the borrowed parts into an owned [`Output`].
     pub fn to_output(&self) -> Output {
         let Record { key, value, headers, .. } = self.record.to_owned_record();
         let options = self.options.clone();
@@ -149,16 +163,17 @@ impl OutputRef<'_> {
     }
 }
 
-/// A consumer's decision on a record.
+/// A consumer module's decision on a record. `O` is the type of its outputs, which may be owned or
+/// borrowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict<O = Output> {
-    /// Handled; produces these outputs.
+    /// The record is processed, and produces these outputs.
     Done(Vec<O>),
-    /// Try again later.
+    /// The attempt failed, and the record should be tried again later.
     Retry(RetryRequest),
-    /// Cannot be processed; the reason.
+    /// The record cannot be processed for this reason, and becomes a dead letter.
     DeadLetter(String),
-    /// Dropped; the reason.
+    /// The record is dropped for this reason.
     Drop(String),
 }
 
@@ -166,7 +181,8 @@ pub enum Verdict<O = Output> {
 pub type VerdictRef<'a> = Verdict<OutputRef<'a>>;
 
 impl<O> Verdict<O> {
-    /// Borrows or copies the outputs.
+    /// Returns a copy of the verdict in which each output is converted, for example from owned to
+    /// borrowed.
     pub fn map<'a, T>(&'a self, convert: impl FnMut(&'a O) -> T) -> Verdict<T> {
         match self {
             Self::Done(outputs) => Verdict::Done(outputs.iter().map(convert).collect()),
@@ -180,16 +196,17 @@ impl<O> Verdict<O> {
 /// A module's request for another attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetryRequest {
-    /// Milliseconds to wait; None uses the deployment's backoff.
+    /// How long to wait before the next attempt, in milliseconds. `None` uses the deployment's
+    /// backoff.
     pub after_ms: Option<u64>,
-    /// The reason.
+    /// Why the module wants another attempt.
     pub reason: String,
 }
 
 named_enum! {
     /// The level of a line in a module's log.
     LogLevel as "level" {
-        /// Each step.
+        /// The most detailed level, for following each step.
         Trace = "trace",
         /// Details for debugging.
         Debug = "debug",
@@ -203,11 +220,13 @@ named_enum! {
 }
 
 named_enum! {
-    /// Why an attempt failed. The last one is the `dlq-reason` of a dead letter.
+    /// Why an attempt to process a record failed. The reason of the last attempt becomes the header
+    /// `dlq-reason` of a dead letter.
     ///
-    /// Append new ones: records of `_decisions` have the index of a reason.
+    /// Add new variants only at the end: the internal topic `_decisions` stores a reason by its
+    /// index.
     FailureReason as "reason" {
-        /// The module returned `dead-letter`.
+        /// The module returned the verdict `dead-letter`.
         Rejected = "rejected",
         /// The module requested retries until the attempts were exhausted.
         Retry = "retry",
@@ -215,15 +234,15 @@ named_enum! {
         Error = "error",
         /// The module trapped.
         Trap = "trap",
-        /// The call exceeded its deadline.
+        /// The call of the module exceeded its deadline.
         Deadline = "deadline",
         /// The module exceeded its memory limit.
         Memory = "memory",
-        /// The outputs exceeded their size limit.
+        /// The module's outputs exceeded their size limit.
         OutputLimit = "output-limit",
-        /// An output goes to a topic that is not granted.
+        /// The module wrote an output to a topic that the deployment was not granted.
         NotGranted = "not-granted",
-        /// An output is invalid: it has a reserved header, or is too large.
+        /// The module returned an invalid output: it has a reserved header, or is too large.
         InvalidOutput = "invalid-output",
         /// The module exceeded its state limit.
         StateLimit = "state-limit",
@@ -238,28 +257,32 @@ named_enum! {
         InvalidRecord = "invalid-record",
         /// The record's TTL expired before the module could handle it.
         Expired = "expired",
-        /// The record's queue had more than its maximum length.
+        /// The record was evicted because its queue exceeded its maximum length.
         Overflow = "overflow",
-        /// A repair has found that this HTTP request was missing, and has not sent it.
+        /// A repair has found that this HTTP request should have been made, but has not sent it.
         Unsent = "unsent",
-        /// Like [`Unsent`](Self::Unsent), but an earlier request that it replaces may have succeeded.
+        /// A repair has found that this HTTP request should have been made, but has not sent it,
+        /// and an earlier request that it replaces may have succeeded.
         Conflicting = "conflicting",
         /// A repair has found that this HTTP request was wrong, and it may have arrived.
         Retracted = "retracted",
-        /// A repair has found that another record took effect with this record's idempotency key, outside the window.
-        /// Or the record itself took effect, before a repair made it fail.
+        /// Processing the record again would probably duplicate an effect. A repair has found that
+        /// another record with the same idempotency key took effect, outside the idempotency
+        /// window. Or the record itself took effect before a repair made it fail.
         ProbableDuplicate = "probable-duplicate",
-        /// The module did not repeat a call that the record had sent and that may have had an effect.
+        /// The module did not repeat an HTTP call that it had already sent for this record, and
+        /// that may have had an effect.
         CallChanged = "call-changed",
-        /// The module made a call that is malformed, or that breaks a rule of `http.fetch`.
+        /// The module made an HTTP call that is malformed, or that breaks a rule of `http.fetch`.
         InvalidCall = "invalid-call",
-        /// In a replay, the module made a call that has no recorded result.
+        /// In a replay, the module made an HTTP call that has no recorded result.
         UnrecordedCall = "unrecorded-call",
     }
 }
 
 impl FailureReason {
-    /// Whether another attempt could not succeed, so that the record becomes a dead letter at once.
+    /// Returns whether another attempt could not succeed, so that the record becomes a dead letter
+    /// at once.
     pub fn is_permanent(self) -> bool {
         self.is_undelivered()
             || matches!(
@@ -272,7 +295,8 @@ impl FailureReason {
             )
     }
 
-    /// Whether the broker has given the record up without passing it to a module, worker or receiver.
+    /// Returns whether the broker gave up on the record without passing it to a module, a worker or
+    /// an HTTP receiver.
     pub fn is_undelivered(self) -> bool {
         matches!(
             self,
@@ -281,34 +305,35 @@ impl FailureReason {
     }
 }
 
-/// A failed attempt.
+/// A failed call of a module.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[error("{reason}: {detail}")]
 pub struct Failure {
-    /// The reason, as counted and dead-lettered: `error`, `trap`, `deadline`, `memory`,
-    /// `output-limit`, `state-limit`, `missing-key` or `invalid-output`.
+    /// Why the call failed, as metrics and dead letters report it: `error`, `trap`, `deadline`,
+    /// `memory`, `output-limit`, `state-limit`, `missing-key` or `invalid-output`.
     pub reason: FailureReason,
-    /// A human-readable description of at most 1 KiB.
+    /// A description of the failure for users, of at most 1 KiB.
     pub detail: String,
-    /// Whether the instance is lost: after a trap or at a limit, but not after an `err`. Each
-    /// further call on it fails as a trap.
+    /// Whether the module instance can no longer be used. That is so after a trap or at a limit,
+    /// but not if the module returned an error. Every further call on such an instance fails as a
+    /// trap.
     pub instance_lost: bool,
 }
 
-/// A module that was uploaded.
+/// The properties of a WebAssembly module that was uploaded to the broker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModuleDescription {
-    /// Its digest.
+    /// The SHA-256 that identifies the module.
     pub digest: ModuleDigest,
-    /// Its size in bytes.
+    /// The size of the module, in bytes.
     pub bytes: u64,
-    /// The worlds that it exports.
+    /// The WIT worlds that the module exports.
     pub worlds: Vec<World>,
-    /// Whether its consumer is a stream module: it also exports `timers`.
+    /// Whether the module is a stream module: a consumer that also exports `timers`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_stream: bool,
-    /// The interfaces it imports.
+    /// The names of the WIT interfaces that the module imports.
     pub imports: Vec<String>,
-    /// Compile time in milliseconds; 0 if the compiled code was cached.
+    /// How long compiling the module took, in milliseconds, or 0 if the compiled code was cached.
     pub compile_ms: u64,
 }

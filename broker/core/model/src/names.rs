@@ -1,4 +1,5 @@
-//! Validated, user-chosen names. Clones share their text.
+//! The validated names that users choose for topics, deployments, tokens and other resources.
+//! Cloning a name is cheap, since clones share their text.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,11 +9,16 @@ use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::{Error, HttpOutput, TopicId, limits};
 
+/// Returns whether `text` has 1 to `bytes_max` characters from `A-Z a-z 0-9 . _ -`.
 fn is_name(text: &str, bytes_max: usize) -> bool {
     (1..=bytes_max).contains(&text.len())
-        && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'))
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
 }
 
+/// Defines a name type, given the variant of [`Error`] for an invalid name and the condition that a
+/// valid one meets.
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $error:ident, |$text:ident| $valid:expr) => {
         $(#[$doc])*
@@ -21,7 +27,7 @@ macro_rules! name {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// The name as text.
+            /// Returns the name as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -45,21 +51,22 @@ macro_rules! name {
 }
 
 name! {
-    /// The name of a user's topic: 1 to 200 of `A-Z a-z 0-9 . _ -`, but neither `.` nor `..`, nor that of an internal
-    /// topic such as `_catalog`.
+    /// The name of a user's topic: 1 to 200 characters from `A-Z a-z 0-9 . _ -`. It cannot be `.`,
+    /// `..`, or the name of an internal topic such as `_catalog`.
     TopicName, TopicName,
     |text| is_name(text, limits::TOPIC_NAME_BYTES_MAX) && !TopicId::INTERNAL_NAMES.contains(&text) && text != "." && text != ".."
 }
 
 name! {
-    /// The name of a deployment: 1 to 100 of `A-Z a-z 0-9 . _ -`, beginning with a letter or digit.
+    /// The name of a deployment: 1 to 100 characters from `A-Z a-z 0-9 . _ -`, beginning with a
+    /// letter or digit.
     DeploymentName, DeploymentName,
     |text| is_name(text, limits::DEPLOYMENT_NAME_BYTES_MAX)
         && text.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric)
 }
 
 name! {
-    /// The stable name of a producer: 1 to 200 of `A-Z a-z 0-9 . _ -`.
+    /// The stable name of a producer: 1 to 200 characters from `A-Z a-z 0-9 . _ -`.
     ProducerName, ProducerName,
     |text| is_name(text, limits::PRODUCER_NAME_BYTES_MAX)
 }
@@ -77,68 +84,70 @@ name! {
 }
 
 name! {
-    /// The name of a token: 1 to 100 of `A-Z a-z 0-9 . _ -`.
+    /// The name of an access token: 1 to 100 characters from `A-Z a-z 0-9 . _ -`.
     TokenName, TokenName,
     |text| is_name(text, limits::TOKEN_NAME_BYTES_MAX)
 }
 
 name! {
-    /// The name of a cron entry: 1 to 100 of `A-Z a-z 0-9 . _ -`.
+    /// The name of a cron entry: 1 to 100 characters from `A-Z a-z 0-9 . _ -`.
     CronName, CronName,
     |text| is_name(text, limits::CRON_NAME_BYTES_MAX)
 }
 
 name! {
-    /// The name of a project: 1 to 100 of `A-Z a-z 0-9 . _ -`.
+    /// The name of a project: 1 to 100 characters from `A-Z a-z 0-9 . _ -`.
     ProjectName, ProjectName,
     |text| is_name(text, limits::OWNER_NAME_BYTES_MAX)
 }
 
 name! {
-    /// The name of a project's environment: 1 to 100 of `A-Z a-z 0-9 . _ -`.
+    /// The name of a project's environment: 1 to 100 characters from `A-Z a-z 0-9 . _ -`.
     EnvironmentName, EnvironmentName,
     |text| is_name(text, limits::OWNER_NAME_BYTES_MAX)
 }
 
 name! {
-    /// Selects topics by name: `*` matches any text.
+    /// A pattern for the names of topics or other resources, in which `*` matches any text.
     TopicPattern, TopicPattern,
     |text| is_name(&text.replace('*', "-"), limits::TOPIC_NAME_BYTES_MAX)
 }
 
 impl TopicName {
-    /// The output name of a deployment's partition of `_requests`.
+    /// Returns the name `_requests`, under which a module's HTTP requests are outputs to its
+    /// partition of that internal topic.
     pub fn requests() -> Self {
         Self(HttpOutput::TOPIC.into())
     }
 }
 
 impl TokenName {
-    /// The token name for unauthenticated clients.
+    /// Returns the name of the token whose rights apply to unauthenticated clients.
     pub fn anonymous() -> Self {
         Self("anonymous".into())
     }
 }
 
 impl TopicPattern {
-    /// Matches every topic.
+    /// Returns the pattern `*`, which matches every name.
     pub fn all() -> Self {
         Self("*".into())
     }
 
-    /// Whether a name matches.
+    /// Returns whether `name` matches the pattern.
     pub fn matches(&self, name: &str) -> bool {
         matches_wildcards(&self.0, name)
     }
 }
 
-/// Whether a name matches a pattern in which `*` matches any text.
+/// Returns whether all of `name` matches `pattern`, in which `*` matches any text.
 pub fn matches_wildcards(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = parts.next().and_then(|first| name.strip_prefix(first)) else {
         return false;
     };
     let Some(last) = parts.next_back() else { return rest.is_empty() };
+
     // Matching each part at its first occurrence leaves the most text for the rest.
     for part in parts {
         match rest.split_once(part) {
@@ -150,32 +159,36 @@ pub fn matches_wildcards(pattern: &str, name: &str) -> bool {
 }
 
 impl DeploymentName {
-    /// The topic of this deployment's dead letters, unless its settings name another: `NAME.dlq`.
+    /// Returns the default dead-letter topic of the deployment with this name: `NAME.dlq`.
     pub fn dead_letter_topic(&self) -> TopicName {
         TopicName(format!("{}.dlq", self.0).into())
     }
 
-    /// The topic in which a stream module records the timers that it fires: `NAME.timers`.
+    /// Returns the topic in which the stream module with this name records the timers that it
+    /// fires: `NAME.timers`.
     pub fn timers_topic(&self) -> TopicName {
         TopicName(format!("{}.timers", self.0).into())
     }
 
-    /// The topic for the corrections of its HTTP requests: `NAME.requests.corrections`.
+    /// Returns the topic in which repairs record the missing or wrong HTTP requests of this
+    /// deployment: `NAME.requests.corrections`.
     pub fn request_corrections_topic(&self) -> TopicName {
         TopicName(format!("{}.requests{}", self.0, TopicName::CORRECTIONS_SUFFIX).into())
     }
 }
 
 impl TopicName {
-    /// The end of the names that are reserved for corrections.
+    /// The suffix of the topics in which repairs record corrections of another topic's records.
+    /// Names that end with it are reserved.
     pub const CORRECTIONS_SUFFIX: &str = ".corrections";
 
-    /// The topic for the corrections of its records: `TOPIC.corrections`. `None` if that name would be too long.
+    /// Returns the topic with the corrections of this topic's records, `TOPIC.corrections`, or
+    /// `None` if that name would be too long.
     pub fn corrections_topic(&self) -> Option<Self> {
         format!("{}{}", self.0, Self::CORRECTIONS_SUFFIX).parse().ok()
     }
 
-    /// `TOPIC`, if this name is `TOPIC.corrections`.
+    /// Returns `TOPIC` if this name is `TOPIC.corrections`.
     pub fn corrected_topic(&self) -> Option<Self> {
         self.0.strip_suffix(Self::CORRECTIONS_SUFFIX)?.parse().ok()
     }

@@ -1,61 +1,68 @@
-//! Sets of offsets that consist of few ranges.
+//! A set of offsets that is stored as ranges of consecutive offsets.
 
 use std::ops::Range;
 
 use crate::{ChunkMap, Offset};
 
-/// A set of offsets. A clone takes constant time.
+/// A set of offsets, stored as ranges. Its memory grows with the number of ranges, and cloning
+/// takes constant time.
 #[derive(Debug, Clone, Default)]
 pub struct OffsetSet {
-    /// The start of each range, by its end. No two ranges touch.
+    /// The start of each range, by its exclusive end. No two ranges overlap or are adjacent.
     starts: ChunkMap<Offset, Offset>,
-    /// The number of offsets.
+    /// The number of offsets in all ranges together.
     len: u64,
 }
 
 impl OffsetSet {
-    /// The number of its ranges, which determines its memory.
+    /// Returns the number of ranges in the set, which determines its memory use.
     pub fn range_count(&self) -> usize {
         self.starts.len()
     }
 
-    /// Its highest offset.
+    /// Returns the highest offset in the set, or `None` if the set is empty.
     pub fn last(&self) -> Option<Offset> {
         self.starts.last_key().map(|end| Offset(end.0 - 1))
     }
 
-    /// The ranges that have `from` or later offsets, in order.
+    /// Iterates in order over the ranges that contain `from` or later offsets. The first range may
+    /// start before `from`.
     pub fn ranges(&self, from: Offset) -> impl Iterator<Item = Range<Offset>> {
         self.starts.range(from.next()..).map(|(end, start)| *start..*end)
     }
 
-    /// The range that has an offset.
+    /// Returns the range of the set that contains `offset`, if there is one.
     pub fn range_of(&self, offset: Offset) -> Option<Range<Offset>> {
         self.ranges(offset).next().filter(|range| range.start <= offset)
     }
 
-    /// Whether it has an offset.
+    /// Returns whether the set contains `offset`.
     pub fn contains(&self, offset: Offset) -> bool {
         self.range_of(offset).is_some()
     }
 
-    /// The first offset at or after `from` that it lacks.
+    /// Returns the first offset at or after `from` that is not in the set.
     pub fn skip(&self, from: Offset) -> Offset {
         self.range_of(from).map_or(from, |range| range.end)
     }
 
-    /// The number of offsets within a range that it lacks. Visits only the ranges outside of that.
+    /// Returns how many offsets within `offsets` are not in the set. It visits only the set's
+    /// ranges outside of `offsets`.
     pub fn count_absent(&self, offsets: Range<Offset>) -> u64 {
         let Range { start, end } = offsets;
         let end = end.max(start);
-        let before = self.ranges(Offset::ZERO).take_while(|range| range.start < start);
-        let before: u64 = before.map(|range| range.start.distance_to(range.end.min(start))).sum();
-        let after: u64 =
+
+        let ranges_before = self.ranges(Offset::ZERO).take_while(|range| range.start < start);
+        let present_before: u64 =
+            ranges_before.map(|range| range.start.distance_to(range.end.min(start))).sum();
+        let present_after: u64 =
             self.ranges(end).map(|range| range.start.max(end).distance_to(range.end)).sum();
-        start.distance_to(end) - (self.len - before - after)
+        let present_within = self.len - present_before - present_after;
+        start.distance_to(end) - present_within
     }
 
-    /// The offset after the first `count` from `from` on that it lacks.
+    /// Starting at `from`, counts `count` offsets that are not in the set, and returns the offset
+    /// after the last of them.
     pub fn after_absent(&self, mut from: Offset, mut count: u64) -> Offset {
         for range in self.ranges(from) {
             let absent = from.distance_to(range.start);
@@ -68,22 +75,28 @@ impl OffsetSet {
         Offset(from.0.saturating_add(count))
     }
 
-    /// Adds a range. Returns the starts of that and of the ranges that it was merged with, or none if it had no new offset.
+    /// Adds the offsets of `new`, merging it with the ranges that it overlaps or adjoins. Returns
+    /// the starts of these ranges followed by the start of `new`, or nothing if the set already had
+    /// all of the offsets.
     pub fn insert(&mut self, new: Range<Offset>) -> Vec<Offset> {
         if self.skip(new.start) >= new.end {
             return Vec::new();
         }
+
         let touched = self.starts.range(new.start..).take_while(|(_, start)| **start <= new.end);
         let touched = Vec::from_iter(touched.map(|(end, start)| *start..*end));
         let start = touched.first().map_or(new.start, |first| first.start.min(new.start));
         let end = touched.last().map_or(new.end, |last| last.end.max(new.end));
-        touched.iter().for_each(|range| self.remove_range_at(range.start));
+
+        for range in &touched {
+            self.remove_range_at(range.start);
+        }
         self.starts.insert(end, start);
         self.len += start.distance_to(end);
         touched.iter().map(|range| range.start).chain([new.start]).collect()
     }
 
-    /// Removes the range that starts at an offset, if there is one.
+    /// Removes the range that starts exactly at `start`, if there is one.
     pub fn remove_range_at(&mut self, start: Offset) {
         if let Some(range) = self.range_of(start).filter(|range| range.start == start) {
             self.starts.remove(&range.end);

@@ -1,24 +1,29 @@
-//! Which partition a key belongs to: Kafka's rule, so that a topic moved from there keeps its
-//! placement. Also the rules of other clients, to recognize their records.
+//! The hash functions that map record keys to partitions.
+//!
+//! Logmill uses the same function as Kafka's Java client, so that the keys of a topic that is moved
+//! from Kafka stay in their partitions. It also knows the functions of other Kafka clients, in
+//! order to recognize how their records were partitioned.
 
 use crate::named_enum;
 
 named_enum! {
-    /// The hash with which a producer maps keys to partitions.
+    /// The hash function with which a producer maps keys to partitions.
     ///
-    /// Append new ones: cursors store sets of them by index.
+    /// Add new variants only at the end: cursors store sets of partitioners by their indices.
     Partitioner {
-        /// Logmill's own clients, and Kafka's Java client.
+        /// MurmurHash2, as used by Logmill's own clients and by Kafka's Java client.
         Murmur2 = "murmur2",
-        /// librdkafka's default, and so that of confluent-kafka for Python, Go and .NET.
+        /// CRC-32, the default of librdkafka, and therefore of confluent-kafka for Python, Go and
+        /// .NET.
         Crc32 = "crc32",
-        /// Sarama's and kafka-go's default.
+        /// FNV-1a, the default of the Go clients Sarama and kafka-go.
         Fnv1a = "fnv1a",
     }
 }
 
 impl Partitioner {
-    /// The partition of `key` in a topic of `partitions` (at least 1).
+    /// Returns the partition of `key` in a topic with this many `partitions`. A count of 0 is
+    /// treated as 1.
     pub fn partition(self, key: &[u8], partitions: u32) -> u32 {
         let hash = match self {
             Self::Murmur2 => return partition_of_key(key, partitions),
@@ -33,7 +38,8 @@ impl Partitioner {
     }
 }
 
-/// The 32-bit MurmurHash2 of Apache Kafka (`org.apache.kafka.common.utils.Utils.murmur2`).
+/// Computes the 32-bit MurmurHash2 as Apache Kafka does
+/// (`org.apache.kafka.common.utils.Utils.murmur2`).
 pub fn murmur2(data: &[u8]) -> u32 {
     const SEED: u32 = 0x9747_b28c;
     const M: u32 = 0x5bd1_e995;
@@ -52,6 +58,7 @@ pub fn murmur2(data: &[u8]) -> u32 {
         k = k.wrapping_mul(M);
         hash = hash.wrapping_mul(M) ^ k;
     }
+
     let tail = words.remainder();
     if !tail.is_empty() {
         for (index, byte) in tail.iter().enumerate() {
@@ -59,12 +66,14 @@ pub fn murmur2(data: &[u8]) -> u32 {
         }
         hash = hash.wrapping_mul(M);
     }
+
     hash ^= hash >> 13;
     hash = hash.wrapping_mul(M);
     hash ^ (hash >> 15)
 }
 
-/// The partition of `key` in a topic of `partitions` (at least 1).
+/// Returns the partition to which Logmill assigns `key` in a topic with this many `partitions`. A
+/// count of 0 is treated as 1.
 pub fn partition_of_key(key: &[u8], partitions: u32) -> u32 {
     (murmur2(key) & 0x7fff_ffff) % partitions.max(1)
 }

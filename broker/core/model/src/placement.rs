@@ -3,14 +3,17 @@
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-/// Where the partitions of a topic are. It is fixed when the topic is created.
+/// The shards that hold the partitions of a topic. The placement is fixed when the topic is
+/// created.
 ///
-/// Among `N` shards, partition `p` is in shard `(p + shard_offset) % N`. A standalone broker is one shard.
+/// Among `N` shards, partition `p` of a spread topic is in shard `(p + shard_offset) % N`. A
+/// standalone broker is one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// Selects the shard of partition 0. The default is 0.
+    /// The shard of partition 0, modulo the number of shards. The default is 0.
     pub shard_offset: u16,
-    /// If false, all partitions are in the shard of partition 0. The default is true.
+    /// Whether the partitions are distributed over the shards, which is the default. If not, all
+    /// are in the shard of partition 0.
     pub spread: bool,
 }
 
@@ -20,19 +23,20 @@ impl Default for Placement {
     }
 }
 
-/// The [`Placement`] that a client requests for a topic. The broker chooses the fields that are None.
+/// The [`Placement`] that a client requests for a topic. The broker chooses the fields that are
+/// `None`.
 #[skip_serializing_none]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PlacementRequest {
-    /// See [`Placement::shard_offset`].
+    /// The requested shard of partition 0, modulo the number of shards.
     pub shard_offset: Option<u16>,
-    /// See [`Placement::spread`].
+    /// Whether the client wants the partitions distributed over the shards.
     pub spread: Option<bool>,
 }
 
 impl PlacementRequest {
-    /// The requested placement, with `defaults` for the fields that are None.
+    /// Returns the requested placement, with `defaults` for the fields that are `None`.
     #[must_use]
     pub fn or(self, defaults: Placement) -> Placement {
         Placement {

@@ -1,4 +1,4 @@
-//! JSON pointers (RFC 6901) that return the exact bytes of the value.
+//! JSON pointers (RFC 6901), which find a value in a JSON document without changing its bytes.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,7 +12,8 @@ use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::Error;
 
-/// A JSON pointer such as `/payload/repository/full_name`.
+/// A JSON pointer such as `/payload/repository/full_name`, stored as its unescaped reference
+/// tokens.
 #[derive(Debug, Clone, PartialEq, Eq, SerializeDisplay, DeserializeFromStr)]
 pub struct Pointer(Vec<String>);
 
@@ -20,13 +21,10 @@ impl FromStr for Pointer {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let Some(path) = text.strip_prefix('/') else {
-            return if text.is_empty() {
-                Ok(Self(Vec::new()))
-            } else {
-                Err(Error::PointerStart(text.to_owned()))
-            };
-        };
+        if text.is_empty() {
+            return Ok(Self(Vec::new()));
+        }
+        let path = text.strip_prefix('/').ok_or_else(|| Error::PointerStart(text.to_owned()))?;
         let tokens = path.split('/').map(unescaped).collect::<Option<_>>();
         tokens.map(Self).ok_or_else(|| Error::PointerEscape(text.to_owned()))
     }
@@ -39,6 +37,8 @@ impl fmt::Display for Pointer {
     }
 }
 
+/// Replaces the escapes `~0` and `~1` in a reference token, or returns `None` if it has any other
+/// `~`.
 fn unescaped(token: &str) -> Option<String> {
     let mut parts = token.split('~');
     let mut plain = parts.next()?.to_owned();
@@ -54,8 +54,8 @@ fn unescaped(token: &str) -> Option<String> {
 }
 
 impl Pointer {
-    /// The value at the pointer: the text of a string, otherwise the exact source bytes; None if it
-    /// is missing or null.
+    /// Returns the value at the pointer: the text of a string, and the exact source bytes of any
+    /// other value. Returns `None` if the value is missing or null.
     ///
     /// # Errors
     /// If the document is not valid JSON.
@@ -71,7 +71,8 @@ impl Pointer {
         Ok(Some(Bytes::copy_from_slice(source.as_bytes())))
     }
 
-    /// The range of the value in the document's text.
+    /// Returns the byte range of the value at the pointer in the document's text, or `None` if the
+    /// value is missing.
     ///
     /// # Errors
     /// If the document is not valid JSON.
@@ -82,28 +83,29 @@ impl Pointer {
         Ok(Some(start..start + found.get().len()))
     }
 
+    /// Returns the source text of the value at the pointer, or `None` if the value is missing.
     fn find<'a>(&self, document: &'a RawValue) -> Result<Option<&'a RawValue>, serde_json::Error> {
-        let mut at = document;
+        let mut current = document;
         for token in &self.0 {
-            if !at.get().starts_with(['{', '[']) {
+            if !current.get().starts_with(['{', '[']) {
                 return Ok(None);
             }
-            let mut source = serde_json::Deserializer::from_str(at.get());
-            let Some(found) = source.deserialize_any(Child(token))? else { return Ok(None) };
-            at = found;
+            let mut source = serde_json::Deserializer::from_str(current.get());
+            let Some(child) = source.deserialize_any(Child(token))? else { return Ok(None) };
+            current = child;
         }
-        Ok(Some(at))
+        Ok(Some(current))
     }
 }
 
-/// Parses an array index: digits only, no leading zero.
+/// Parses a reference token as an array index, which has only digits and no leading zero.
 fn index(token: &str) -> Option<usize> {
     let digits = token.bytes().all(|byte| byte.is_ascii_digit());
     if digits && (token == "0" || !token.starts_with('0')) { token.parse().ok() } else { None }
 }
 
-/// Finds the member with this name in an object, or the item with this index in an array. If a name
-/// repeats, the last one counts, as in other JSON parsers.
+/// A serde visitor that finds the member with this name in an object, or the element with this
+/// index in an array. If a name repeats, the last member counts, as in other JSON parsers.
 struct Child<'n>(&'n str);
 
 impl<'de> Visitor<'de> for Child<'_> {
@@ -139,7 +141,7 @@ impl<'de> Visitor<'de> for Child<'_> {
     }
 }
 
-/// A member's name, borrowed from the document if it has no escapes.
+/// The name of an object's member, which is borrowed from the document if it has no escapes.
 #[derive(serde::Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 

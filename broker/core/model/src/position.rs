@@ -1,4 +1,4 @@
-//! Start positions.
+//! The positions at which a reader can start in a partition.
 
 use std::str::FromStr;
 
@@ -10,29 +10,30 @@ use crate::{Error, Offset, Timestamp};
 
 /// Where to start reading a partition.
 ///
-/// Text: `earliest`, `latest`, the digits of an offset, `@` and a time, or `-` and a duration. A
-/// time has the form of RFC 3339 and needs a zone, `Z` or such as `+02:00`, so it means the same on
-/// every machine. Units of a duration are `ms`, `s`, `m`, `h`, `d`.
+/// The text form is `earliest`, `latest`, an offset, `@` and a time, or `-` and a duration. A time
+/// is in RFC 3339 and needs a zone, such as `Z` or `+02:00`, so that it means the same on every
+/// machine. The units of a duration are `ms`, `s`, `m`, `h` and `d`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, SerializeDisplay, DeserializeFromStr, Display)]
 pub enum StartPosition {
-    /// The first existing record.
+    /// Start at the first record that the partition still has.
     #[display("earliest")]
     Earliest,
-    /// The next record to be appended.
+    /// Start at the next record to be appended.
     #[display("latest")]
     Latest,
-    /// The record at this offset, or the first one after it.
+    /// Start at the record with this offset, or at the first one after it.
     Offset(Offset),
-    /// The first record appended at this time or later.
+    /// Start at the first record that was appended at this time or later.
     #[display("@{}", _0.to_rfc3339())]
     Time(Timestamp),
-    /// The first record appended at most this many milliseconds ago, by the broker's clock.
+    /// Start at the first record that was appended at most this many milliseconds ago, by the
+    /// broker's clock.
     #[display("-{}", format_duration(*_0))]
     Ago(u64),
 }
 
 impl StartPosition {
-    /// The first record appended later than this time.
+    /// Returns the position of the first record that was appended later than `time`.
     pub fn after(time: Timestamp) -> Self {
         Self::Time(time.plus_ms(1))
     }
@@ -48,16 +49,19 @@ impl FromStr for StartPosition {
             _ => match text.split_at_checked(1) {
                 Some(("@", time)) => Timestamp::from_rfc3339(time).map(Self::Time),
                 Some(("-", span)) => parse_duration(span).map(Self::Ago),
-                _ => offset(text),
+                _ => parse_offset(text).map(Self::Offset),
             },
         };
         position.ok_or_else(|| Error::Position(text.to_owned()))
     }
 }
 
-fn offset(text: &str) -> Option<StartPosition> {
-    let is_number = text.bytes().all(|b| b.is_ascii_digit());
-    text.parse().ok().filter(|_| is_number).map(|offset| StartPosition::Offset(Offset(offset)))
+/// Parses an offset that consists only of digits. `u64` alone would also accept a leading `+`.
+fn parse_offset(text: &str) -> Option<Offset> {
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok().map(Offset)
 }
 
 #[cfg(test)]

@@ -1,37 +1,44 @@
-//! Producer identities and their last batches.
+//! The identities of idempotent producers, their recent batches, and the types that deduplicate
+//! records by idempotency key.
+//!
+//! A producer gives each record a *sequence number* per partition. A topic's *dedupe window* is the
+//! time within which it stores only one record per idempotency key. A commit consists of *appends*,
+//! each with one batch.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Csn, Offset, PlainBatch, Timestamp, serialize_as_array};
 
-/// A registered producer. A later epoch of the same id fences earlier ones.
+/// The identity of a registered producer. A later epoch with the same ID fences the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProducerIdentity {
-    /// Never 0, and never reused.
+    /// The ID of the producer. It is never 0, and never reused.
     pub id: u64,
-    /// Number of registrations, from 1.
+    /// The producer's epoch, which counts its registrations, starting at 1.
     pub epoch: u32,
 }
 
-/// A batch of a producer and where it was appended.
+/// A batch that the broker has appended for a producer, remembered so that a retry of it gets the
+/// same response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SequencedBatch {
-    /// The sequence of its first record.
+    /// The sequence number of the batch's first record.
     pub first: u64,
-    /// Number of its sequences.
+    /// How many sequence numbers the batch covers.
     pub count: u32,
-    /// The offset of its first record.
+    /// The offset of the batch's first record.
     pub base_offset: Offset,
-    /// When it was sequenced.
+    /// The append time of the batch.
     pub append_ts: Timestamp,
-    /// The commit that appended it.
+    /// The sequence number of the commit that appended the batch.
     pub csn: Csn,
-    /// Its records that were not stored because their idempotency keys already existed.
+    /// The records of the batch that were not stored because their idempotency keys already
+    /// existed.
     pub duplicates: Vec<DuplicateRecord>,
 }
 
 impl SequencedBatch {
-    /// The sequence after its last one.
+    /// Returns the first sequence number after the batch.
     pub fn end(&self) -> u64 {
         self.first.saturating_add(u64::from(self.count))
     }
@@ -42,31 +49,35 @@ impl SequencedBatch {
 pub struct BatchKeys {
     /// The records of the batch.
     pub records: PlainBatch,
-    /// Key fingerprints with the indices of their records, ascending.
+    /// For each record that has an idempotency key, its index in the batch and the key's
+    /// fingerprint (a 128-bit hash), by ascending index.
     pub keys: Vec<(u32, u128)>,
 }
 
-/// A record of a commit that is not sequenced yet.
+/// The position of a record in a commit that has no offsets yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordIndex {
-    /// The index of its append in the commit.
+    /// The index of the record's append in the commit.
     pub append: usize,
-    /// Its index in the batch of that append.
+    /// The index of the record in the batch of that append.
     pub index: u32,
 }
 
-/// The records that a router's outputs or a binding's copies derive from, if those may turn out to be
-/// duplicates. A record is stored if it has no source here, or if any of its sources is stored.
+/// Links a batch of a router's outputs or a binding's copies to the *source* records that they
+/// derive from, where the sources may turn out to be duplicates. A derived record is stored if it
+/// has no source here, or if any of its sources is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutputSources {
-    /// The records of the batch.
+    /// The derived records.
     pub records: PlainBatch,
-    /// Pairs of an index in this batch and a source in an earlier append, ascending by that index.
+    /// Pairs of a derived record's index in `records` and one of its sources in an earlier append,
+    /// sorted by that index.
     pub sources: Vec<(u32, RecordIndex)>,
 }
 
 impl OutputSources {
-    /// The ascending indices of the records whose sources are all among `dropped`, which is sorted.
+    /// Returns the ascending indices of the derived records whose sources are all in `dropped`,
+    /// which must be sorted.
     pub fn orphans(&self, dropped: &[RecordIndex]) -> Vec<u32> {
         if dropped.is_empty() {
             return Vec::new();
@@ -81,11 +92,11 @@ impl OutputSources {
 /// A record that was not stored because its idempotency key already existed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DuplicateRecord {
-    /// Index of the record in the batch.
+    /// The index of the duplicate in its batch.
     pub index: u32,
-    /// The partition of the existing record, in the same topic.
+    /// The partition of the original record, in the same topic.
     pub partition: u32,
-    /// Its offset.
+    /// The offset of the original record.
     pub offset: Offset,
 }
 

@@ -10,10 +10,11 @@ use serde_with::{DeserializeFromStr, SerializeDisplay};
 use crate::Error;
 use crate::duration::{format_duration, parse_duration};
 
-/// A number of deliveries per period.
+/// A rate limit: a number of deliveries per period.
 ///
-/// Its text is `COUNT/PERIOD`, where the period is a unit or a duration: `14/s`, `100/m`, `5000/h`, `1000/d` or `50/10s`.
-/// Deliveries are spaced evenly, so `60/m` and `1/s` have the same effect.
+/// The text form is `COUNT/PERIOD`, where the period is a unit or a duration: `14/s`, `100/m`,
+/// `5000/h`, `1000/d` or `50/10s`. Deliveries are spaced evenly, so `60/m` and `1/s` have the same
+/// effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, SerializeDisplay, DeserializeFromStr)]
 pub struct Rate {
     count: NonZeroU32,
@@ -21,20 +22,20 @@ pub struct Rate {
 }
 
 impl Rate {
-    /// The longest period: one day, in milliseconds.
+    /// The longest period of a rate, in milliseconds: one day.
     const PERIOD_MS_MAX: u64 = 24 * 3_600_000;
 
-    /// A rate of `count` deliveries per second.
+    /// Creates a rate of `count` deliveries per second.
     pub fn from_per_second(count: NonZeroU32) -> Self {
         Self { count, period_ms: 1000 }
     }
 
-    /// The deliveries per second, which is always positive.
+    /// Returns the deliveries per second. The result is always positive.
     pub fn per_second(self) -> f64 {
         f64::from(self.count.get()) * 1000.0 / self.period_ms as f64
     }
 
-    /// The deliveries per second, rounded down to a whole number, but at least 1.
+    /// Returns the deliveries per second, rounded down to a whole number, but at least 1.
     pub fn whole_per_second(self) -> NonZeroU32 {
         let whole = u64::from(self.count.get()) * 1000 / self.period_ms;
         NonZeroU32::new(u32::try_from(whole).unwrap_or(u32::MAX)).unwrap_or(NonZeroU32::MIN)
@@ -67,45 +68,50 @@ impl fmt::Display for Rate {
 
 /// A token bucket that refills at a constant rate. The caller supplies the time.
 ///
-/// It stores only the moment at which it is full again, as in the generic cell rate algorithm (ITU-T I.371). Taking more
-/// tokens than it has puts it into debt, which suits costs that are only known afterwards.
+/// The bucket stores only the moment at which it is full again, as in the generic cell rate
+/// algorithm (ITU-T I.371). Taking more tokens than it holds puts it into debt, which suits costs
+/// that are known only afterward.
 #[derive(Debug, Clone)]
 pub struct TokenBucket {
     tokens_per_second: f64,
-    /// The bucket holds the tokens of this period, or one token if that is more.
+    /// The size of the bucket: it holds the tokens that accrue in this period, or one token if that
+    /// is more.
     burst: Duration,
+    /// The moment at which the bucket is full, if no more tokens are taken.
     full_at: Instant,
 }
 
 impl TokenBucket {
-    /// A full bucket, which holds the tokens of the period `burst`, and at least one. The rate must be positive.
+    /// Creates a full bucket, which holds the tokens that accrue in the period `burst`, and at
+    /// least one. The rate must be positive.
     pub fn full(tokens_per_second: f64, burst: Duration, now: Instant) -> Self {
         Self { tokens_per_second, burst, full_at: now }
     }
 
-    /// Like [`full`](Self::full), but without any token.
+    /// Creates a bucket of the same size as [`full`](Self::full) does, but without any tokens.
     pub fn empty(tokens_per_second: f64, burst: Duration, now: Instant) -> Self {
         let full = Self::full(tokens_per_second, burst, now);
         Self { full_at: now + full.capacity(), ..full }
     }
 
-    /// The time in which the bucket gains this many tokens.
+    /// Returns the time in which the bucket gains this many tokens.
     fn refill_time(&self, tokens: u64) -> Duration {
         Duration::from_secs_f64(tokens as f64 / self.tokens_per_second)
     }
 
-    /// The time in which an empty bucket fills.
+    /// Returns the time in which the bucket fills from empty.
     fn capacity(&self) -> Duration {
         self.burst.max(self.refill_time(1))
     }
 
-    /// The time until this many tokens can be taken without debt. For 0 tokens, it is the time until any debt is paid.
+    /// Returns how long it takes until this many tokens can be taken without debt. For 0 tokens, it
+    /// is the time until any debt is paid.
     pub fn wait_for(&self, tokens: u64, now: Instant) -> Duration {
         let missing = self.full_at.saturating_duration_since(now);
         (missing + self.refill_time(tokens)).saturating_sub(self.capacity())
     }
 
-    /// The number of whole tokens in the bucket.
+    /// Returns the number of whole tokens in the bucket at the time `now`.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it rounds down")]
     pub fn available(&self, now: Instant) -> u64 {
         if !self.wait_for(1, now).is_zero() {
@@ -116,7 +122,7 @@ impl TokenBucket {
         ((filled.as_secs_f64() * self.tokens_per_second) as u64).max(1)
     }
 
-    /// Takes tokens, even if the bucket has too few.
+    /// Takes tokens from the bucket. If it has too few, it goes into debt.
     pub fn take(&mut self, tokens: u64, now: Instant) {
         self.full_at = self.full_at.max(now) + self.refill_time(tokens);
     }

@@ -1,38 +1,42 @@
-//! The result of reading a partition.
+//! The results of reading a partition.
+//!
+//! The *corrected view* of a partition is its log merged with the corrections that repairs have
+//! recorded for it.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Offset, Record, Timestamp};
 
-/// Records of a partition.
+/// The records that one read of a partition returned, and the partition's bounds at that time.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct ReadRecords {
     /// The records, in offset order.
     pub records: Vec<ReadRecord>,
-    /// The offset after the last one scanned.
+    /// The offset after the last one that the read scanned, where the next read continues.
     pub next: Offset,
-    /// The first existing offset.
+    /// The first offset that the partition still has.
     pub start: Offset,
-    /// The durable end.
+    /// The end of the partition: the offset after its last durable record.
     pub end: Offset,
 }
 
-/// Some records of a partition's corrected view.
+/// One page of the records in a partition's corrected view.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct CorrectedPage {
-    /// The records, in the order of the view. One that a repair has added has its ID as its offset.
+    /// The records, in the order of the view. A record that a repair has added has its correction
+    /// ID in place of an offset.
     pub records: Vec<ReadRecord>,
-    /// Whether the view may have further records.
+    /// Whether the view may have more records after this page.
     pub has_more: bool,
 }
 
-/// A record of a partition.
+/// A record that was read from a partition, with its position.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReadRecord {
-    /// Its offset.
+    /// The offset of the record in its partition.
     pub offset: Offset,
-    /// When it was appended.
+    /// When the broker appended the record.
     pub append_ts: Timestamp,
-    /// The record.
+    /// The key, value, headers and create time of the record.
     pub record: Record,
 }

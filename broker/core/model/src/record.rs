@@ -1,4 +1,7 @@
-//! Records, owned and borrowed.
+//! Records, in owned and borrowed forms.
+//!
+//! A *control header* is a header that Logmill itself interprets, such as `ttl`. A header with the
+//! same name that is flagged as application data is not one; see [`HeaderRole`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,30 +11,33 @@ use crate::{Header, HeaderRef, HeaderRole, Timestamp};
 /// A record, as applications produce it and modules handle it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Record {
-    /// Determines the partition. Compaction keeps the last record of each key.
+    /// The key, which determines the record's partition. Compaction keeps the last record of each
+    /// key.
     pub key: Option<Bytes>,
-    /// None in a tombstone.
+    /// The value, or `None` if the record is a tombstone.
     pub value: Option<Bytes>,
-    /// In order; names can repeat.
+    /// The headers in order. Names can repeat.
     pub headers: Vec<Header>,
     /// When the producer created the record.
     pub create_ts: Timestamp,
 }
 
 impl Record {
-    /// The value of the first header with this name.
+    /// Returns the value of the first header with this name.
     pub fn header(&self, name: &str) -> Option<&Bytes> {
         self.headers.iter().find(|header| header.name == name).map(|header| &header.value)
     }
 
-    /// Like [`header`](Self::header), but skips [application data](HeaderRole::Data). Use it to
-    /// read the provenance of a dead letter, which no client can forge.
+    /// Returns the value of the first control header with this name, skipping [application
+    /// data](HeaderRole::Data). Use it to read the provenance of a dead letter, which no client can
+    /// forge.
     pub fn control(&self, name: &str) -> Option<&Bytes> {
         self.headers.iter().find(|header| header.is_control(name)).map(|header| &header.value)
     }
 
-    /// Its priority in a queue that has priorities: the property of an AMQP message, or else the header `priority`.
-    /// A number above 255 counts as 255, and anything other than a whole number as 0.
+    /// Returns the record's priority in a queue that has priorities: the `priority` property of an
+    /// AMQP message, or for other records the header `priority`. A number above 255 counts as 255,
+    /// and anything other than a whole number as 0.
     pub fn priority(&self) -> u8 {
         let is_amqp = self.control(Header::AMQP_PROPERTIES).is_some();
         let value = self.control(if is_amqp { Header::AMQP_PRIORITY } else { Header::PRIORITY });
@@ -42,29 +48,29 @@ impl Record {
 
 /// Read access to a record, whether it is owned, borrowed or still encoded.
 pub trait RecordView {
-    /// See [`Record::key`].
+    /// Returns the record's key, if it has one.
     fn key(&self) -> Option<&[u8]>;
 
-    /// See [`Record::value`].
+    /// Returns the record's value, or `None` if it is a tombstone.
     fn value(&self) -> Option<&[u8]>;
 
-    /// See [`Record::create_ts`].
+    /// Returns when the producer created the record.
     fn create_ts(&self) -> Timestamp;
 
-    /// The headers in order.
+    /// Iterates over the record's headers in order.
     fn header_refs(&self) -> impl Iterator<Item = HeaderRef<'_>> + Clone;
 
-    /// See [`Record::header`].
+    /// Returns the value of the first header with this name.
     fn find_header(&self, name: &str) -> Option<&[u8]> {
         self.header_refs().find(|header| header.name == name).map(|header| header.value)
     }
 
-    /// See [`Record::control`].
+    /// Returns the value of the first control header with this name, skipping application data.
     fn find_control(&self, name: &str) -> Option<&[u8]> {
         self.header_refs().find(|header| header.is_control(name)).map(|header| header.value)
     }
 
-    /// Copies the record.
+    /// Copies the record into an owned [`Record`].
     fn to_owned_record(&self) -> Record {
         Record {
             key: self.key().map(Bytes::copy_from_slice),
@@ -96,16 +102,16 @@ impl RecordView for Record {
     }
 }
 
-/// A record whose parts are borrowed from anywhere, such as from a module's verdict.
+/// A record whose key, value and headers are each borrowed, for example from a module's verdict.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecordParts<'a> {
-    /// See [`Record::key`].
+    /// The record's key, if it has one.
     pub key: Option<&'a [u8]>,
-    /// See [`Record::value`].
+    /// The record's value, or `None` if it is a tombstone.
     pub value: Option<&'a [u8]>,
-    /// See [`Record::headers`].
+    /// The record's headers in order. Names can repeat.
     pub headers: Vec<HeaderRef<'a>>,
-    /// See [`Record::create_ts`].
+    /// When the producer created the record.
     pub create_ts: Timestamp,
 }
 
@@ -146,29 +152,32 @@ pub struct RecordRef<'a> {
     pub offset_delta: u32,
     /// When the producer created the record.
     pub create_ts: Timestamp,
-    /// See [`Record::key`].
+    /// The record's key, if it has one.
     pub key: Option<&'a [u8]>,
-    /// See [`Record::value`].
+    /// The record's value, or `None` if it is a tombstone.
     pub value: Option<&'a [u8]>,
     pub(crate) header_count: u16,
+    /// The record's encoded headers, which are decoded on demand.
     pub(crate) header_bytes: &'a [u8],
+    /// The whole record in the encoding of a batch, including its length field.
     pub(crate) encoded: &'a [u8],
 }
 
 impl<'a> RecordRef<'a> {
-    /// The headers in order.
+    /// Iterates over the names and values of the record's headers, in order.
     pub fn headers(&self) -> impl Iterator<Item = (&'a str, &'a [u8])> + use<'a> {
         self.headers_with_roles().map(|(_, name, value)| (name, value))
     }
 
-    /// See [`Record::control`].
+    /// Returns the value of the first control header with the name `wanted`, skipping application
+    /// data.
     pub fn control(&self, wanted: &str) -> Option<&'a [u8]> {
         self.headers_with_roles().find_map(|(role, name, value)| {
             (role == HeaderRole::Native && name == wanted).then_some(value)
         })
     }
 
-    /// The role, name and value of each header, in order.
+    /// Iterates over the role, name and value of each header, in order.
     #[inline]
     pub fn headers_with_roles(
         &self,
@@ -182,12 +191,13 @@ impl<'a> RecordRef<'a> {
         })
     }
 
-    /// The encoded record, including its length field.
+    /// Returns the record in the encoding of a batch, including its length field.
     pub fn encoded(&self) -> &'a [u8] {
         self.encoded
     }
 
-    /// The record with its parts as slices of `batch`, the buffer that it was read from.
+    /// Returns an owned record whose key, value and header values are slices of `batch`, which must
+    /// be the buffer that this record was read from.
     pub fn to_record(&self, batch: &Bytes) -> Record {
         Record {
             key: self.key.map(|key| batch.slice_ref(key)),

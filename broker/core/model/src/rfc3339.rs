@@ -7,38 +7,43 @@ use jiff::fmt::temporal::Pieces;
 
 use crate::Timestamp;
 
-/// Times are converted as civil ones, since `jiff::Timestamp` ends before year 9999 does.
+/// The Unix epoch as a civil time. Conversions use civil times, since `jiff::Timestamp` ends before
+/// the year 9999 does.
 const UNIX_EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
-/// The end of year 9999, the last that the format supports.
+/// The last millisecond of the year 9999, which is the latest time that RFC 3339 can express.
 const LAST: Timestamp = Timestamp(253_402_300_799_999);
 
 impl Timestamp {
-    /// Parses the value of a header: whole milliseconds since 1970, or a time in [RFC 3339](Self::from_rfc3339).
+    /// Parses the value of a header: whole milliseconds since the Unix epoch, or a time in [RFC
+    /// 3339](Self::from_rfc3339). Returns `None` for anything else.
     pub fn from_header(value: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(value).ok()?;
-        match value.iter().all(u8::is_ascii_digit) {
-            true => text.parse().ok().map(Self),
-            false => Self::from_rfc3339(text),
+        if value.iter().all(u8::is_ascii_digit) {
+            text.parse().ok().map(Self)
+        } else {
+            Self::from_rfc3339(text)
         }
     }
 
-    /// Parses a time with its zone, `Z` or such as `+02:00`, truncated to milliseconds. None if the
-    /// text is invalid, has no zone, or is before 1970.
+    /// Parses a time with its zone, such as `Z` or `+02:00`, and truncates it to milliseconds.
+    /// Returns `None` if the text is invalid, has no zone, or is before 1970.
     pub fn from_rfc3339(text: &str) -> Option<Self> {
         let pieces = Pieces::parse(text).ok()?;
-        let ahead = i128::from(pieces.to_numeric_offset()?.seconds());
+        let offset_seconds = i128::from(pieces.to_numeric_offset()?.seconds());
+
         // jiff also accepts the other forms of ISO 8601, and larger offsets.
         let has_seconds = matches!(text.as_bytes().get(10..17)?, [b'T', .., b':']);
         let has_zone = matches!(text.as_bytes(), [.., b'Z'] | [.., b'+' | b'-', _, _, b':', _, _]);
-        if !has_seconds || !has_zone || ahead.abs() >= 24 * 3600 {
+        if !has_seconds || !has_zone || offset_seconds.abs() >= 24 * 3600 {
             return None;
         }
+
         let local = pieces.date().to_datetime(pieces.time()?).duration_since(UNIX_EPOCH);
-        u64::try_from(local.as_millis() - ahead * 1000).ok().map(Self)
+        u64::try_from(local.as_millis() - offset_seconds * 1000).ok().map(Self)
     }
 
-    /// Formats the time in UTC, with milliseconds if there are any. Later times than year 9999
-    /// print as its end.
+    /// Formats the time in UTC, with milliseconds unless they are zero. A time after the year 9999
+    /// is shown as the end of that year.
     pub fn to_rfc3339(self) -> String {
         let time = UNIX_EPOCH.saturating_add(Duration::from_millis(self.min(LAST).0));
         let digits = if self.0.is_multiple_of(1000) { 0 } else { 3 };

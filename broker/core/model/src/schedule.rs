@@ -1,4 +1,8 @@
-//! Delayed records and cron entries, as clients see them.
+//! The IDs and delivery times of delayed records.
+//!
+//! A delayed record waits in the broker until its delivery time, and is then appended to its topic.
+//! An *epoch* is one run of the broker, and a *fingerprint* is a 128-bit hash of an idempotency
+//! key.
 
 use std::str::FromStr;
 
@@ -8,27 +12,31 @@ use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::{Epoch, Error, Header, ShardId, Timestamp};
 
-/// The id of a delayed record. Never reused, except for the same idempotency key.
+/// The ID of a delayed record. An ID is never reused, except for a record with the same idempotency
+/// key.
 ///
-/// Text: two hexadecimal numbers, such as `7-41`.
+/// The text form is two hexadecimal numbers, such as `7-41`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 #[derive(SerializeDisplay, DeserializeFromStr)]
 #[display("{high:x}-{low:x}")]
 pub struct ScheduleId {
-    /// The shard in the highest 16 bits, and the epoch or a part of the fingerprint.
+    /// The shard in the highest 16 bits, then the bit [`KEY`](Self::KEY), then 47 bits of the epoch
+    /// or of the key's fingerprint.
     high: u64,
+    /// The number of the record within its epoch, or the low 64 bits of the key's fingerprint.
     low: u64,
 }
 
 impl ScheduleId {
-    /// The bit position of the shard.
+    /// The position of the shard's lowest bit in `high`.
     const SHARD_BIT: u32 = 48;
-    /// Set in the id of a record with an idempotency key.
+    /// The bit of `high` that is set if the ID derives from an idempotency key.
     const KEY: u64 = 1 << 47;
-    /// Its length as bytes.
+    /// The length of an encoded ID, in bytes.
     pub const BYTES: usize = 16;
 
-    /// The id of the `number`th delayed record of an epoch.
+    /// Returns the ID of the delayed record with this `number` among those that `shard` accepted in
+    /// `epoch`.
     pub fn new(shard: ShardId, epoch: Epoch, number: u64) -> Self {
         Self {
             high: u64::from(shard.0) << Self::SHARD_BIT | epoch.0 & (Self::KEY - 1),
@@ -36,7 +44,7 @@ impl ScheduleId {
         }
     }
 
-    /// The id of a record with an idempotency key, from the key's fingerprint.
+    /// Returns the ID of a delayed record that has an idempotency key, given the key's fingerprint.
     pub fn from_key(shard: ShardId, fingerprint: u128) -> Self {
         let [high, low] = [fingerprint >> 64, fingerprint]
             .map(|half| u64::try_from(half & u128::from(u64::MAX)).expect("masked to 64 bits"));
@@ -44,25 +52,28 @@ impl ScheduleId {
         Self { high: u64::from(shard.0) << Self::SHARD_BIT | high, low }
     }
 
-    /// Whether the record has an idempotency key.
+    /// Returns whether the ID derives from the record's idempotency key.
     pub fn has_key(self) -> bool {
         self.high & Self::KEY != 0
     }
 
-    /// The shard that has the record.
+    /// Returns the shard that stores the delayed record.
     pub fn shard(self) -> ShardId {
         ShardId(u16::try_from(self.high >> Self::SHARD_BIT).expect("shifted to 16 bits"))
     }
 
-    /// A number for distributing records.
+    /// Returns the record's number within its epoch, or a part of its key's fingerprint. Either is
+    /// suitable for distributing records over partitions.
     pub fn number(self) -> u64 {
         self.low
     }
 
+    /// Encodes the ID as big-endian bytes, which sort like the IDs.
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         (u128::from(self.high) << 64 | u128::from(self.low)).to_be_bytes()
     }
 
+    /// Decodes the result of [`to_bytes`](Self::to_bytes).
     pub fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
         let [high, low] = [0, 8]
             .map(|at| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("slice has 8 bytes")));
@@ -76,7 +87,7 @@ impl FromStr for ScheduleId {
     fn from_str(text: &str) -> Result<Self, Error> {
         let number = |text: &str| {
             let is_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit());
-            u64::from_str_radix(text, 16).ok().filter(|_| is_hex)
+            if is_hex { u64::from_str_radix(text, 16).ok() } else { None }
         };
         let parts = text.split_once('-').and_then(|(high, low)| number(high).zip(number(low)));
         let (high, low) = parts.ok_or_else(|| Error::ScheduleId(text.to_owned()))?;
@@ -87,38 +98,42 @@ impl FromStr for ScheduleId {
 /// When to deliver a record. A time in the past means immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeliverAt {
-    /// At this time.
+    /// Deliver the record at this time.
     #[serde(rename = "deliver_ts")]
     Time(Timestamp),
-    /// This many milliseconds after the broker has received it.
+    /// Deliver the record this many milliseconds after the broker has received it.
     #[serde(rename = "delay_ms")]
     Delay(u64),
 }
 
 impl DeliverAt {
-    /// The header with which a module delays an output: milliseconds since 1970, or a time in RFC 3339.
+    /// The name of the header that delays a record. Its value is milliseconds since the Unix epoch,
+    /// or a time in RFC 3339.
     pub const HEADER: &'static str = "deliver-at";
 
-    /// Resolves the delivery time relative to `now`.
+    /// Returns the delivery time of a record that the broker receives at `now`. It is never earlier
+    /// than `now`.
     ///
     /// # Errors
-    /// [`Error::DelayTooLong`].
+    /// [`Error::DelayTooLong`] if that is more than [`DELAY_MS_MAX`](crate::limits::DELAY_MS_MAX)
+    /// away.
     pub fn time(self, now: Timestamp) -> Result<Timestamp, Error> {
         let time = match self {
             Self::Time(time) => time.max(now),
             Self::Delay(ms) => now.plus_ms(ms),
         };
-        match now.ms_until(time) {
-            ms if ms > crate::limits::DELAY_MS_MAX => Err(Error::DelayTooLong),
-            _ => Ok(time),
+        if now.ms_until(time) > crate::limits::DELAY_MS_MAX {
+            return Err(Error::DelayTooLong);
         }
+        Ok(time)
     }
 
-    /// Removes the control header from a client's record, and returns its time.
+    /// Removes the [`deliver-at` header](Self::HEADER) from the headers of a client's record, and
+    /// returns its time. Returns `None` if there is no such header.
     ///
     /// # Errors
-    /// [`Error::ControlHeader`] if its value is not a time, or one in the early 1970s, which is evidently
-    /// in seconds.
+    /// [`Error::ControlHeader`] if the value is not a time, or is a time in the early 1970s, which
+    /// shows that it was given in seconds.
     pub fn take_from_input(headers: &mut Vec<Header>) -> Result<Option<Self>, Error> {
         let Some(position) = headers.iter().position(|header| header.is_control(Self::HEADER))
         else {

@@ -1,4 +1,6 @@
-//! A search of a topic, and one page of its results.
+//! A search for records in a topic, and the pages of its results.
+//!
+//! A search scans the partitions backward from their ends, and each request returns one page.
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -9,24 +11,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Offset, Timestamp};
 
-/// Selects records in the partitions of a topic. A record must meet all conditions.
+/// The conditions of a search in a topic. A record must meet all that are given.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Search {
-    /// Only records for which this CEL expression is true.
+    /// Selects only the records for which this CEL expression is true.
     pub expression: Option<String>,
-    /// Only records with this key, in whichever partition they are.
+    /// Selects only the records with this key, in any partition.
     pub key: Option<Bytes>,
-    /// Only this partition.
+    /// Searches only this partition.
     pub partition: Option<u32>,
-    /// Only records appended at this time or later.
+    /// Selects only the records that were appended at this time or later.
     pub from: Option<Timestamp>,
-    /// Only records appended before this time.
+    /// Selects only the records that were appended before this time.
     pub to: Option<Timestamp>,
-    /// The [`next`](SearchPage::next) of the previous page.
+    /// Where to continue: the [`next`](SearchPage::next) of the previous page, or `None` for the
+    /// first page.
     pub cursor: Option<SearchCursor>,
 }
 
-/// For each partition, the offset before which a search continues. As text: `17.0.4`.
+/// The position of a search: for each partition, the offset before which it continues. The text
+/// form joins the offsets with dots, as in `17.0.4`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SearchCursor(pub Vec<Offset>);
 
@@ -46,51 +50,53 @@ impl fmt::Display for SearchCursor {
     }
 }
 
-/// The result of one request. Its counts cover that request alone.
+/// The result of one search request. Its counts cover only that request.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SearchPage {
     /// The matching records, newest first.
     pub matches: Vec<SearchMatch>,
-    /// The number of scanned records.
+    /// The number of records that were scanned.
     pub records: u64,
-    /// The size of their keys, values and headers, in bytes.
+    /// The size of the keys, values and headers of the scanned records, in bytes.
     pub bytes: u64,
-    /// The number of records on which the expression failed or timed out. They do not match.
+    /// The number of records on which the expression failed or timed out. They do not count as
+    /// matches.
     pub failures: u64,
-    /// The first of these.
+    /// The first record on which the expression failed, if any.
     pub first_failure: Option<SearchFailure>,
     /// The number of offsets that were skipped because they are corrupt.
     pub corrupt: u64,
-    /// Whether the scan reached a limit before the page was full.
+    /// Whether the scan reached one of its limits before the page was full.
     pub is_limited: bool,
-    /// Whether that happened before every partition was read, so that later pages may have newer records.
+    /// Whether the scan reached a limit before it had read every partition, so that later pages may
+    /// have newer records than this one.
     pub is_unordered: bool,
-    /// Where to continue; None after the last page.
+    /// The position from which the search continues, or `None` after the last page.
     pub next: Option<SearchCursor>,
 }
 
-/// A matching record.
+/// A record that a search has found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SearchMatch {
-    /// Its partition.
+    /// The partition of the record.
     pub partition: u32,
-    /// Its offset.
+    /// The offset of the record.
     pub offset: Offset,
-    /// When it was appended.
+    /// When the record was appended.
     pub append_ts: Timestamp,
-    /// The first 1 KiB of its key.
+    /// The first 1 KiB of the record's key, if it has one.
     pub key: Option<Bytes>,
-    /// The first 1 KiB of its value.
+    /// The first 1 KiB of the record's value, if it has one.
     pub value: Option<Bytes>,
 }
 
-/// A record on which the expression has no result.
+/// A record on which the expression of a search failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SearchFailure {
-    /// Its partition.
+    /// The partition of the record.
     pub partition: u32,
-    /// Its offset.
+    /// The offset of the record.
     pub offset: Offset,
-    /// The error, at most 1 KiB.
+    /// The error message of the expression, at most 1 KiB.
     pub error: String,
 }

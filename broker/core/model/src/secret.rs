@@ -5,19 +5,19 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A secret. Its `Debug` output is redacted, to keep it out of logs.
+/// A secret in plain text. Its `Debug` output is redacted, to keep it out of logs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(transparent)]
 #[debug("Secret(…)")]
 pub struct Secret(Bytes);
 
 impl Secret {
-    /// A secret with these bytes.
+    /// Wraps these bytes as a secret.
     pub fn new(bytes: impl Into<Bytes>) -> Self {
         Self(bytes.into())
     }
 
-    /// Its bytes. Never print them.
+    /// Returns the bytes of the secret. Never print or log them.
     pub fn expose(&self) -> &[u8] {
         &self.0
     }
@@ -26,7 +26,7 @@ impl Secret {
 /// An encrypted secret. Internal topics store secrets only in this form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedSecret {
-    /// The id of the secrets key that decrypts it.
+    /// The ID of the broker's encryption key that decrypts the secret.
     pub key_id: String,
     /// The ciphertext. Only the engine knows its layout.
     pub sealed: Bytes,

@@ -1,22 +1,26 @@
-//! Source positions in the detail of a failure, as the module SDKs write them.
+//! Recognizes the source code positions that the module SDKs append to error messages, such as
+//! `(app.py:17)`.
 
-/// Whether a text has the form `app.py:17`, optionally with a column.
+/// Returns whether `text` is a source file and a line, such as `app.py:17`, optionally with a
+/// column.
 #[must_use]
 pub fn is_source_position(text: &str) -> bool {
     const EXTENSIONS: [&str; 8] = ["py", "ts", "mts", "js", "mjs", "cjs", "rs", "go"];
-    text.split_once(':').is_some_and(|(file, line)| {
-        file.rsplit_once('.').is_some_and(|(_, extension)| EXTENSIONS.contains(&extension))
-            && line.starts_with(|c: char| c.is_ascii_digit())
-    })
+    let Some((file, line)) = text.split_once(':') else { return false };
+    let is_source_file =
+        file.rsplit_once('.').is_some_and(|(_, extension)| EXTENSIONS.contains(&extension));
+    is_source_file && line.starts_with(|character: char| character.is_ascii_digit())
 }
 
 /// Splits a line such as `KeyError: 'amount' (app.py:17)` into its message and its position.
+/// Returns `None` if it does not end with a position.
 #[must_use]
 pub fn split_source_position(line: &str) -> Option<(&str, &str)> {
     line.strip_suffix(')')?.rsplit_once(" (").filter(|(_, position)| is_source_position(position))
 }
 
-/// The detail of an error without its position and stack trace, which change with every edit.
+/// Returns a module's error message without its source position and stack trace, which change with
+/// every edit of the module.
 #[must_use]
 pub fn without_source_positions(detail: &str) -> String {
     let (first, rest) = detail.split_at(detail.lines().next().map_or(0, str::len));

@@ -1,4 +1,12 @@
 //! Stream modules: their settings, their clocks, and the entries and timers of their keys.
+//!
+//! A *stream module* is a consumer with state per record key. The state consists of named
+//! *entries*. An entry can have a *due time*, at which it is removed; if the module is then called
+//! with it, the entry is a *timer*.
+//!
+//! A *lane* of a stream module reads a share of the partitions of all sources. It has two clocks:
+//! the *processing time*, and the *watermark*, which is the event time up to which it considers its
+//! input complete.
 
 mod event_time;
 mod timer;
@@ -11,11 +19,13 @@ use crate::{Timestamp, TopicName, is_default, named_enum, serialize_as_array};
 pub use event_time::{EventTime, InvalidEventTime, NoEventTime};
 pub use timer::{InvalidTimer, Timer};
 
-/// The settings that only a stream module has: a consumer that exports `timers`.
+/// The settings that only a stream module has. A stream module is a consumer that also exports
+/// `timers`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamSpec {
-    /// The number of lanes, fixed at the first deploy. Lane `i` reads each partition `p` of each source
-    /// with `p % lanes == i`, so it divides the partition count of every source.
+    /// The number of lanes, which is fixed at the first deployment. Lane `i` reads each partition
+    /// `p` of each source with `p % lanes == i`, so the number must divide the partition count of
+    /// every source.
     pub lanes: u32,
     /// The topic in which the lanes record the timers that they fire. It has one partition per lane.
     pub timers: TopicName,
@@ -25,8 +35,8 @@ pub struct StreamSpec {
     /// How far a partition's watermark stays behind its highest event time, in milliseconds.
     #[serde(default, skip_serializing_if = "is_default")]
     pub grace_ms: u64,
-    /// How long a partition must have had no new record until it no longer holds the watermark, in
-    /// milliseconds; 0 for never.
+    /// How long a partition must have had no new record before it stops holding back the watermark,
+    /// in milliseconds. With 0, an idle partition holds it back forever.
     #[serde(default, skip_serializing_if = "is_default")]
     pub idle_ms: u64,
     /// The topics whose latest value per key the module may look up.
@@ -38,23 +48,23 @@ pub struct StreamSpec {
 }
 
 impl StreamSpec {
-    /// The lane that reads a partition of a source.
+    /// Returns the number of the lane that reads this partition of each source.
     pub fn lane_of(&self, partition: u32) -> u32 {
         partition % self.lanes.max(1)
     }
 }
 
 named_enum! {
-    /// The policy for a record that its producer has partitioned unlike the earlier records, so that
-    /// its key would get a second state in another lane.
+    /// The policy for a record that its producer partitioned differently from earlier records, so
+    /// that its key would get a second state in another lane.
     #[derive(Default)]
     MisplacedKeys as "misplaced-keys" {
-        /// The lane halts before the record.
+        /// The lane halts before the misplaced record.
         #[default]
         Halt = "halt",
-        /// The record is dead-lettered.
+        /// The misplaced record becomes a dead letter.
         DeadLetter = "dead-letter",
-        /// Keys are not checked.
+        /// The lane does not check whether keys belong to it.
         Allow = "allow",
     }
 }
@@ -62,35 +72,38 @@ named_enum! {
 named_enum! {
     /// The clock that a due time refers to.
     TimeDomain as "time domain" {
-        /// The append time of the lane's oldest unread record, or the wall clock if there is none.
+        /// Processing time: the append time of the lane's oldest unread record, or the wall clock
+        /// if there is none.
         Processing = "processing",
-        /// The watermark.
+        /// Event time, whose progress is the lane's watermark.
         Event = "event",
     }
 }
 
-/// The two clocks of a lane. Neither goes back.
+/// The two clocks of a stream module's lane. Neither ever goes back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Clocks {
-    /// See [`TimeDomain::Processing`].
+    /// The processing time: the append time of the lane's oldest unread record, or the wall clock
+    /// if there is none.
     pub processing: Timestamp,
-    /// Records with an earlier event time are late. In a deployment without [`EventTime`], it is
-    /// the processing time minus `held_ms`.
+    /// The event time before which records are late. In a deployment without an [`EventTime`], it
+    /// is the processing time minus `held_ms`.
     pub watermark: Timestamp,
-    /// How far due times stay behind the processing time, in milliseconds: the age of the oldest record that
-    /// another shard may have committed for the lane, and that the lane has not read. 0 on a standalone broker.
+    /// How far the clock for processing-time entries stays behind `processing`, in milliseconds. It
+    /// is the age of the oldest record that another shard may have committed for the lane, and that
+    /// the lane has not read yet. It is 0 on a standalone broker.
     pub held_ms: u64,
 }
 
 serialize_as_array!(Clocks [processing, watermark, held_ms]);
 
 impl Clocks {
-    /// Clocks that no record in transit holds.
+    /// Creates clocks that are not held back by records in transit from other shards.
     pub fn new(processing: Timestamp, watermark: Timestamp) -> Self {
         Self { processing, watermark, held_ms: 0 }
     }
 
-    /// The time before which the entries of a domain are due.
+    /// Returns the time before which the entries of this time domain are due.
     pub fn get(self, domain: TimeDomain) -> Timestamp {
         match domain {
             TimeDomain::Processing => self.processing.minus_ms(self.held_ms),
@@ -98,7 +111,7 @@ impl Clocks {
         }
     }
 
-    /// These clocks, with that of `domain` no later than `limit`.
+    /// Returns these clocks, with the clock of `domain` set back to `limit` if it is later.
     #[must_use]
     pub fn held_at(self, domain: TimeDomain, limit: Timestamp) -> Self {
         self.earliest(match domain {
@@ -107,58 +120,62 @@ impl Clocks {
         })
     }
 
-    /// These clocks at the processing time `now`, once the lane has read all records that any shard
-    /// committed before `complete`.
+    /// Returns these clocks advanced to the processing time `now`, given that the lane has read all
+    /// records that any shard committed before `complete`.
     #[must_use]
     pub fn advanced(self, now: Timestamp, complete: Timestamp) -> Self {
         self.latest(Self { processing: now, held_ms: complete.ms_until(now), ..self })
     }
 
-    /// The earlier value of each clock.
+    /// Returns the earlier value of each clock in `self` and `other`.
     #[must_use]
     pub fn earliest(self, other: Self) -> Self {
         self.combine(other, Timestamp::min)
     }
 
-    /// The later value of each clock.
+    /// Returns the later value of each clock in `self` and `other`.
     #[must_use]
     pub fn latest(self, other: Self) -> Self {
         self.combine(other, Timestamp::max)
     }
 
+    /// Combines two sets of clocks by applying `pick` to each pair of corresponding times.
     fn combine(self, other: Self, pick: impl Fn(Timestamp, Timestamp) -> Timestamp) -> Self {
         let processing = pick(self.processing, other.processing);
-        let [due, watermark] =
-            TimeDomain::ALL.map(|domain| pick(self.get(domain), other.get(domain)));
+        let watermark = pick(self.watermark, other.watermark);
+        let due = pick(self.get(TimeDomain::Processing), other.get(TimeDomain::Processing));
         Self { processing, watermark, held_ms: due.ms_until(processing) }
     }
 }
 
-/// When an entry is removed.
+/// The due time of a state entry, at which the entry is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Due {
-    /// The clock.
+    /// The clock that the due time refers to.
     pub domain: TimeDomain,
-    /// The entry is due once the clock is later than this.
+    /// The entry is due once its clock is later than this time.
     pub at: Timestamp,
-    /// Whether the module is called with the entry then. If not, this is a time to live.
+    /// Whether the module is called with the entry when it is due. If not, the due time is only a
+    /// time to live.
     pub is_timer: bool,
 }
 
 serialize_as_array!(Due [domain, at, is_timer]);
 
 impl Due {
-    /// Whether its clock has passed its time.
+    /// Returns whether the entry is due according to these clocks.
     pub fn has_passed(self, clocks: Clocks) -> bool {
         clocks.get(self.domain) > self.at
     }
 }
 
-/// A named value of a record key.
+/// A named value in a stream module's state for one record key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// At most [`STATE_KEY_BYTES_MAX`](crate::limits::STATE_KEY_BYTES_MAX) bytes.
+    /// The name of the entry, at most [`STATE_KEY_BYTES_MAX`](crate::limits::STATE_KEY_BYTES_MAX)
+    /// bytes.
     pub name: String,
-    /// At most [`STATE_VALUE_BYTES_MAX`](crate::limits::STATE_VALUE_BYTES_MAX) bytes.
+    /// The value of the entry, at most
+    /// [`STATE_VALUE_BYTES_MAX`](crate::limits::STATE_VALUE_BYTES_MAX) bytes.
     pub value: Bytes,
 }

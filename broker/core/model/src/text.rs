@@ -1,25 +1,26 @@
-//! The encoding of text that users supply: UTF-8, with an optional byte order mark (BOM).
+//! Decodes the text that users supply, and makes untrusted text safe to display.
 //!
-//! Windows tools write both UTF-8 with a BOM and UTF-16. RFC 8259, section 8.1, lets a JSON parser
-//! ignore the former.
+//! Text must be UTF-8, with an optional byte order mark (BOM). Windows tools write both UTF-8 with
+//! a BOM and UTF-16. RFC 8259, section 8.1, lets a JSON parser ignore the former.
 
 use std::io;
 
 const UTF8_BOM: &[u8] = b"\xEF\xBB\xBF";
 
-/// Text is in another Unicode encoding than UTF-8.
+/// The error for a text that is in UTF-16 or UTF-32 instead of UTF-8.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "encoded as {encoding}; convert it to UTF-8, for example with `iconv -f {encoding} -t UTF-8`"
 )]
 pub struct NotUtf8 {
     encoding: &'static str,
-    /// Whether it has both a BOM and a NUL byte, so that it is unlikely to be binary data.
+    /// Whether the input has both a BOM and a NUL byte, so that it is unlikely to be binary data.
     pub is_certain: bool,
 }
 
-/// Whether a character of untrusted text must be escaped for a terminal or a page: a control character,
-/// a line break, or a bidirectional override, which reorders the text around it.
+/// Returns whether a character of untrusted text must be escaped before it is shown in a terminal
+/// or on a web page. That applies to control characters, line breaks, and bidirectional overrides,
+/// which reorder the text around them.
 pub fn is_unsafe_to_display(character: char) -> bool {
     let ends_line = matches!(character, '\u{2028}' | '\u{2029}');
     let is_bidi_control = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
@@ -28,22 +29,23 @@ pub fn is_unsafe_to_display(character: char) -> bool {
 
 /// Quotes a word for a POSIX shell, if necessary.
 pub fn shell_word(word: &str) -> String {
-    let is_plain = |char: char| char.is_ascii_alphanumeric() || "-_./:@".contains(char);
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "-_./:@".contains(character);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();
     }
     // A terminal would interpret these characters when the command is pasted.
-    if word.contains(|char: char| is_unsafe_to_display(char) && char != '\n') {
+    if word.contains(|character: char| is_unsafe_to_display(character) && character != '\n') {
         return format!("$'{}'", word.as_bytes().escape_ascii());
     }
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Returns text without its UTF-8 BOM, if it has one. Does not validate the rest.
+/// Returns `text` without its UTF-8 BOM, if it has one. The rest is not validated.
 ///
 /// # Errors
-/// If it starts like UTF-16 or UTF-32: with their BOM, or with the NUL bytes of ASCII characters
-/// (RFC 4627, section 3).
+/// [`NotUtf8`] if the text starts like UTF-16 or UTF-32: with their BOM, or with the NUL bytes of
+/// ASCII characters (RFC 4627, section 3).
 pub fn strip_bom(text: &[u8]) -> Result<&[u8], NotUtf8> {
     let (encoding, has_bom) = match text {
         [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => ("UTF-32", true),
@@ -57,10 +59,10 @@ pub fn strip_bom(text: &[u8]) -> Result<&[u8], NotUtf8> {
     Err(NotUtf8 { encoding, is_certain: has_bom && text.contains(&0) })
 }
 
-/// Decodes the content of a text file, without its UTF-8 BOM.
+/// Decodes the content of a text file, and removes its UTF-8 BOM.
 ///
 /// # Errors
-/// [`io::ErrorKind::InvalidData`] if it is not UTF-8, like [`io::read_to_string`].
+/// [`io::ErrorKind::InvalidData`] if the content is not UTF-8, like [`io::read_to_string`].
 pub fn decode_text(mut bytes: Vec<u8>) -> io::Result<String> {
     let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let text = strip_bom(&bytes).map_err(|error| invalid(format!("it is {error}")))?;

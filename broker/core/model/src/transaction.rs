@@ -1,95 +1,113 @@
-//! Transactions of Kafka producers (KIP-98): their part in a batch, and the offsets that they cover.
+//! The transactions of Kafka producers (KIP-98): the role of a batch in one, and the offsets that
+//! they cover.
+//!
+//! A transaction ends in each of its partitions with a *transaction marker*, which commits or
+//! aborts it. An *aborted range* reaches from the first record of an aborted transaction in a
+//! partition to its marker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::{Envelope, Offset, PartitionId, TopicId};
 
-/// What a batch is to the transaction of its [producer](Envelope::producer).
+/// The role of a batch in the transaction of its [producer](Envelope::producer).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TransactionRole {
-    /// Records from the producer.
+    /// The batch holds records that the producer sent.
     Records = 1,
-    /// Records that routers or bindings derived from those. They have no sequence.
+    /// The batch holds records that routers or bindings derived from the producer's. They have no
+    /// sequence numbers.
     Copies = 2,
-    /// The marker of a commit: one offset without a record.
+    /// The batch is the transaction marker of a commit: one offset without a record.
     Commit = 3,
-    /// The marker of an abort.
+    /// The batch is the transaction marker of an abort: one offset without a record.
     Abort = 4,
 }
 
 impl TransactionRole {
-    /// The role whose discriminant is `code`, if there is one.
+    /// Returns the role whose discriminant is `code`, if there is one.
     pub fn from_code(code: u8) -> Option<Self> {
         [Self::Records, Self::Copies, Self::Commit, Self::Abort]
             .into_iter()
             .find(|role| *role as u8 == code)
     }
 
-    /// Whether the batch ends its transaction in the partition.
+    /// Returns whether the batch is a transaction marker, which ends its transaction in the
+    /// partition.
     pub fn is_marker(self) -> bool {
         matches!(self, Self::Commit | Self::Abort)
     }
 }
 
-/// The open and the aborted transactions of each partition. Clones share the unchanged partitions.
+/// The open and the aborted transactions of each partition. Clones share the data of the partitions
+/// that have not changed.
 #[derive(Debug, Clone, Default)]
 pub struct TransactionIndex {
+    /// The partitions that have an open transaction or an aborted range.
     partitions: BTreeMap<PartitionId, Arc<Ranges>>,
+    /// The number of aborted ranges in all partitions.
     aborted_count: usize,
+    /// The number of aborted ranges in each topic that has any.
     aborted_by_topic: BTreeMap<TopicId, usize>,
+    /// How often an aborted range has been removed.
     removed_count: u64,
 }
 
+/// The open transactions and the aborted ranges of one partition.
 #[derive(Debug, Clone, Default)]
 struct Ranges {
-    /// The first offset of each producer's open transaction.
+    /// The first offset of each open transaction, by the ID of its producer.
     open: BTreeMap<u64, Offset>,
-    /// The offsets of abort markers, by producer and first offset.
+    /// The offset of the transaction marker of each aborted range, by its producer's ID and its
+    /// first offset.
     aborted: BTreeMap<(u64, Offset), Offset>,
 }
 
-/// The offsets in which all transactional batches of one producer are aborted.
+/// Identifies an aborted range: the offsets of a partition within which all transactional batches
+/// of one producer are aborted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AbortedRange {
-    /// The partition.
+    /// The partition that holds the aborted records.
     pub partition: PartitionId,
-    /// The producer's ID.
+    /// The ID of the producer whose transaction was aborted.
     pub producer: u64,
-    /// The offset of the transaction's first record.
+    /// The offset of the transaction's first record in the partition.
     pub first: Offset,
 }
 
 impl TransactionIndex {
-    /// The first offset of the partition's oldest open transaction.
+    /// Returns the first offset of the partition's oldest open transaction, if it has one.
     pub fn first_open(&self, partition: PartitionId) -> Option<Offset> {
         self.partitions.get(&partition)?.open.values().min().copied()
     }
 
-    /// The IDs of the producers whose open transactions have records in a partition.
+    /// Iterates over the IDs of the producers whose open transactions have records in `partition`.
     pub fn open_producers(&self, partition: PartitionId) -> impl Iterator<Item = u64> + '_ {
         self.partitions.get(&partition).into_iter().flat_map(|ranges| ranges.open.keys().copied())
     }
 
-    /// Whether a batch has records of an aborted transaction.
+    /// Returns whether the batch with this envelope holds records of an aborted transaction.
     pub fn is_aborted(&self, partition: PartitionId, envelope: &Envelope) -> bool {
         let has_records = envelope.transaction.is_some_and(|role| !role.is_marker());
-        let Some(stamp) = envelope.producer.filter(|_| has_records) else { return false };
+        if !has_records {
+            return false;
+        }
+        let Some(stamp) = envelope.producer else { return false };
         let Some(ranges) = self.partitions.get(&partition) else { return false };
+
+        // Only the producer's latest range that starts at or before the batch can contain it.
         let earlier = (stamp.id, Offset::ZERO)..=(stamp.id, envelope.base_offset);
-        ranges
-            .aborted
-            .range(earlier)
-            .next_back()
-            .is_some_and(|(_, end)| envelope.base_offset < *end)
+        let latest = ranges.aborted.range(earlier).next_back();
+        latest.is_some_and(|(_, marker)| envelope.base_offset < *marker)
     }
 
-    /// Whether a partition has aborted ranges.
+    /// Returns whether `partition` has any aborted range.
     pub fn has_aborted(&self, partition: PartitionId) -> bool {
         self.partitions.get(&partition).is_some_and(|ranges| !ranges.aborted.is_empty())
     }
 
-    /// Sets the first offset of a producer's open transaction. None ends it.
+    /// Records the first offset of a producer's open transaction in `partition`. With `None`, the
+    /// transaction is no longer open there.
     pub fn set_open(&mut self, partition: PartitionId, producer: u64, first: Option<Offset>) {
         self.change(partition, |ranges| match first {
             Some(first) => ranges.open.insert(producer, first),
@@ -97,13 +115,15 @@ impl TransactionIndex {
         });
     }
 
-    /// Sets the offset of the marker that aborted a transaction. None removes the range.
+    /// Adds an aborted range that ends at the transaction marker with the offset `marker`. With
+    /// `None`, it removes the range.
     pub fn set_aborted(&mut self, range: AbortedRange, marker: Option<Offset>) {
         let key = (range.producer, range.first);
         let before = self.change(range.partition, |ranges| match marker {
             Some(marker) => ranges.aborted.insert(key, marker),
             None => ranges.aborted.remove(&key),
         });
+
         self.aborted_count += usize::from(marker.is_some());
         self.aborted_count -= usize::from(before.is_some());
         let count = self.aborted_by_topic.entry(range.partition.topic).or_default();
@@ -114,7 +134,8 @@ impl TransactionIndex {
         self.removed_count += u64::from(marker.is_none());
     }
 
-    /// All aborted ranges in ascending order, each with the offset of its marker.
+    /// Iterates over all aborted ranges in ascending order, each with the offset of its transaction
+    /// marker.
     pub fn aborted(&self) -> impl Iterator<Item = (AbortedRange, Offset)> {
         self.partitions.iter().flat_map(|(&partition, ranges)| {
             ranges.aborted.iter().map(move |(&(producer, first), &marker)| {
@@ -123,26 +144,28 @@ impl TransactionIndex {
         })
     }
 
-    /// The number of aborted ranges.
+    /// Returns the number of aborted ranges in all partitions.
     pub fn aborted_count(&self) -> usize {
         self.aborted_count
     }
 
-    /// The topics that have aborted ranges.
+    /// Iterates over the topics that have aborted ranges.
     pub fn aborted_topics(&self) -> impl Iterator<Item = TopicId> {
         self.aborted_by_topic.keys().copied()
     }
 
-    /// The number of a topic's aborted ranges.
+    /// Returns the number of aborted ranges in the partitions of `topic`.
     pub fn aborted_in(&self, topic: TopicId) -> usize {
         self.aborted_by_topic.get(&topic).copied().unwrap_or(0)
     }
 
-    /// Increases whenever an aborted range is removed.
+    /// Returns a counter that increases whenever an aborted range is removed.
     pub fn removed_count(&self) -> u64 {
         self.removed_count
     }
 
+    /// Applies `change` to the transactions of `partition`, and forgets the partition if none is
+    /// left.
     fn change<T>(&mut self, partition: PartitionId, change: impl FnOnce(&mut Ranges) -> T) -> T {
         let ranges = Arc::make_mut(self.partitions.entry(partition).or_default());
         let changed = change(ranges);

@@ -3,9 +3,10 @@
 //! Each byte has seven bits of the number, starting with the lowest. Its highest bit is set if another byte follows. A number
 //! takes one to ten bytes.
 
+/// The bit of a varint's byte that is set if another byte follows.
 const HAS_MORE: u8 = 0x80;
 
-/// Appends a number.
+/// Appends `number` to `bytes` as a varint.
 #[inline]
 pub fn put(bytes: &mut Vec<u8>, number: impl Into<u64>) {
     let mut rest = number.into();
@@ -16,8 +17,8 @@ pub fn put(bytes: &mut Vec<u8>, number: impl Into<u64>) {
     bytes.push(rest as u8);
 }
 
-/// Reads the number at the start of `bytes`, and advances past it. Returns `None` if it is truncated, has more than ten bytes, or
-/// does not fit into `T`.
+/// Reads the varint at the start of `bytes`, and advances past it. Returns `None` if it is
+/// truncated, has more than ten bytes, or does not fit into `T`.
 #[inline]
 pub fn get<T: TryFrom<u64>>(bytes: &mut &[u8]) -> Option<T> {
     let mut number = 0;

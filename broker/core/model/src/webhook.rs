@@ -5,7 +5,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use crate::{Error, Secret, named_enum};
 
 named_enum! {
-    /// A webhook signature scheme.
+    /// The scheme with which the sender of an incoming webhook signs its requests.
     WebhookScheme {
         /// GitHub: <https://docs.github.com/webhooks/using-webhooks/validating-webhook-deliveries>.
         GitHub = "github",
@@ -27,16 +27,17 @@ named_enum! {
 
 /// The prefix of the secrets of Standard Webhooks, Svix and Stripe.
 const SECRET_PREFIX: &str = "whsec_";
-/// Minimum length of a Standard Webhooks key.
+/// The minimum length of a decoded Standard Webhooks key, in bytes.
 const STANDARD_KEY_BYTES_MIN: usize = 16;
-/// Maximum length of a secret.
+/// The maximum length of a webhook secret, in bytes.
 const SECRET_BYTES_MAX: usize = 1024;
 
 impl WebhookScheme {
-    /// Derives the signing key from a secret, given as the sender displays it.
+    /// Derives the key that verifies signatures from a secret, in the form in which the sender
+    /// displays it.
     ///
     /// # Errors
-    /// [`Error::WebhookSecret`].
+    /// [`Error::WebhookSecret`] if the secret is empty, too long, or not in the scheme's format.
     pub fn key(self, secret: &Secret) -> Result<Secret, Error> {
         let bytes = secret.expose();
         if bytes.is_empty() || bytes.len() > SECRET_BYTES_MAX {

@@ -1,4 +1,8 @@
-//! Relates the name of a protocol's reader, such as a subscription, to the topics that own that name.
+//! Relates the name of a protocol's *reader* to the topics that it may read.
+//!
+//! A reader is a deployment that a gateway creates for a client, such as a Pub/Sub subscription or
+//! a Redis consumer group. Its name is `KIND..NAMESPACE..ID`, in which each part is escaped. A name
+//! that would be too long is truncated, and ends with a hash.
 
 use super::{BYTES_MAX, HASH_BYTES, HASH_MARKER, SEPARATOR, escape};
 use crate::{DeploymentName, TopicName};
@@ -6,31 +10,35 @@ use crate::{DeploymentName, TopicName};
 /// How a protocol names the deployments that read its topics: `KIND..NAMESPACE..ID`.
 #[derive(Debug, Clone, Copy)]
 pub struct ReaderNaming {
-    /// The words for the [kinds](super::ForeignName::Prefixed) of its readers.
+    /// The words that stand for the [kinds](super::ForeignName::Prefixed) of the protocol's readers
+    /// at the start of their names.
     pub kinds: &'static [&'static str],
-    /// The word for the kind of its topics.
+    /// The word at the start of the names of the protocol's topics.
     pub topic_kind: &'static str,
-    /// What the namespace of a reader stands for.
+    /// What the namespace in the name of a reader stands for.
     pub scope: ReaderScope,
 }
 
 /// What the namespace in the name of a reader stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReaderScope {
-    /// A project, whose topics are `TOPIC_KIND..NAMESPACE..ID`.
+    /// The namespace is a project, whose topics are named `TOPIC_KIND..NAMESPACE..ID`.
     Project,
-    /// One topic, which is `TOPIC_KIND..NAMESPACE` or has that plain name.
+    /// The namespace is one topic, which is named `TOPIC_KIND..NAMESPACE` or just like the
+    /// namespace.
     Topic,
 }
 
 impl ReaderNaming {
-    /// The namespace and ID of a name, if it has one of these kinds.
+    /// Returns `NAMESPACE..ID` if `name` starts with one of the protocol's reader kinds, and
+    /// otherwise `None`.
     pub fn strip_kind<'a>(&self, name: &'a DeploymentName) -> Option<&'a str> {
         let (kind, rest) = name.as_str().split_once(SEPARATOR)?;
         self.kinds.contains(&kind).then_some(rest)
     }
 
-    /// Whether a name is that of a reader in the namespace of `topic`.
+    /// Returns whether `name` is the name of one of the protocol's readers in the namespace of
+    /// `topic`.
     pub fn is_in_namespace_of(&self, name: &DeploymentName, topic: &TopicName) -> bool {
         let (Some(rest), Some(namespace)) = (self.strip_kind(name), self.namespace_of(topic))
         else {
@@ -48,7 +56,8 @@ impl ReaderNaming {
         rest.starts_with(&prefix)
     }
 
-    /// For a reader in a project, the topic that has the same ID there.
+    /// Returns the topic that has the same project and ID as the reader `name`. Returns `None` if
+    /// the protocol's namespaces are not projects, or `name` is not one of its readers.
     pub fn topic_beside(&self, name: &DeploymentName) -> Option<TopicName> {
         if self.scope != ReaderScope::Project {
             return None;
@@ -57,7 +66,8 @@ impl ReaderNaming {
         [self.topic_kind, rest].join(SEPARATOR).parse().ok()
     }
 
-    /// The escaped namespace that the readers of a topic have.
+    /// Returns the escaped namespace that the readers of `topic` have in their names, or `None` if
+    /// it cannot have any.
     fn namespace_of(&self, topic: &TopicName) -> Option<String> {
         let prefixed =
             topic.as_str().split_once(SEPARATOR).filter(|(kind, _)| *kind == self.topic_kind);

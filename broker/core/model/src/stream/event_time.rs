@@ -1,4 +1,4 @@
-//! Extracts the event time of a record.
+//! Where a stream module finds the event time of a record, and how it is extracted.
 
 use std::str::FromStr;
 
@@ -10,60 +10,62 @@ use crate::{Pointer, RecordView, Timestamp};
 /// The longest part of an invalid time that an error quotes, in characters.
 const QUOTED_MAX: usize = 64;
 
-/// The source of a record's event time.
+/// Where a stream module finds the event time of a record.
 ///
-/// Text: `none`, `create-time`, `header:NAME`, `json:/POINTER` (into the value), or `upstream`. A header
-/// or JSON value has whole milliseconds since 1970, or a time in RFC 3339.
+/// The text form is `none`, `create-time`, `header:NAME`, `json:/POINTER` or `upstream`. A header
+/// or JSON value holds whole milliseconds since the Unix epoch, or a time in RFC 3339.
 #[derive(Debug, Clone, PartialEq, Eq, Default, SerializeDisplay, DeserializeFromStr, Display)]
 pub enum EventTime {
-    /// Event time and watermark equal the processing time, so no record is late.
+    /// Records have no event time of their own. Event time and watermark equal the processing time,
+    /// so no record is late.
     #[default]
     #[display("none")]
     None,
-    /// The record's create time.
+    /// The event time is the record's create time.
     #[display("create-time")]
     CreateTime,
-    /// The value of the first header of this name.
+    /// The event time is the value of the first header with this name.
     #[display("header:{_0}")]
     Header(String),
-    /// The value at this JSON pointer.
+    /// The event time is at this JSON pointer in the record's value.
     #[display("json:{_0}")]
     Json(Pointer),
-    /// The record's create time, with the watermarks of the stream modules that write the sources.
+    /// The event time is the record's create time, and the watermark comes from the stream modules
+    /// that write the sources.
     #[display("upstream")]
     Upstream,
 }
 
-/// A text that is not an [`EventTime`].
+/// The error for a text that does not name a source of [`EventTime`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid event time {0:?}; use create-time, header:NAME, json:/POINTER, upstream or none")]
 pub struct InvalidEventTime(String);
 
-/// Why a record has no event time.
+/// Why the event time of a record cannot be extracted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NoEventTime {
-    /// The header or the JSON value does not exist.
+    /// The header or JSON value that should hold the event time does not exist.
     #[error("the record has no event time at {0}")]
     Missing(EventTime),
-    /// The record's value cannot be parsed. Has the parser's message.
+    /// The record's value is not JSON. The text is the parser's error message.
     #[error("the record has no event time: its value is not JSON: {0}")]
     NotJson(String),
-    /// The start of the text that was found.
+    /// The header or JSON value is not a time. The text is the start of that value.
     #[error("event time must be whole milliseconds since 1970, or RFC 3339, got {0:?}")]
     Invalid(String),
 }
 
 impl EventTime {
-    /// Whether records have no event time of their own.
+    /// Returns whether records have no event time of their own.
     pub fn is_none(&self) -> bool {
         matches!(self, Self::None)
     }
 
-    /// Returns the event time of a record. `None` for [`EventTime::None`], and for a tombstone if the time
-    /// is in the value.
+    /// Returns the event time of a record. The result is `None` for [`EventTime::None`], and for a
+    /// tombstone if the time is in the value.
     ///
     /// # Errors
-    /// [`NoEventTime`].
+    /// [`NoEventTime`] if the time is missing or invalid.
     #[inline]
     pub fn extract(&self, record: &impl RecordView) -> Result<Option<Timestamp>, NoEventTime> {
         let found = match self {
@@ -78,6 +80,7 @@ impl EventTime {
             },
         };
         let found = found.ok_or_else(|| NoEventTime::Missing(self.clone()))?;
+
         let text = String::from_utf8_lossy(&found);
         match text.parse().ok().map(Timestamp).or_else(|| Timestamp::from_rfc3339(&text)) {
             None => Err(NoEventTime::Invalid(text.chars().take(QUOTED_MAX).collect())),

@@ -1,4 +1,6 @@
-//! A timer that has fired, and its record in the deployment's timers topic.
+//! A timer of a stream module that has fired, and its record in the module's topic `NAME.timers`.
+//!
+//! A *timer* is an entry in the state of one record key, with a due time at which the module is called with it.
 //!
 //! | field of the record | content |
 //! |---|---|
@@ -16,53 +18,66 @@ use bytes::Bytes;
 use super::{Due, Entry, TimeDomain};
 use crate::{EncodedRecord, HeaderRef, Record, RecordParts, Timestamp};
 
+/// The name of the header with the name of the timer's entry.
 const NAME: &str = "timer";
+/// The name of the header with the timer's time domain.
 const CLOCK: &str = "timer-clock";
+/// The name of the header with [`Timer::hops`].
 const HOPS: &str = "timer-hops";
+/// The name of the header with [`Timer::depth`].
 const DEPTH: &str = "timer-depth";
 
-/// An entry whose due time has passed, as passed to `on-timer`.
+/// A state entry whose due time has passed, as the broker passes it to a stream module's
+/// `on-timer`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timer {
     /// The record key that the entry belonged to.
     pub key: Bytes,
-    /// The entry, which has been removed.
+    /// The entry, which has already been removed from the module's state.
     pub entry: Entry,
-    /// The clock of its due time.
+    /// The clock that the due time refers to.
     pub domain: TimeDomain,
-    /// Its due time.
+    /// The time at which the timer was due.
     pub at: Timestamp,
-    /// The hops of the record that began its chain of timers.
+    /// The number of modules that the record which started this chain of timers had passed through.
     pub hops: u8,
-    /// The number of timers before it that each set the next to a time that had already passed.
+    /// The number of timers directly before this one that each set the next to a time that had
+    /// already passed.
     pub depth: u32,
 }
 
-/// A part of a timer's record that is missing or invalid, which only an edit of its dead letter causes.
+/// The error for a timer's record in which the named part is missing or invalid. Only an edit of
+/// the timer's dead letter can cause it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the record is not a timer: `{0}` is missing or invalid")]
 pub struct InvalidTimer(&'static str);
 
 impl Timer {
-    /// The first word of a timer's name. The rest, such as the start of a window, varies.
+    /// Returns the first word of a timer's name, which identifies its kind. The rest of the name
+    /// varies, for example with the start of a window.
     pub fn kind_of(name: &str) -> &str {
         name.split(|letter: char| !letter.is_alphabetic() && !"-_".contains(letter))
             .next()
             .unwrap_or(name)
     }
 
-    /// Its due time.
+    /// Returns the timer's due time together with its clock.
     pub fn due(&self) -> Due {
         Due { domain: self.domain, at: self.at, is_timer: true }
     }
 
-    /// Encodes the timer, with its value.
+    /// Encodes the timer as a record of the timers topic, including its value.
     pub fn encode(&self) -> EncodedRecord {
-        let numbers = [(HOPS, self.hops.into()), (DEPTH, self.depth)]
-            .map(|(name, number)| (number > 0).then(|| (name, number.to_string())));
-        let headers = [(NAME, self.entry.name.as_str()), (CLOCK, self.domain.as_str())]
-            .into_iter()
-            .chain(numbers.iter().flatten().map(|(name, number)| (*name, number.as_str())));
+        let hops = (self.hops > 0).then(|| self.hops.to_string());
+        let depth = (self.depth > 0).then(|| self.depth.to_string());
+        let headers = [
+            Some((NAME, self.entry.name.as_str())),
+            Some((CLOCK, self.domain.as_str())),
+            hops.as_deref().map(|hops| (HOPS, hops)),
+            depth.as_deref().map(|depth| (DEPTH, depth)),
+        ];
+        let headers = headers.into_iter().flatten();
+
         EncodedRecord::new(&RecordParts {
             key: Some(&self.key),
             value: Some(&self.entry.value),
@@ -72,7 +87,8 @@ impl Timer {
     }
 }
 
-/// A record without a value gives an empty one.
+/// Decodes a record of the timers topic. If the record has no value, the timer's entry gets an
+/// empty one.
 impl TryFrom<&Record> for Timer {
     type Error = InvalidTimer;
 
@@ -89,6 +105,8 @@ impl TryFrom<&Record> for Timer {
     }
 }
 
+/// Parses the header `name` of a timer's record. Returns `None` if it is missing, and an error if
+/// it is invalid.
 fn parse_header<T: FromStr>(
     record: &Record,
     name: &'static str,
