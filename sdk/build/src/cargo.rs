@@ -1,4 +1,7 @@
-//! Runs cargo on a module's crate.
+//! Runs Cargo on the crate of a Rust module, and runs a project's own build command.
+//!
+//! The *target directory* is shared by all projects. An *input* is a path that the result of a
+//! build depends on; inputs are reported to the caller, so that it can watch them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,8 +13,9 @@ use sha2::{Digest, Sha256};
 use crate::toolchain::{TARGET, Toolchain};
 use crate::{Error, Options, process};
 
-/// Optimize for speed: parsing JSON then takes a third less time than in the smallest module. These
-/// settings override the project's, which needs no profile.
+/// The environment variables that set Cargo's release profile for modules. They optimize for speed:
+/// parsing JSON then takes a third less time than in the smallest module. They override the
+/// project's own profile, so a project needs none.
 const PROFILE: [(&str, &str); 7] = [
     ("CARGO_PROFILE_RELEASE_OPT_LEVEL", "3"),
     ("CARGO_PROFILE_RELEASE_LTO", "fat"),
@@ -22,21 +26,27 @@ const PROFILE: [(&str, &str); 7] = [
     ("CARGO_INCREMENTAL", "0"),
 ];
 
-/// The crate of a module.
+/// The Rust crate of a module.
 #[derive(Debug)]
 pub(crate) struct Crate {
+    /// The canonical path of the crate's directory.
     pub(crate) dir: PathBuf,
+    /// The path of the crate's `Cargo.toml`.
     manifest: PathBuf,
+    /// The name of the crate's package.
     name: String,
 }
 
 impl Crate {
+    /// Reads the `Cargo.toml` in `dir`. Returns [`Error::NotModule`] if it is missing, invalid, or
+    /// does not define a package.
     pub(crate) fn find(dir: &Path) -> Result<Self, Error> {
         let found = dir.canonicalize().ok().filter(|dir| dir.join("Cargo.toml").is_file());
         let dir = found.ok_or_else(|| {
             let what = "has no Cargo.toml; specify a module directory, set `entry` in logmill.toml for Python, TypeScript or JavaScript, or create a project with `logmill module new`";
             Error::not_module(dir, what)
         })?;
+
         let manifest = dir.join("Cargo.toml");
         let text = fs::read_to_string(&manifest)
             .map_err(|error| Error::io("failed to read", &manifest, error))?;
@@ -44,6 +54,7 @@ impl Crate {
             let what = format!("is not a manifest: {}", error.to_string().trim());
             Error::not_module(&manifest, what)
         })?;
+
         let name = parsed
             .get("package")
             .and_then(|package| package.get("name"))
@@ -55,15 +66,16 @@ impl Crate {
         Ok(Self { name: name.to_owned(), dir, manifest })
     }
 
-    /// The file name of its component, which differs between directories.
+    /// Returns the file name for the crate's component. It includes a hash of the directory, so
+    /// that crates with the same name do not collide.
     pub(crate) fn component_name(&self) -> String {
         let hash = Sha256::digest(self.dir.as_os_str().as_encoded_bytes());
         format!("{}-{hash:.8x}.wasm", self.name)
     }
 }
 
-/// The workspace of a crate, and the names of all its local crates: members and path dependencies.
-/// Reports their directories as inputs.
+/// Returns the root of the crate's workspace, and the names of all of its local crates: members and
+/// path dependencies. Also reports their directories as inputs.
 pub(crate) fn own_crates(
     crate_: &Crate,
     options: &Options<'_>,
@@ -82,6 +94,7 @@ pub(crate) fn own_crates(
     }
     let metadata: Metadata =
         serde_json::from_slice(&output.stdout).map_err(|error| failed(error.to_string()))?;
+
     options.input(metadata.workspace_root.join("Cargo.toml").as_std_path());
     let mut names = BTreeSet::new();
     for package in metadata.packages.iter().filter(|package| package.source.is_none()) {
@@ -93,7 +106,8 @@ pub(crate) fn own_crates(
     Ok((metadata.workspace_root.into(), names))
 }
 
-/// Removes the build results of crates with these names, of any project.
+/// Removes the build results of the crates with these names from the target directory, whichever
+/// project they came from.
 pub(crate) fn clean(
     crate_: &Crate,
     names: &BTreeSet<String>,
@@ -113,6 +127,7 @@ pub(crate) fn clean(
     Err(Error::Compile { dir: crate_.dir.clone(), output: result.output })
 }
 
+/// Converts a failure to start Cargo. A missing program becomes [`Error::NoCargo`].
 fn run_error(error: std::io::Error) -> Error {
     match error.kind() {
         std::io::ErrorKind::NotFound => Error::NoCargo,
@@ -120,7 +135,8 @@ fn run_error(error: std::io::Error) -> Error {
     }
 }
 
-/// Builds one or more crates of a workspace, and returns the path of each one's library.
+/// Builds one or more crates of a workspace for WebAssembly, and returns the path of each one's
+/// library. `crates` must not be empty.
 pub(crate) fn build(
     crates: &[Crate],
     toolchain: &Toolchain,
@@ -173,7 +189,7 @@ pub(crate) fn build(
     Ok(libraries)
 }
 
-/// Runs a project's own build command.
+/// Runs `text`, the `build` command of the module named `module`, with `sh -c` in `dir`.
 pub(crate) fn run_build_command(
     module: &str,
     text: &str,

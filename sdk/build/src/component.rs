@@ -1,4 +1,7 @@
-//! Builds a project into a component.
+//! The entry points for building modules into WebAssembly components.
+//!
+//! A module's *world* is its kind: consumer, router or filter. A module with an `entry` is written
+//! in Python, TypeScript or JavaScript.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -12,38 +15,39 @@ use crate::own_crates::BuiltFrom;
 use crate::project::{Module, Source};
 use crate::{Error, Options, cargo, package, target_dir, toolchain};
 
-/// The WIT package of modules, followed by the interface.
+/// The prefix of the names of the WIT interfaces that modules export.
 const PACKAGE: &str = "logmill:module/";
 
-/// A component that was built.
+/// A WebAssembly component that a build has produced or read.
 #[derive(derive_more::Debug, Clone, PartialEq, Eq)]
 pub struct Built {
-    /// The file. Another build may replace or remove it at any time, so use `content` instead of reading it.
+    /// The file that holds the component. Another build may replace or remove it at any time, so
+    /// use `content` instead of reading it.
     pub path: PathBuf,
-    /// The component.
+    /// The bytes of the component.
     #[debug(skip)]
     pub content: Vec<u8>,
-    /// Its size.
+    /// The size of the component, in bytes.
     pub bytes: u64,
-    /// SHA-256 of it, in hex.
+    /// The SHA-256 of the component, in hexadecimal.
     pub digest: String,
-    /// The worlds that it exports. Empty if it is not a component of this package; then the broker
-    /// reports why.
+    /// The module worlds that the component exports. It is empty if the file is not a Logmill
+    /// module; the broker then reports why.
     pub worlds: Vec<World>,
 }
 
 impl Built {
     fn new(path: PathBuf, content: Vec<u8>) -> Self {
         let bytes = content.len() as u64;
-        let worlds = worlds(&content);
+        let worlds = exported_worlds(&content);
         let digest = digest_bytes(&content);
         Self { path, content, bytes, digest, worlds }
     }
 
-    /// Checks that it can be the component of a module, for modules that share one build.
+    /// Checks that this component can serve as `module`. Use it for modules that share one build.
     ///
     /// # Errors
-    /// [`Error::OtherWorld`] if the project file names another world.
+    /// [`Error::OtherWorld`] if the project file names a world that the component does not export.
     pub fn check_world(&self, module: &Module) -> Result<(), Error> {
         match module.world {
             Some(world) if !self.worlds.is_empty() && !self.worlds.contains(&world) => {
@@ -58,8 +62,9 @@ impl Built {
 /// Builds a module of a project, in any language.
 ///
 /// # Errors
-/// As [`build`] and [`install_dependencies`]; [`Error::Builder`]; [`Error::BuildCommand`];
-/// [`Error::OtherWorld`] if the project file names another world.
+/// The errors of [`build`] and [`install_dependencies`]; [`Error::Builder`] or
+/// [`Error::BuildCommand`] if the build fails; and [`Error::OtherWorld`] if the project file names
+/// a world that the component does not export.
 pub fn build_module(module: &Module, options: &Options<'_>) -> Result<Built, Error> {
     let built = match &module.source {
         Source::Cargo => build(&module.dir, options)?,
@@ -112,13 +117,16 @@ pub fn build(dir: &Path, options: &Options<'_>) -> Result<Built, Error> {
     Ok(built.remove(0))
 }
 
-/// Builds several Rust crates of one Cargo workspace, and returns their components in the same order.
+/// Builds several Rust crates of one Cargo workspace, and returns their components in the same
+/// order.
 ///
-/// One run of Cargo compiles them in parallel. Cargo unifies the features of their dependencies, so a
-/// component may differ from the one that [`build`] returns. Unlike there, each crate must declare `cdylib` as its only type.
+/// One run of Cargo compiles them in parallel. Cargo unifies the features of their dependencies, so
+/// a component may differ from the one that [`build`] returns. If there are several crates, each
+/// must declare `cdylib` as its only crate type.
 ///
 /// # Errors
-/// As [`build`]; [`Error::Compile`] if a crate is not in the workspace of the first one.
+/// The errors of [`build`], and [`Error::Compile`] if a crate is not in the workspace of the first
+/// one.
 pub fn build_all(dirs: &[impl AsRef<Path>], options: &Options<'_>) -> Result<Vec<Built>, Error> {
     let mut crates = Vec::new();
     for dir in dirs {
@@ -161,6 +169,8 @@ fn store_component(
     Ok(built)
 }
 
+/// Wraps the core WebAssembly module in the file `library` as a component. `dir` is the crate's
+/// directory, for the error message.
 fn encode(library: &Path, dir: &Path) -> Result<Vec<u8>, Error> {
     let bytes = fs::read(library).map_err(|error| Error::io("failed to read", library, error))?;
     let encoded = ComponentEncoder::default()
@@ -172,7 +182,8 @@ fn encode(library: &Path, dir: &Path) -> Result<Vec<u8>, Error> {
     })
 }
 
-/// Replaces the file atomically, so that readers get the old or the new one.
+/// Writes a file atomically, so that readers get either the old or the new content. Creates its
+/// directory if necessary.
 pub(crate) fn write(path: &Path, content: &[u8]) -> Result<(), Error> {
     let failed = |error| Error::io("failed to write", path, error);
     let directory = path.parent().unwrap_or_else(|| Path::new("."));
@@ -186,22 +197,26 @@ pub(crate) fn write(path: &Path, content: &[u8]) -> Result<(), Error> {
     Ok(())
 }
 
+/// Reads an existing component from a file.
 pub(crate) fn read(path: &Path) -> Result<Built, Error> {
     let bytes = fs::read(path).map_err(|error| Error::io("failed to read", path, error))?;
     Ok(Built::new(path.to_owned(), bytes))
 }
 
-fn worlds(component: &[u8]) -> Vec<World> {
+/// Returns the module worlds that a component exports. The result is empty if the bytes are not a component.
+fn exported_worlds(component: &[u8]) -> Vec<World> {
     let Ok(DecodedWasm::Component(resolve, world)) = wit_component::decode(component) else {
         return Vec::new();
     };
     let exports = &resolve.worlds[world].exports;
-    let exported: Vec<String> = exports.keys().map(|key| resolve.name_world_key(key)).collect();
-    let exports = |world: &World| {
-        exported.iter().any(|name| {
+    let export_names: Vec<String> = exports.keys().map(|key| resolve.name_world_key(key)).collect();
+
+    // The name of an export is `logmill:module/INTERFACE@VERSION`.
+    let is_exported = |world: &World| {
+        export_names.iter().any(|name| {
             let interface = name.strip_prefix(PACKAGE).and_then(|rest| rest.split('@').next());
             interface == Some(world.as_str())
         })
     };
-    World::MODULE_WORLDS.into_iter().filter(exports).collect()
+    World::MODULE_WORLDS.into_iter().filter(is_exported).collect()
 }

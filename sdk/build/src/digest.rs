@@ -7,21 +7,23 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
 
-/// The digest of each file; `None` if it is missing.
+/// The digest of each file, by its path. `None` stands for a file that is missing or unreadable.
 pub(crate) type Digests = BTreeMap<PathBuf, Option<String>>;
 
-/// SHA-256 of a file, or of the names in a directory, in hex; `None` if it cannot be read.
+/// Returns the SHA-256 of a file's content, or of the names in a directory, in hexadecimal. Returns
+/// `None` if the path cannot be read.
 pub(crate) fn digest(file: &Path) -> Option<String> {
     let bytes = if file.is_dir() { listing(file) } else { fs::read(file) };
     Some(digest_bytes(&bytes.ok()?))
 }
 
-/// SHA-256, in hex.
+/// Returns the SHA-256 of `bytes`, in hexadecimal.
 pub(crate) fn digest_bytes(bytes: &[u8]) -> String {
     format!("{:x}", Sha256::digest(bytes))
 }
 
-/// The sorted names in a directory, without those that editors and Python create beside source files.
+/// Returns the sorted names in a directory, joined by slashes. It omits hidden files and
+/// `__pycache__`, which editors and Python create next to source files.
 fn listing(dir: &Path) -> io::Result<Vec<u8>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -34,7 +36,8 @@ fn listing(dir: &Path) -> io::Result<Vec<u8>> {
     Ok(names.join(&b'/'))
 }
 
-/// The digests of files, by their paths as given. Relative ones are in `dir`.
+/// Returns the digests of these files, keyed by their paths as given. Relative paths are resolved
+/// against `dir`.
 pub(crate) fn digests(dir: &Path, files: impl IntoIterator<Item = impl AsRef<Path>>) -> Digests {
     files.into_iter().map(|file| (file.as_ref().to_owned(), digest(&dir.join(file)))).collect()
 }

@@ -1,4 +1,7 @@
-//! The `entry` of a module that is written in Python, TypeScript or JavaScript.
+//! The key `entry` of a module that is written in Python, TypeScript or JavaScript.
+//!
+//! The *package* of such a module is the nearest directory at or above its source file that has a
+//! *manifest*: `pyproject.toml` or `package.json`.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -15,18 +18,21 @@ pub struct EntryPoint {
     pub(crate) ecosystem: Ecosystem,
 }
 
-/// The interpreter and the package manager of a language.
+/// The language environment of an entry point, which determines its interpreter and its package
+/// manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ecosystem {
+    /// Python, with pip and a virtual environment.
     Python,
+    /// TypeScript or JavaScript, with Node.js and npm.
     Node,
 }
 
-/// Why a text is not an [`EntryPoint`].
+/// Why a text is not a valid [`EntryPoint`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidEntryPoint {
-    /// The extension is not that of a supported language.
+    /// The file's extension does not belong to a supported language.
     #[error(
         "the file of `entry` must end in .py, .ts, .mts, .js or .mjs; a Rust module needs no `entry`"
     )]
@@ -37,7 +43,7 @@ pub enum InvalidEntryPoint {
 }
 
 impl Ecosystem {
-    /// The file that marks the root of a package.
+    /// Returns the file name of the manifest that identifies the root of a package.
     pub(crate) fn manifest(self) -> &'static str {
         match self {
             Self::Python => "pyproject.toml",
@@ -47,8 +53,9 @@ impl Ecosystem {
 }
 
 impl EntryPoint {
-    /// The package root, and this entry point relative to it. The root is the canonical path of the nearest
-    /// directory at or above the file that has a manifest. `dir` is the module's directory.
+    /// Finds the package of this entry point, whose path is relative to the module's directory
+    /// `dir`. Returns the canonical path of the package's root, and the entry point relative to
+    /// that root.
     pub(crate) fn locate(&self, dir: &Path) -> Result<(PathBuf, Self), Error> {
         let file = std::path::absolute(dir.join(&self.file))
             .map_err(|error| Error::io("cannot find", &self.file, error))?;
@@ -57,6 +64,7 @@ impl EntryPoint {
             let what = "does not exist or is not a file; correct `entry` in logmill.toml";
             return Err(Error::not_module(&file, what));
         };
+
         let manifest = self.ecosystem.manifest();
         let Some(root) = parent.ancestors().find(|dir| dir.join(manifest).is_file()) else {
             let what = format!(
@@ -68,6 +76,7 @@ impl EntryPoint {
         Ok((root.to_owned(), Self { file, ..self.clone() }))
     }
 
+    /// Returns the path of the source file, without the name of a class or export.
     pub(crate) fn file(&self) -> &Path {
         &self.file
     }
@@ -95,7 +104,10 @@ impl FromStr for EntryPoint {
 impl fmt::Display for EntryPoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.file.display())?;
-        self.name.as_ref().map_or(Ok(()), |name| write!(f, ":{name}"))
+        match &self.name {
+            Some(name) => write!(f, ":{name}"),
+            None => Ok(()),
+        }
     }
 }
 

@@ -1,10 +1,13 @@
-//! Keeps a project's own crates correct in the target directory that all projects share.
+//! Keeps a project's *own crates* (its workspace members and path dependencies) correct in the
+//! target directory that all projects share.
 //!
-//! Cargo identifies crates by their names and positions in their workspace, and treats results that
-//! are newer than their sources as fresh. So it would use the library of another copy of a project,
-//! or an outdated one after an older file was restored. Therefore a file records what the own
-//! crates were built from. **If it doesn't prove that a result is current, the result is removed
-//! before cargo runs.** Dependencies from registries and std stay.
+//! Cargo identifies crates by their names and their positions in their workspace, and treats
+//! results that are newer than their sources as fresh. So it would use the library of another copy
+//! of a project, or an outdated one after an older file was restored.
+//!
+//! Therefore a file records what the own crates were built from. **Unless that file proves that a
+//! result is current, the result is removed before Cargo runs.** Dependencies from registries and
+//! the standard library stay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,22 +19,25 @@ use crate::cargo::Crate;
 use crate::digest::digest;
 use crate::{Error, Options, cargo, target_dir};
 
-/// In the target directory. Exists only while all own crates there are proven current.
+/// The name of the file in the target directory that stores a [`BuiltFrom`]. It exists only while
+/// the own crates that it lists are proven to be current.
 const FILE: &str = "built-from.json";
 
-/// The sources of the own crates in the target directory.
+/// A record of the sources from which the own crates in the target directory were built.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BuiltFrom {
+    /// The root directory of the Cargo workspace that was built last.
     workspace: PathBuf,
-    /// The names of its crates, including path dependencies.
+    /// The names of the workspace's crates, including path dependencies.
     crates: BTreeSet<String>,
-    /// The digest of each source file.
+    /// The SHA-256 of each source file, by its path.
     files: BTreeMap<PathBuf, String>,
 }
 
 impl BuiltFrom {
-    /// Removes the project's own crates from the target directory, unless they were built from the
-    /// current files, or cargo sees which files are newer.
+    /// Prepares the target directory for building `crate_`, and returns the record to
+    /// [`save`](Self::save) afterward. It removes the results of the project's own crates, unless
+    /// they were built from the current files or Cargo will notice the changes by itself.
     pub(crate) fn check(
         crate_: &Crate,
         target_dir: &Path,
@@ -44,19 +50,22 @@ impl BuiltFrom {
                 && recorded.crates.is_superset(&crates)
                 && recorded.is_current(&path)
         });
-        // A failed build leaves crates of unknown state.
+        // The record is removed until the build succeeds, since a failed build leaves the crates in
+        // an unknown state.
         if path.exists() {
             fs::remove_file(&path).map_err(|error| Error::io("failed to remove", &path, error))?;
         }
         if let Some(recorded) = recorded {
             return Ok(recorded);
         }
+
         target_dir::limit_artifacts(target_dir, target_dir::ARTIFACT_BYTES_MAX)?;
         cargo::clean(crate_, &crates, target_dir, options)?;
         Ok(Self { workspace, crates, files: BTreeMap::new() })
     }
 
-    /// Records the sources of these libraries as well. If that fails, the next build starts from scratch.
+    /// Adds the sources of these newly built libraries to the record, and writes it to the target
+    /// directory. If that fails, the next build rebuilds the own crates.
     pub(crate) fn save(mut self, libraries: &[PathBuf], target_dir: &Path) {
         for library in libraries {
             let Ok(sources) = fs::read_to_string(library.with_extension("d")) else { return };
@@ -76,19 +85,21 @@ impl BuiltFrom {
         serde_json::from_slice(&fs::read(path).ok()?).ok()
     }
 
-    /// Whether each file is unchanged, or was changed after this record: cargo notices that, and
-    /// removed files too.
+    /// Returns whether Cargo will build correctly from the recorded state: each source is
+    /// unchanged, removed, or newer than the record's file at `path`. Cargo notices the last two by
+    /// itself.
     fn is_current(&self, path: &Path) -> bool {
-        let changed =
+        let modified =
             |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
-        let written = changed(path);
+        let recorded_at = modified(path);
         self.files.iter().all(|(file, recorded)| {
-            digest(file).is_none_or(|actual| actual == *recorded) || changed(file) > written
+            digest(file).is_none_or(|actual| actual == *recorded) || modified(file) > recorded_at
         })
     }
 }
 
-/// Parses the sources that cargo lists for a library, as `library: file file` with escaped spaces.
+/// Parses the source paths from the dependency file that Cargo writes next to a library. Its format
+/// is `library: file file`, with spaces in paths escaped.
 fn sources_of(text: &str) -> Vec<PathBuf> {
     let Some((_, files)) = text.trim_end().split_once(": ") else { return Vec::new() };
     let files = files.replace("\\ ", "\0");

@@ -1,9 +1,12 @@
 //! Builds modules in Python, TypeScript and JavaScript.
 //!
-//! The SDK of each language has a *builder*, which turns an entry point into a component and lists the paths that the
-//! result depends on. This module installs the builder and the other dependencies into the package, runs it, and caches
-//! its result. **If nothing has changed, no process is started.** Builds of one package wait for each other, since
-//! they share its installation; those of different packages don't.
+//! A *package* is a directory with a `pyproject.toml` or `package.json`, and an *entry point* is
+//! the source file of a module in it. The SDK of each language has a *builder*, which turns an
+//! entry point into a component and lists the paths that the result depends on.
+//!
+//! This file installs the builder and the other dependencies into the package, runs the builder,
+//! and caches its result. **If nothing has changed, no process is started.** Builds of one package
+//! wait for each other, since they share its installation; builds of different packages do not.
 
 mod cache;
 mod install;
@@ -21,46 +24,53 @@ use crate::{Built, EntryPoint, Error, Options, process};
 use cache::{CachedBuild, FileTime};
 use install::Reason;
 
-/// Names the directory in which a builder keeps its *bases*: interpreters with a package's dependencies, which take long to build. A
-/// component is a base followed by a section with the package's own source.
+/// The environment variable that tells a builder where to cache its *bases*: interpreters with a
+/// package's dependencies, which take long to build. A component is a base followed by a section
+/// with the package's own source.
 const BASE_DIR_VARIABLE: &str = "LOGMILL_BASE_DIR";
 
-/// The installed dependencies of a package. Paths are relative to the package root.
+/// The installed dependencies of a package: a virtual environment or `node_modules`. Paths are
+/// relative to the package's root, unless they are absolute.
 trait Environment {
-    /// The directory that holds it.
+    /// Returns the directory that holds the installation.
     fn dir(&self) -> &'static str;
-    /// The files that declare the dependencies, including those of local dependencies.
+    /// Returns the files that declare the dependencies, including the manifests of local
+    /// dependencies.
     fn manifests(&self) -> Vec<PathBuf>;
-    /// The lock files that the package may have. An installation may write them.
+    /// Returns the names of the lock files that the package may have. An installation may write
+    /// them.
     fn lock_files(&self) -> &'static [&'static str];
-    /// The files in which the package manager records what is installed.
+    /// Returns the files in which the package manager records what is installed.
     fn records(&self) -> Vec<PathBuf>;
-    /// The absolute paths that an installation is tied to.
+    /// Returns the absolute paths that an installation is tied to. It must be replaced if they
+    /// change.
     fn location(&self) -> Vec<PathBuf>;
-    /// Whether the program that starts the builder exists.
+    /// Returns whether the program that starts the builder exists.
     fn is_usable(&self) -> bool;
-    /// Checks the interpreter, and returns the command that installs the dependencies. It may first replace the
-    /// directory.
+    /// Checks the interpreter, and returns the command that installs the dependencies. It may first
+    /// replace the installation's directory.
     fn prepare(&self, reason: Reason, options: &Options<'_>) -> Result<Command, Error>;
-    /// The builder, without arguments.
+    /// Returns the command that runs the builder, without the arguments for a particular build.
     fn builder(&self, options: &Options<'_>) -> Result<Command, Error>;
 }
 
-/// A locked package whose dependencies are installed.
+/// A package whose dependencies are installed, and that is locked against other builds.
 struct Package {
     root: PathBuf,
-    /// Relative to the root.
+    /// The entry point to build, relative to the package's root.
     entry: EntryPoint,
     environment: Box<dyn Environment>,
     _lock: BuildLock,
 }
 
-/// Installs the dependencies of the package that contains an entry point.
+/// Installs the dependencies of the package that contains an entry point, unless they are current.
+/// `dir` is the module's directory.
 pub(crate) fn install(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Result<(), Error> {
     Package::open(dir, entry, options).map(drop)
 }
 
-/// Builds an entry point, unless the cache has its component.
+/// Builds an entry point into a component, unless the cache has a current one. `dir` is the
+/// module's directory.
 pub(crate) fn build(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Result<Built, Error> {
     let package = Package::open(dir, entry, options)?;
     let Package { root, entry, environment, .. } = &package;
@@ -69,7 +79,9 @@ pub(crate) fn build(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Re
     dependencies.extend(digests(root, environment.records()));
     let cache_dir = target_dir::choose(root, options)?.join(target_dir::PACKAGES);
     let cached = CachedBuild::new(&cache_dir, root, entry, dependencies)?;
-    // Only a package manager is expected to change the installation.
+
+    // Files of the installation are not reported as inputs, since only a package manager is
+    // expected to change them.
     let installation = root.join(environment.dir());
     let report = |inputs: &Digests| {
         for input in inputs.keys().filter(|input| !input.starts_with(&installation)) {
@@ -82,16 +94,19 @@ pub(crate) fn build(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Re
     }
 
     let mut builder = environment.builder(options)?;
-    // Preferably on the file system of the sources, whose clock may differ from this machine's.
+    // The start time comes from the file system of the sources if possible, since its clock may
+    // differ from this machine's.
     let started = FileTime::now(&installation)
         .or_else(|_| FileTime::now(&cache_dir))
         .map_err(|error| Error::io("failed to write to", &cache_dir, error))?;
+
     let outputs = cached.outputs();
     builder.arg(entry.to_string());
     builder.arg("--out").arg(&outputs.component).arg("--inputs").arg(&outputs.inputs);
     builder.env(BASE_DIR_VARIABLE, &cache_dir);
     let finished = process::run(&mut builder, options, |_| ())
         .map_err(|error| Error::io("failed to run", builder.get_program(), error))?;
+
     let inputs = cached.read_inputs(&outputs, started);
     if let Ok(inputs) = &inputs {
         report(&inputs.digests);
@@ -106,11 +121,14 @@ pub(crate) fn build(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Re
 }
 
 impl Package {
+    /// Finds and locks the package of an entry point, and brings its installed dependencies up to
+    /// date.
     fn open(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Result<Self, Error> {
         options.input(&dir.join(entry.file()));
         let (root, entry) = entry.locate(dir)?;
         options.input_tree(&root);
         let lock = BuildLock::on_directory(&root, options)?;
+
         let manifest = root.join(entry.ecosystem.manifest());
         let text = std::fs::read(&manifest)
             .and_then(logmill_model::decode_text)
@@ -119,6 +137,7 @@ impl Package {
             Ecosystem::Python => Box::new(python::VirtualEnvironment::new(&root, &text)?),
             Ecosystem::Node => Box::new(node::NodeModules::new(&root, &text)?),
         };
+
         for manifest in environment.manifests() {
             options.input_tree(&root.join(manifest));
         }
@@ -127,7 +146,8 @@ impl Package {
     }
 }
 
-/// A command that runs in the package root.
+/// Returns a command for `program` that runs in the package's `root`, with the `PATH` of the
+/// options.
 fn command(program: impl AsRef<Path>, root: &Path, options: &Options<'_>) -> Command {
     let mut command = process::command(program.as_ref());
     command.current_dir(root);

@@ -1,4 +1,5 @@
-//! Runs tools in a clean environment, forwards their output and keeps its tail.
+//! Runs build tools in a clean environment, forwards their output as progress, and keeps the end of
+//! it for error messages.
 
 use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader, Read};
@@ -7,13 +8,14 @@ use std::{env, thread};
 
 use crate::Options;
 
-/// Maximum output in an error, in bytes.
+/// The maximum size of a tool's output that is kept for an error message, in bytes.
 const OUTPUT_BYTES_MAX: usize = 64 * 1024;
-/// Maximum length of a line, in bytes.
+/// The maximum length of a line of a tool's output, in bytes. A longer line is split.
 const LINE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Cargo's user settings. Other `CARGO_…` variables belong to a cargo that may run this code, or
-/// would change the result.
+/// The prefixes of the `CARGO…` environment variables that tools inherit, because they are the
+/// user's settings. The other ones belong to a Cargo that may be running this code, or would change
+/// the result.
 const KEPT: [&str; 7] = [
     "CARGO_HOME",
     "CARGO_BUILD_JOBS",
@@ -23,6 +25,8 @@ const KEPT: [&str; 7] = [
     "CARGO_SOURCE_",
     "CARGO_TERM_",
 ];
+/// The environment variables that tools do not inherit, because they may come from a Cargo that is
+/// running this code, and would change the result.
 const DROPPED: [&str; 12] = [
     "RUSTC",
     "RUSTC_WRAPPER",
@@ -38,6 +42,7 @@ const DROPPED: [&str; 12] = [
     "LD_LIBRARY_PATH",
 ];
 
+/// Returns whether tools inherit the environment variable with this name.
 fn is_kept(variable: &str) -> bool {
     if variable.starts_with("CARGO") {
         return KEPT.iter().any(|kept| variable.starts_with(kept));
@@ -45,7 +50,8 @@ fn is_kept(variable: &str) -> bool {
     !DROPPED.contains(&variable)
 }
 
-/// A command without the variables of a cargo that may run this code.
+/// Returns a command for `program` without stdin, and without the environment variables of a Cargo
+/// that may be running this code.
 pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (variable, _) in env::vars_os() {
@@ -57,10 +63,11 @@ pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// The result of a command.
+/// The result of a command that has exited.
 pub(crate) struct Finished {
     pub(crate) success: bool,
-    /// The end of its stderr; from [`run_merged`], of both outputs.
+    /// The last lines of the command's stderr, without progress messages. [`run_merged`] includes
+    /// stdout too.
     pub(crate) output: String,
 }
 
@@ -87,11 +94,13 @@ pub(crate) fn run(
     Ok(Finished { success: child.wait()?.success(), output })
 }
 
-/// Like [`run`], for a tool that explains its failures on stdout as well.
+/// Runs a command to completion, and treats its stdout like its stderr. Use it for a tool that
+/// explains its failures on both.
 pub(crate) fn run_merged(mut command: Command, options: &Options<'_>) -> io::Result<Finished> {
     let (reader, writer) = io::pipe()?;
     let mut child = command.stdout(writer.try_clone()?).stderr(writer).spawn()?;
-    // It holds the pipe open.
+    // The command still holds the pipe's write end, which would keep the reader from seeing the end
+    // of the output.
     drop(command);
     let mut output = String::new();
     read_lines(Some(reader), &mut |line| {
@@ -102,8 +111,8 @@ pub(crate) fn run_merged(mut command: Command, options: &Options<'_>) -> io::Res
     Ok(Finished { success: child.wait()?.success(), output })
 }
 
-/// Calls `take` for each line. A broken pipe counts as closed, since the exit status reports
-/// errors.
+/// Calls `take` for each line from `pipe`. A read error counts as the end, since the tool's exit
+/// status reports failures.
 fn read_lines(pipe: Option<impl Read>, take: &mut impl FnMut(&str)) {
     let Some(pipe) = pipe else { return };
     let mut pipe = BufReader::new(pipe);
@@ -115,7 +124,8 @@ fn read_lines(pipe: Option<impl Read>, take: &mut impl FnMut(&str)) {
     }
 }
 
-/// Appends a line unless it is a progress message, and removes the oldest lines above the limit.
+/// Appends a line to `output` unless it is one of Cargo's progress messages. Removes the oldest
+/// lines beyond [`OUTPUT_BYTES_MAX`].
 fn push_line(output: &mut String, line: &str) {
     const PROGRESS: [&str; 8] = [
         "Compiling",
@@ -132,6 +142,7 @@ fn push_line(output: &mut String, line: &str) {
     }
     output.push_str(line);
     output.push('\n');
+
     let excess = output.len().saturating_sub(OUTPUT_BYTES_MAX);
     if excess > 0 {
         let kept = output.bytes().skip(excess - 1).position(|byte| byte == b'\n');

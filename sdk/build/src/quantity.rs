@@ -2,13 +2,13 @@
 
 use bytesize::ByteSize;
 
-/// A text that is not a duration or a size.
+/// The error for a text that is not a valid duration or size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidQuantity {
-    /// A duration was expected.
+    /// This text is not a valid duration.
     #[error("invalid duration {0:?}; expected a number and ms, s, m, h or d, as in 1s")]
     Duration(String),
-    /// A size was expected.
+    /// This text is not a valid size.
     #[error("invalid size {0:?}; expected a number and KiB, MiB or GiB, as in 64MiB")]
     Size(String),
 }

@@ -1,4 +1,5 @@
-//! The shared target directory, in which Rust modules are built one at a time.
+//! The target directory that the builds of all projects share: where it is, how its size is
+//! limited, and the locks that serialize builds.
 
 use std::env;
 use std::fs::{self, File};
@@ -11,19 +12,23 @@ use rustix::io::{FdFlags, fcntl_setfd};
 use crate::toolchain::TARGET;
 use crate::{Error, Options};
 
-/// The subdirectory of the components.
+/// The subdirectory of the target directory that holds the components of Rust modules.
 pub(crate) const COMPONENTS: &str = "components";
-/// The subdirectory of the components of entry points. The lock of the directory does not cover it.
+/// The subdirectory of the target directory that caches the components of Python, TypeScript and
+/// JavaScript modules. The lock of the target directory does not cover it.
 pub(crate) const PACKAGES: &str = "packages";
-/// Maximum size of cargo's artifacts; then they are removed and built again.
+/// The size of the target directory above which Cargo's artifacts are removed and built again, in
+/// bytes.
 pub(crate) const ARTIFACT_BYTES_MAX: u64 = 8 << 30;
-/// Maximum number of files that are kept in a directory of components.
+/// The maximum number of files that are kept in a directory of components.
 const COMPONENTS_MAX: usize = 256;
-/// Maximum size of these files together. A Python component has about 20 MB.
+/// The maximum total size of the files in a directory of components, in bytes. A Python component
+/// has about 20 MB.
 const COMPONENT_BYTES_MAX: u64 = 1 << 30;
 
-/// The directory of `options`, else `target/guests` of the Logmill repository that contains
-/// `project`, else the user's cache.
+/// Creates the target directory for `project`, and returns its canonical path. It is the one in
+/// `options`, or else `target/guests` of the Logmill repository that contains the project, or else
+/// a directory in the user's cache.
 pub(crate) fn choose(project: &Path, options: &Options<'_>) -> Result<PathBuf, Error> {
     let dir = match &options.target_dir {
         Some(dir) => dir.clone(),
@@ -36,14 +41,15 @@ pub(crate) fn choose(project: &Path, options: &Options<'_>) -> Result<PathBuf, E
     dir.canonicalize().map_err(|error| Error::io("cannot find", dir, error))
 }
 
+/// Returns whether `dir` is the root of a checkout of Logmill's own repository.
 fn is_repository(dir: &Path) -> bool {
     ["Cargo.lock", "wit/module.wit", "sdk/module/Cargo.toml", "broker"]
         .iter()
         .all(|part| dir.join(part).exists())
 }
 
-/// Logmill's directory in the user's cache: `$XDG_CACHE_HOME/logmill`, by default
-/// `~/.cache/logmill`. It may not exist yet.
+/// Returns Logmill's directory in the user's cache: `$XDG_CACHE_HOME/logmill`, by default
+/// `~/.cache/logmill`. The directory may not exist yet.
 ///
 /// # Errors
 /// [`Error::Io`] if the user has no home directory.
@@ -63,20 +69,22 @@ fn user_cache() -> Result<PathBuf, Error> {
     Ok(home.join(if cfg!(target_os = "macos") { "Library/Caches" } else { ".cache" }))
 }
 
-/// Removes cargo's artifacts if they exceed `bytes_max`: many belong to toolchains, dependencies
-/// and projects that are no longer used.
+/// Removes Cargo's artifacts from the target directory `dir` if it exceeds `bytes_max`. By then,
+/// many of them belong to toolchains, dependencies and projects that are no longer used.
 pub(crate) fn limit_artifacts(dir: &Path, bytes_max: u64) -> Result<(), Error> {
     let failed = |error| Error::io("failed to remove old artifacts from", dir, error);
     if bytes_under(dir).map_err(failed)? <= bytes_max {
         return Ok(());
     }
-    // The user's own directory may contain other things.
+    // Only Cargo's subdirectories are removed, since a target directory that the user chose may
+    // contain other things.
     for subdirectory in [TARGET, "release"] {
         unless_missing(fs::remove_dir_all(dir.join(subdirectory))).map_err(failed)?;
     }
     Ok(())
 }
 
+/// Returns the total size of the files below `dir`, in bytes, without the [`PACKAGES`] cache.
 fn bytes_under(dir: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir)? {
@@ -90,8 +98,8 @@ fn bytes_under(dir: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
-/// Removes the oldest components next to a new one, if they are too many or too large. Other
-/// processes may change the directory meanwhile.
+/// Removes the oldest files from the directory of the newly `written` component, if they are too
+/// many or too large. Other processes may change the directory meanwhile.
 pub(crate) fn limit_components(written: &Path) -> Result<(), Error> {
     let failed = |error| Error::io("failed to remove old components next to", written, error);
     let dir = written.parent().unwrap_or(written);
@@ -102,17 +110,19 @@ pub(crate) fn limit_components(written: &Path) -> Result<(), Error> {
             components.push((metadata.modified().map_err(failed)?, metadata.len(), entry.path()));
         }
     }
+
     components.sort_unstable();
     let mut total: u64 = 0;
-    for (newer, (_, bytes, path)) in components.iter().rev().enumerate() {
+    for (newer_count, (_, bytes, path)) in components.iter().rev().enumerate() {
         total += bytes;
-        if newer >= COMPONENTS_MAX || total > COMPONENT_BYTES_MAX {
+        if newer_count >= COMPONENTS_MAX || total > COMPONENT_BYTES_MAX {
             unless_missing(fs::remove_file(path)).map_err(failed)?;
         }
     }
     Ok(())
 }
 
+/// Turns a "not found" error into `Ok(None)`.
 fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -120,13 +130,15 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// A lock on the target directory or on a package, released when this is dropped.
+/// A lock on the target directory or on a package, which is released when this is dropped.
 ///
-/// Cargo's own lock covers neither the installation of the toolchain nor reading the library.
+/// Cargo's own lock covers neither the installation of the toolchain nor the reading of the built
+/// library.
 pub(crate) struct BuildLock(File);
 
 impl BuildLock {
-    /// Locks the target directory. Child processes don't inherit this lock: cargo has its own, and may start a daemon.
+    /// Locks the target directory, and waits if another build holds it. Child processes do not
+    /// inherit this lock: Cargo has its own, and may start a daemon.
     pub(crate) fn take(dir: &Path, options: &Options<'_>) -> Result<Self, Error> {
         let path = dir.join(".lock");
         let file = File::options().create(true).truncate(false).write(true).open(&path);

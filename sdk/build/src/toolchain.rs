@@ -12,21 +12,27 @@ use std::process::Command;
 use crate::{Error, Options};
 use machine::{Machine, ThisMachine};
 
+/// The Rust target for which modules are compiled.
 pub(crate) const TARGET: &str = "wasm32-unknown-unknown";
+/// The command that installs the target with rustup, as messages show it.
 pub(crate) const RUSTUP_COMMAND: &str = "rustup target add wasm32-unknown-unknown";
+/// The command that installs Debian's compiler and the source of its standard library, as messages
+/// show it.
 pub(crate) const APT_COMMAND: &str = "apt-get update && apt-get install rustc-web rust-web-src";
 
-/// The compiler to use.
+/// A Rust compiler that can build modules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Toolchain {
-    /// The active toolchain has the target.
+    /// The active toolchain, which has the WebAssembly target installed.
     Active,
-    /// Debian's compiler. It has the standard library only as source, and finds no linker itself.
+    /// Debian's compiler. It has the standard library only as source, and must be told where a
+    /// linker is.
     Debian { rustc: PathBuf, linker: PathBuf },
 }
 
 impl Toolchain {
-    /// Adds its settings to a `cargo build`.
+    /// Adds the environment variables and arguments that select this toolchain to a Cargo build
+    /// command.
     pub(crate) fn apply(&self, command: &mut Command) {
         match self {
             Self::Active => {}
@@ -44,7 +50,7 @@ impl Toolchain {
     }
 }
 
-/// A way to install the target.
+/// A tool that can install the WebAssembly target for Rust.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Installer {
     Rustup,
@@ -52,7 +58,7 @@ enum Installer {
 }
 
 impl Installer {
-    /// The command as a user would type it.
+    /// Returns the installer's command as a user would type it.
     fn command(self) -> &'static str {
         match self {
             Self::Rustup => RUSTUP_COMMAND,
@@ -61,11 +67,13 @@ impl Installer {
     }
 }
 
-/// The toolchain for the crate in `dir`, installed if necessary and allowed.
+/// Returns a toolchain that can build the crate in `dir`. It installs one if necessary and allowed.
 pub(crate) fn find(dir: &Path, options: &Options<'_>) -> Result<Toolchain, Error> {
     search(&mut ThisMachine { dir, options }, options)
 }
 
+/// Returns an installed toolchain of `machine`, or else tries each allowed installer in turn. The
+/// error lists what was tried.
 fn search(machine: &mut dyn Machine, options: &Options<'_>) -> Result<Toolchain, Error> {
     if let Some(toolchain) = installed(machine)? {
         return Ok(toolchain);
@@ -74,6 +82,7 @@ fn search(machine: &mut dyn Machine, options: &Options<'_>) -> Result<Toolchain,
         let tried = format!(" ({}=1 forbids installing one)", crate::NO_INSTALL_VARIABLE);
         return Err(Error::NoTarget { tried });
     }
+
     let mut tried = String::new();
     for installer in [Installer::Rustup, Installer::Apt] {
         if !machine.has_installer(installer) {
@@ -96,6 +105,7 @@ fn search(machine: &mut dyn Machine, options: &Options<'_>) -> Result<Toolchain,
     Err(Error::NoTarget { tried })
 }
 
+/// Returns the preferred toolchain among those that are already installed, if there is one.
 fn installed(machine: &dyn Machine) -> Result<Option<Toolchain>, Error> {
     if machine.active_toolchain_has_target()? {
         return Ok(Some(Toolchain::Active));

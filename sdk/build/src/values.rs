@@ -1,4 +1,7 @@
-//! Parses the values that are written the same way in flags and in the project file.
+//! Parsers for the values that are written the same way in flags and in the project file.
+//!
+//! Durations are returned in milliseconds, and sizes in bytes. Every parser returns an error if the
+//! text has none of the forms that it describes.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -13,46 +16,47 @@ use logmill_model::{
 
 use crate::{InvalidQuantity, parse_bytes, parse_ms};
 
-/// A text that is not a valid value. The message never quotes a secret.
+/// Why a text is not a valid value of a flag or key. The message never quotes a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidValue {
-    /// It is not a duration or a size.
+    /// The text is not a valid duration or size.
     #[error(transparent)]
     Quantity(#[from] InvalidQuantity),
-    /// It is neither a quantity nor this word.
+    /// The text is neither a valid duration or size, nor this keyword.
     #[error("{0}, or `{1}`")]
     Limit(InvalidQuantity, &'static str),
-    /// A rate is zero.
+    /// A rate in bytes per second is zero.
     #[error("the rate must be positive")]
     ZeroRate,
     /// An idle timeout is zero.
     #[error("the idle timeout must be positive, or `never`")]
     ZeroIdle,
-    /// It is not a count.
+    /// The text is neither a whole number nor `unlimited`.
     #[error("must be a whole number or `unlimited`, got {0:?}")]
     Count(String),
     /// The text is not `NAME=VALUE`, or its name is empty.
     #[error("invalid assignment {0:?}; use NAME=VALUE")]
     Assignment(String),
-    /// It is not a policy for unrouted records.
+    /// The text is not a policy for records without a route.
     #[error("invalid value {0:?}; use keep or refuse")]
     Unrouted(String),
-    /// It is not one of the allowed words.
+    /// The text is not one of the allowed keywords.
     #[error(transparent)]
     Name(#[from] UnknownName),
-    /// It is an order that only queues have.
+    /// The ordering is `none`, which only queues allow.
     #[error("webhook order must be partition or key")]
     WebhookOrder,
-    /// The source of a secret has no variable or path.
+    /// The source of a secret is only `env:` or `file:`, without a variable or a path.
     #[error("`{0}` is incomplete; use env:VARIABLE or file:PATH")]
     IncompleteSource(String),
-    /// A webhook secret has no known scheme.
+    /// A webhook secret does not start with a known signature scheme.
     #[error(
         "must be off, or start with a scheme and a colon; the schemes are {}",
         WebhookScheme::ALL.map(WebhookScheme::as_str).join(", ")
     )]
     WebhookScheme,
-    /// A webhook secret is given instead of its source.
+    /// A webhook secret of this scheme is written out, instead of the variable or file that holds
+    /// it.
     #[error(
         "other users could read a secret that is written here; use {0}:env:NAME or {0}:file:PATH"
     )]
@@ -67,7 +71,7 @@ pub fn parse_assignment(text: &str) -> Result<(String, String), InvalidValue> {
     }
 }
 
-/// Parses a duration, or `off`.
+/// Parses the dedupe window of a topic: a duration, or `off`.
 pub fn parse_window(text: &str) -> Result<DedupeWindow, InvalidValue> {
     match text {
         "off" => Ok(DedupeWindow::Off),
@@ -75,10 +79,7 @@ pub fn parse_window(text: &str) -> Result<DedupeWindow, InvalidValue> {
     }
 }
 
-/// Parses the largest size of a record, or `default`.
-///
-/// # Errors
-/// If it is neither.
+/// Parses the maximum size of a record's value: a size, or `default`.
 pub fn parse_record_size(text: &str) -> Result<RecordSize, InvalidValue> {
     match text {
         "default" => Ok(RecordSize::Default),
@@ -88,15 +89,13 @@ pub fn parse_record_size(text: &str) -> Result<RecordSize, InvalidValue> {
     }
 }
 
-/// Parses the source of a webhook's record key: a JSON pointer, or `off`.
-///
-/// # Errors
-/// If it is neither.
+/// Parses where an incoming webhook's record key is in its body: a JSON pointer, or `off` to remove
+/// the setting.
 pub fn parse_webhook_key(text: &str) -> Result<Update<Pointer>, logmill_model::Error> {
     if text == "off" { Ok(Update::Clear) } else { text.parse().map(Update::Set) }
 }
 
-/// Parses a positive duration to milliseconds, or `never` to 0.
+/// Parses an idle timeout: a positive duration, or `never`, which becomes 0.
 pub fn parse_idle(text: &str) -> Result<u64, InvalidValue> {
     if text == "never" {
         return Ok(0);
@@ -107,7 +106,8 @@ pub fn parse_idle(text: &str) -> Result<u64, InvalidValue> {
     }
 }
 
-/// Parses a number of attempts or parked records, or `unlimited` to [`DeliverySpec::UNLIMITED`].
+/// Parses a count such as a number of attempts, or `unlimited`, which becomes
+/// [`DeliverySpec::UNLIMITED`].
 pub fn parse_count(text: &str) -> Result<u32, InvalidValue> {
     match text {
         "unlimited" => Ok(DeliverySpec::UNLIMITED),
@@ -115,18 +115,12 @@ pub fn parse_count(text: &str) -> Result<u32, InvalidValue> {
     }
 }
 
-/// Parses a rate such as `100/m`, or `unlimited`.
-///
-/// # Errors
-/// If it is neither.
+/// Parses a rate such as `100/m`, or `unlimited` to remove the limit.
 pub fn parse_rate_limit(text: &str) -> Result<Update<Rate>, logmill_model::Error> {
     if text == "unlimited" { Ok(Update::Clear) } else { text.parse().map(Update::Set) }
 }
 
-/// Parses a number of concurrent requests, or `unlimited`.
-///
-/// # Errors
-/// If it is neither.
+/// Parses a number of concurrent requests, or `unlimited` to remove the limit.
 pub fn parse_concurrency(text: &str) -> Result<Update<u32>, InvalidValue> {
     match parse_count(text)? {
         DeliverySpec::UNLIMITED => Ok(Update::Clear),
@@ -165,6 +159,7 @@ pub fn parse_size_limit(text: &str) -> Result<RetentionLimit, InvalidValue> {
     parse_limit(text, parse_bytes)
 }
 
+/// Parses `unlimited`, or else a quantity with `parse`.
 fn parse_limit(
     text: &str,
     parse: fn(&str) -> Result<u64, InvalidQuantity>,
@@ -182,7 +177,7 @@ pub fn parse_byte_rate(text: &str) -> Result<NonZeroU64, InvalidValue> {
     NonZeroU64::new(parse_bytes(text)?).ok_or(InvalidValue::ZeroRate)
 }
 
-/// Parses `keep` or `refuse`.
+/// Parses the policy for records without a route: `keep` or `refuse`.
 pub fn parse_unrouted(text: &str) -> Result<Unrouted, InvalidValue> {
     match text {
         "keep" => Ok(Unrouted::Keep),
@@ -191,7 +186,7 @@ pub fn parse_unrouted(text: &str) -> Result<Unrouted, InvalidValue> {
     }
 }
 
-/// Parses `partition` or `key`.
+/// Parses the ordering of a webhook: `partition` or `key`.
 pub fn parse_webhook_order(text: &str) -> Result<Order, InvalidValue> {
     match text.parse::<Order>()? {
         Order::None => Err(InvalidValue::WebhookOrder),
@@ -199,7 +194,8 @@ pub fn parse_webhook_order(text: &str) -> Result<Order, InvalidValue> {
     }
 }
 
-/// Parses `SCHEME:env:VARIABLE` or `SCHEME:file:PATH`. Returns `None` for `off`.
+/// Parses the secret of an incoming webhook: `SCHEME:env:VARIABLE` or `SCHEME:file:PATH`. Returns
+/// `None` for `off`.
 pub fn parse_webhook_secret(
     text: &str,
 ) -> Result<Option<(WebhookScheme, SecretSource)>, InvalidValue> {
@@ -225,7 +221,8 @@ pub enum SecretSource {
 }
 
 impl SecretSource {
-    /// Returns `None` if the text starts with neither `env:` nor `file:`.
+    /// Parses `env:VARIABLE` or `file:PATH`. Returns `None` if the text starts with neither `env:`
+    /// nor `file:`.
     pub(crate) fn parse(text: &str) -> Result<Option<Self>, InvalidValue> {
         match text.split_once(':') {
             Some(("env" | "file", "")) => Err(InvalidValue::IncompleteSource(text.to_owned())),
@@ -236,12 +233,13 @@ impl SecretSource {
     }
 }
 
-/// The value of a webhook's header. Its last word may be the source of a secret: `Bearer env:TOKEN`.
+/// The value of a header of an outgoing webhook. Its last word may be the source of a secret, as in
+/// `Bearer env:TOKEN`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebhookHeaderValue {
     /// The text before the secret, or the whole value if there is none.
     pub text: String,
-    /// The secret that follows the text.
+    /// The source of the secret that follows the text, if there is one.
     pub secret: Option<SecretSource>,
 }
 
@@ -260,7 +258,10 @@ impl FromStr for WebhookHeaderValue {
 impl fmt::Display for WebhookHeaderValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)?;
-        self.secret.as_ref().map_or(Ok(()), |secret| write!(f, "{secret}"))
+        match &self.secret {
+            Some(secret) => write!(f, "{secret}"),
+            None => Ok(()),
+        }
     }
 }
 

@@ -1,7 +1,8 @@
-//! Keeps the dependencies of a package installed.
+//! Keeps the dependencies of a Python or Node.js package installed.
 //!
-//! A stamp in the installation records what it was made from. **While a package manager runs, the stamp marks the
-//! installation as unfinished**, so that the next build repairs it after a failure or an interruption.
+//! A *stamp* file in the installation records what it was made from. **While a package manager
+//! runs, the stamp says that the installation is unfinished**, so that the next build repairs it
+//! after a failure or an interruption.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,22 +16,27 @@ use super::Environment;
 use crate::digest::{Digests, digests};
 use crate::{Error, NO_INSTALL_VARIABLE, Options, component, process};
 
+/// The name of the stamp file in the directory of an installation.
 pub(super) const STAMP: &str = ".logmill-install.json";
 
+/// What an installation of dependencies was made from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp {
+    /// The absolute paths that the installation is tied to, such as the package's root and its
+    /// interpreter.
     location: Vec<PathBuf>,
-    /// The manifests and lock files; `None` until the installation has succeeded.
+    /// The digests of the manifests and lock files, or `None` until the installation has succeeded.
     sources: Option<Digests>,
-    /// The records of the package manager. Others may be added by hand.
+    /// The files in which the package manager recorded the installed packages. More may appear if a
+    /// user installs packages by hand, which does not make the installation outdated.
     #[serde(default)]
     records: BTreeSet<PathBuf>,
 }
 
-/// Why the dependencies are installed.
+/// Why the dependencies of a package must be installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// There is no installation, or another tool made it.
+    /// There is no stamp: there is no installation, or another tool made it.
     Unknown,
     /// A manifest or lock file has changed, or a package has been removed or replaced.
     Outdated,
@@ -40,7 +46,8 @@ pub(super) enum Reason {
     Moved,
 }
 
-/// Installs the dependencies, unless they are current.
+/// Installs the dependencies of the package at `root`, unless they are current. If `options` forbid
+/// installing, an existing installation is used as it is.
 pub(super) fn update(
     root: &Path,
     environment: &dyn Environment,
@@ -59,11 +66,13 @@ pub(super) fn update(
             records: records.collect(),
         }
     };
+
     let reason = match decide(Stamp::read(&dir).as_ref(), &stamp()) {
         None if environment.is_usable() => return Ok(()),
         None => Reason::Unfinished,
         Some(reason) => reason,
     };
+
     let shown = dir.display();
     if !options.install {
         if !environment.is_usable() {
@@ -90,6 +99,8 @@ pub(super) fn update(
     stamp().write(&dir)
 }
 
+/// Compares the `recorded` stamp of an installation with the `current` state of its package.
+/// Returns why it must be installed again, or `None` if it is current.
 fn decide(recorded: Option<&Stamp>, current: &Stamp) -> Option<Reason> {
     match recorded {
         None => Some(Reason::Unknown),
@@ -103,7 +114,8 @@ fn decide(recorded: Option<&Stamp>, current: &Stamp) -> Option<Reason> {
     }
 }
 
-/// Runs a step of the installation into `dir`.
+/// Runs one command of the installation into `dir`. A failure becomes [`Error::Install`], with the
+/// command's output.
 pub(super) fn run(step: Command, dir: &Path, options: &Options<'_>) -> Result<(), Error> {
     let program = PathBuf::from(step.get_program());
     let finished = process::run_merged(step, options)

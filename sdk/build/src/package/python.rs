@@ -14,22 +14,27 @@ use crate::entry_point::Ecosystem;
 use crate::{Error, Options};
 use requirements::Requirements;
 
+/// The directory of the virtual environment, relative to the package's root.
 const DIR: &str = ".venv";
 const INTERPRETER: &str = ".venv/bin/python";
 const CONFIGURATION: &str = ".venv/pyvenv.cfg";
+/// The constraints file that is generated from the package's lock file, for pip.
 const CONSTRAINTS: &str = ".venv/constraints.txt";
 const PYTHON: Required = Required { name: "Python", version: (3, 10) };
-/// Systems whose `python3` is too old often have a newer one under these names.
+/// The programs to try if `python3` is missing or too old. Such systems often have a newer Python
+/// under one of these names.
 const ALTERNATIVES: [&str; 5] =
     ["python3.14", "python3.13", "python3.12", "python3.11", "python3.10"];
 
+/// The virtual environment of a Python package, and the requirements that belong in it.
 pub(super) struct VirtualEnvironment {
     root: PathBuf,
     requirements: Requirements,
 }
 
 impl VirtualEnvironment {
-    /// `text` is that of the pyproject.toml in `root`.
+    /// Describes the environment of the package at `root`, given the `text` of its
+    /// `pyproject.toml`.
     pub(super) fn new(root: &Path, text: &str) -> Result<Self, Error> {
         let requirements = Requirements::parse(text).map_err(|invalid| {
             Error::not_module(root.join(Ecosystem::Python.manifest()), invalid.to_string())
@@ -37,11 +42,13 @@ impl VirtualEnvironment {
         Ok(Self { root: root.to_owned(), requirements })
     }
 
+    /// Returns a command that runs the virtual environment's Python.
     fn python(&self, options: &Options<'_>) -> Command {
         command(self.root.join(INTERPRETER), &self.root, options)
     }
 
-    /// Creates the environment, or replaces it.
+    /// Creates the virtual environment with a suitable Python of the system, replacing any existing
+    /// one.
     fn create(&self, options: &Options<'_>) -> Result<(), Error> {
         let python = |program: &str| command(program, &self.root, options);
         let program = match PYTHON.check(python("python3")) {
@@ -52,6 +59,7 @@ impl VirtualEnvironment {
                 .ok_or(error)?,
         };
         require_ensurepip(python(program))?;
+
         let mut venv = module(python(program), "venv");
         // Never empty a directory that is not a virtual environment.
         if self.root.join(CONFIGURATION).is_file() {
@@ -61,7 +69,8 @@ impl VirtualEnvironment {
         install::run(venv, &self.root.join(DIR), options)
     }
 
-    /// The versions in the lock file, as constraints for pip. Empty without a lock file.
+    /// Returns the versions in the package's lock file as the text of a constraints file for pip.
+    /// It is empty without a lock file.
     fn locked_versions(&self) -> Result<String, Error> {
         let mut paths = lock_file::NAMES.iter().map(|name| self.root.join(name));
         let Some(path) = paths.find(|path| path.exists()) else { return Ok(String::new()) };
@@ -71,7 +80,8 @@ impl VirtualEnvironment {
             .map_err(|error| Error::not_module(path, format!("is invalid: {}", error.message())))
     }
 
-    /// uv creates environments without pip.
+    /// Installs pip into the virtual environment if it has none. uv creates environments without
+    /// pip.
     fn add_pip_if_missing(&self, options: &Options<'_>) -> Result<(), Error> {
         if succeeds(module(self.python(options), "pip").arg("--version")) {
             return Ok(());
@@ -112,7 +122,8 @@ impl Environment for VirtualEnvironment {
             .collect()
     }
 
-    /// Scripts and editable packages contain absolute paths, and packages belong to one version of Python.
+    /// Returns the package's root and the real path of its interpreter. Scripts and editable
+    /// packages contain absolute paths, and installed packages belong to one version of Python.
     fn location(&self) -> Vec<PathBuf> {
         let interpreter = self.root.join(INTERPRETER).canonicalize();
         [self.root.clone()].into_iter().chain(interpreter).collect()
@@ -124,18 +135,20 @@ impl Environment for VirtualEnvironment {
 
     fn prepare(&self, reason: Reason, options: &Options<'_>) -> Result<Command, Error> {
         let constraints = self.locked_versions()?;
-        let is_new = reason == Reason::Moved
+        let needs_new_environment = reason == Reason::Moved
             || match PYTHON.check(self.python(options)) {
+                Ok(()) => false,
                 Err(Error::NoInterpreter { .. }) => true,
-                checked => checked.map(|()| false)?,
+                Err(error) => return Err(error),
             };
-        if is_new {
+        if needs_new_environment {
             self.create(options)?;
         }
         self.add_pip_if_missing(options)?;
+
         let mut pip = module(self.python(options), "pip");
         pip.args(["install", "--disable-pip-version-check", "--no-input"]);
-        if reason == Reason::Unfinished && !is_new {
+        if reason == Reason::Unfinished && !needs_new_environment {
             pip.arg("--force-reinstall");
         }
         if !constraints.is_empty() {
@@ -164,12 +177,15 @@ impl Environment for VirtualEnvironment {
     }
 }
 
-/// Runs a module in isolated mode, in which no file of the project can shadow the standard library.
+/// Adds the arguments that make `python` run the module `name` in isolated mode, in which no file
+/// of the project can shadow the standard library.
 fn module(mut python: Command, name: &str) -> Command {
     python.args(["-I", "-m", name]);
     python
 }
 
+/// Checks that this Python can create virtual environments with pip, which some distributions
+/// package separately.
 fn require_ensurepip(mut python: Command) -> Result<(), Error> {
     if succeeds(python.args(["-I", "-c", "import ensurepip, venv"])) {
         return Ok(());

@@ -4,19 +4,22 @@ use std::process::Command;
 
 use crate::Error;
 
-/// An interpreter, and its oldest supported major and minor version.
+/// The interpreter that a language needs, and its oldest supported version.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Required {
+    /// The name of the interpreter in error messages, such as `Python`.
     pub(super) name: &'static str,
+    /// The oldest supported major and minor version.
     pub(super) version: (u32, u32),
 }
 
 impl Required {
-    /// Runs the interpreter with `--version`.
+    /// Runs `interpreter` with `--version`, and checks that it exists and is new enough.
     pub(super) fn check(self, mut interpreter: Command) -> Result<(), Error> {
         let output = interpreter.arg("--version").output().ok();
         let output = output.filter(|output| output.status.success());
         let found = output.and_then(|output| parse(&String::from_utf8_lossy(&output.stdout)));
+
         let Self { name, version: required } = self;
         let program = interpreter.get_program().into();
         match found {
@@ -27,7 +30,7 @@ impl Required {
     }
 }
 
-/// Parses `Python 3.11.7` or `v20.20.2`.
+/// Extracts the major and minor version from a text such as `Python 3.11.7` or `v20.20.2`.
 fn parse(text: &str) -> Option<(u32, u32)> {
     let digits = text.trim_start_matches(|letter: char| !letter.is_ascii_digit());
     let mut numbers = digits.split(|letter: char| !letter.is_ascii_digit());

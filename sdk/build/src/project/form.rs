@@ -1,4 +1,8 @@
 //! How values are read from a project file, written to one, and described in its JSON Schema.
+//!
+//! A [`Form`] defines the notation of one kind of value. This file has the forms of optional
+//! values, lists and maps; `scalars.rs` has those of single values, and `keys.rs` derives those of
+//! tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -12,7 +16,7 @@ use toml_edit::{Item, Value};
 use super::syntax::{FileText, Invalid, Location, Node, as_list, as_table, has_variables};
 use super::variables::Variables;
 
-/// The `$defs` of a JSON Schema.
+/// The `$defs` of a JSON Schema: the schemas of the project file's tables, by name.
 pub(super) type Definitions = serde_json::Map<String, Json>;
 
 /// The inputs that reading a value from a project file needs, other than the value itself.
@@ -24,14 +28,18 @@ pub(super) struct Context<'a> {
     pub(super) variables: Variables<'a>,
 }
 
-/// A way to write a value. Most types are their own form; a `u64` has one for each unit.
+/// The notation of one kind of value in a project file. Most types are their own form. A type with
+/// several notations has a marker type for each: a `u64` may be a duration or a size.
 pub(super) trait Form {
+    /// The Rust type of the values that are written in this form.
     type Value: PartialEq;
 
-    /// Reads a value that has passed [`check`](Self::check).
+    /// Reads a value from a node that has passed [`check`](Self::check), and replaces its
+    /// variables.
     fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid>;
 
-    /// Finds unknown keys, and the invalid values that do not depend on variables.
+    /// Validates a node as far as that is possible without variables: it finds unknown keys, and
+    /// invalid values that contain no variable.
     fn check(node: &Node<'_>, file: &FileText<'_>) -> Result<(), Invalid> {
         if !has_variables(node) {
             Self::read(node, Context { file, variables: &|_| None })?;
@@ -39,9 +47,11 @@ pub(super) trait Form {
         Ok(())
     }
 
+    /// Returns the TOML that [`read`](Self::read) turns into `value`. `Item::None` omits the key.
     fn write(value: &Self::Value) -> Item;
 
-    /// Its JSON Schema; by default, that of a string.
+    /// Returns the JSON Schema of the form, and adds the tables that it refers to to the
+    /// definitions. The default describes a string.
     fn schema(_: &mut Definitions) -> Json {
         json!({"type": "string"})
     }
@@ -55,12 +65,13 @@ macro_rules! or {
 
 pub(super) use or;
 
-/// A declaration and the location of its name. Comparisons ignore the location.
+/// A declared resource together with its position in the project file. Comparisons ignore the
+/// position.
 #[derive(Debug, Clone, Eq, Deref)]
 pub struct Located<T> {
-    /// The location of its name.
+    /// Where the resource's `name` is in the project file.
     pub location: Location,
-    /// The declaration.
+    /// The keys and values of the resource.
     #[deref]
     pub declaration: T,
 }
@@ -191,7 +202,7 @@ impl<F: Form> Form for Vec<F> {
     }
 }
 
-/// A table with any keys.
+/// A map is written as a table with arbitrary keys.
 impl<F: Form> Form for BTreeMap<String, F> {
     type Value = BTreeMap<String, F::Value>;
 
@@ -208,7 +219,8 @@ impl<F: Form> Form for BTreeMap<String, F> {
     }
 }
 
-/// Named values in order: a table, or a list of `[NAME, VALUE]`, in which a name may repeat.
+/// Named values that keep their order are written as a table, or as a list of `[NAME, VALUE]` pairs
+/// if a name repeats.
 impl<F: Form> Form for Vec<(String, F)> {
     type Value = Vec<(String, F::Value)>;
 
@@ -245,6 +257,7 @@ impl<F: Form> Form for Vec<(String, F)> {
     }
 }
 
+/// Reads the entries of a table with arbitrary keys, in the order of the file.
 fn read_entries<F: Form>(
     table: &Node<'_>,
     context: Context<'_>,
@@ -256,6 +269,7 @@ fn read_entries<F: Form>(
     Ok(entries)
 }
 
+/// Returns a TOML inline table with these keys and values. Entries without a value are omitted.
 pub(super) fn inline_table<K: Display>(entries: impl IntoIterator<Item = (K, Item)>) -> Item {
     let values = entries
         .into_iter()

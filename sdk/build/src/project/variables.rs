@@ -1,8 +1,10 @@
-//! Replaces `${VARIABLE}` and `${VARIABLE:-default}` in text. `$${` is a literal `${`.
+//! Replaces `${VARIABLE}` and `${VARIABLE:-default}` in the strings of a project file. `$${` stands
+//! for a literal `${`.
 
-/// Returns the value of a variable, or `None` if it is not set.
+/// A function that returns the value of the variable with a given name, or `None` if it is not set.
 pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
+/// Why the variables in a string cannot be replaced.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum InvalidVariable {
     #[error("invalid variable; use ${{NAME}} or ${{NAME:-default}}, or $${{ for a literal ${{")]
@@ -11,8 +13,8 @@ pub(super) enum InvalidVariable {
     Unset(String),
 }
 
-/// Replaces the variables. Their values are not searched for further variables. As in a shell, a default
-/// also replaces an empty value.
+/// Returns `text` with its variables replaced. Their values are not searched for further variables.
+/// As in a shell, a default also replaces an empty value.
 pub(super) fn substitute(text: &str, variables: Variables<'_>) -> Result<String, InvalidVariable> {
     let mut result = String::new();
     let mut rest = text;
@@ -23,6 +25,7 @@ pub(super) fn substitute(text: &str, variables: Variables<'_>) -> Result<String,
             rest = after;
             continue;
         }
+
         let (inner, after) = after.split_once('}').ok_or(InvalidVariable::Syntax)?;
         let (name, default) = match inner.split_once(":-") {
             Some((name, default)) => (name, Some(default)),
@@ -31,19 +34,25 @@ pub(super) fn substitute(text: &str, variables: Variables<'_>) -> Result<String,
         if !is_name(name) || inner.contains("${") {
             return Err(InvalidVariable::Syntax);
         }
-        let value = variables(name).filter(|value| !value.is_empty() || default.is_none());
-        let value = value.as_deref().or(default);
-        result.push_str(value.ok_or_else(|| InvalidVariable::Unset(name.to_owned()))?);
+
+        let value = variables(name);
+        match (value.as_deref(), default) {
+            (None | Some(""), Some(default)) => result.push_str(default),
+            (Some(value), _) => result.push_str(value),
+            (None, None) => return Err(InvalidVariable::Unset(name.to_owned())),
+        }
         rest = after;
     }
     Ok(result + rest)
 }
 
-/// The text that [`substitute`] turns into `text`.
+/// Escapes each `${` in `text`, so that [`substitute`] restores the text unchanged.
 pub(super) fn escape(text: &str) -> String {
     text.replace("${", "$${")
 }
 
+/// Returns whether `text` is a valid variable name: letters, digits and underscores, not starting
+/// with a digit.
 fn is_name(text: &str) -> bool {
     text.starts_with(|first: char| !first.is_ascii_digit())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')

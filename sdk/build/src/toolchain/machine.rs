@@ -1,4 +1,5 @@
-//! Host operations for toolchain discovery.
+//! Inspects the Rust toolchains of this machine, and runs the installers for the WebAssembly
+//! target.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,18 +8,21 @@ use std::process::Command;
 use super::{Installer, TARGET, Toolchain};
 use crate::{Error, Options, process};
 
-/// The oldest compiler that builds `logmill-module`.
+/// The major and minor version of the oldest Rust compiler that builds the module SDK,
+/// `logmill-module`.
 const RUSTC_MIN: (u32, u32) = (1, 95);
 
 /// The host operations that toolchain discovery needs. Tests substitute a fake.
 pub(super) trait Machine {
-    /// Whether the active toolchain can build for [`TARGET`].
+    /// Returns whether the active Rust toolchain can build for [`TARGET`], or [`Error::NoCargo`] if
+    /// there is no toolchain.
     fn active_toolchain_has_target(&self) -> Result<bool, Error>;
-    /// Debian's compiler, if it is installed with its sources, new enough, and there is a linker.
+    /// Returns Debian's compiler, if it is installed with its sources, is new enough, and a linker
+    /// is available.
     fn debian_toolchain(&self) -> Option<Toolchain>;
-    /// Whether this installer is available.
+    /// Returns whether this installer exists on the machine and can be run by the current user.
     fn has_installer(&self, installer: Installer) -> bool;
-    /// Runs an installer. The error is its last message.
+    /// Runs an installer. An error holds the last line that it printed.
     fn install(&mut self, installer: Installer) -> io::Result<()>;
 }
 
@@ -78,7 +82,8 @@ impl ThisMachine<'_> {
         command
     }
 
-    /// The output of a program, if it succeeds.
+    /// Runs a program and returns its trimmed stdout. It is an error if the program cannot be
+    /// started or fails.
     fn capture(&self, program: &str, arguments: &[&str]) -> io::Result<String> {
         let output = self.command(program, arguments).output()?;
         if !output.status.success() {
@@ -87,6 +92,8 @@ impl ThisMachine<'_> {
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
+    /// Runs a program and reports its output as progress. If it fails, the error holds the last
+    /// line of its stderr.
     fn run(&self, program: &str, arguments: &[&str]) -> io::Result<()> {
         let result = process::run(&mut self.command(program, arguments), self.options, |_| ())?;
         let last = result.output.lines().rfind(|line| !line.trim().is_empty());
@@ -97,7 +104,8 @@ impl ThisMachine<'_> {
         }
     }
 
-    /// The active toolchain's own lld, else one of the system.
+    /// Returns the path of a WebAssembly linker: the active toolchain's own `rust-lld`, or else an
+    /// `lld` of the system.
     fn linker(&self) -> Option<PathBuf> {
         let sysroot = self.capture("rustc", &["--print", "sysroot"]).ok()?;
         let hosts = Path::new(&sysroot).join("lib/rustlib").read_dir().ok()?;
@@ -107,12 +115,13 @@ impl ThisMachine<'_> {
     }
 }
 
+/// Returns whether `dir` has an entry whose name starts with `prefix`.
 fn has_file(dir: &Path, prefix: &str) -> bool {
     let Ok(files) = dir.read_dir() else { return false };
     files.flatten().any(|file| file.file_name().to_string_lossy().starts_with(prefix))
 }
 
-/// Parses `rustc 1.96.0 (…)`.
+/// Extracts the major and minor version from a text such as `rustc 1.96.0 (…)`.
 fn parse_version(text: &str) -> Option<(u32, u32)> {
     let mut numbers = text.split(' ').nth(1)?.split('.').map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))

@@ -1,32 +1,38 @@
-//! Reads what to install from a pyproject.toml: its dependencies and its group `dev`.
+//! Reads what to install from a `pyproject.toml`: its dependencies and its dependency group `dev`.
 //!
-//! pip does not know `[tool.uv.sources]`. **A package with a source there is never requested by name**, since an index
-//! may have an unrelated package of that name.
+//! pip does not know `[tool.uv.sources]`. **A package with a source there is never requested by
+//! name**, since an index may have an unrelated package of that name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+/// The package name of Logmill's module SDK for Python, on which every module must depend.
 const SDK: &str = "logmill-module";
+/// The dependency group that is installed in addition to the project's dependencies.
 const GROUP: &str = "dev";
 
+/// The packages that pip must install for a Python project.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Requirements {
-    /// Those that pip resolves, as they are written.
+    /// The requirements that pip resolves by itself, as they are written in the manifest.
     pub(super) indexed: Vec<String>,
-    /// Those with a `path` source, by normalized name.
+    /// The packages that have a `path` in `[tool.uv.sources]`, by normalized name.
     pub(super) local: BTreeMap<String, Local>,
 }
 
+/// A dependency that is installed from a local directory or archive.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Local {
-    /// Absolute, or relative to the package root.
+    /// The path of the dependency: absolute, or relative to the package's root.
     pub(super) path: PathBuf,
+    /// The extras that requirements ask for, as in `name[extra]`.
     extras: BTreeSet<String>,
 }
 
-/// The message follows the path of the file.
+/// Why a `pyproject.toml` cannot be used. The message continues a sentence that starts with the
+/// file's path.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum InvalidManifest {
     #[error("is invalid on line {line}: {message}")]
@@ -47,6 +53,7 @@ pub(super) enum InvalidManifest {
     NoSdk,
 }
 
+/// The parts of a `pyproject.toml` that determine what to install.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 struct Manifest {
@@ -62,6 +69,7 @@ struct Project {
     dynamic: Vec<String>,
 }
 
+/// An item of a dependency group (PEP 735): a requirement, or the inclusion of another group.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected a requirement or an `include-group`")]
 enum GroupItem {
@@ -85,6 +93,8 @@ struct Uv {
 }
 
 impl Requirements {
+    /// Reads the requirements from the `text` of a `pyproject.toml`, which must depend on the
+    /// module SDK.
     pub(super) fn parse(text: &str) -> Result<Self, InvalidManifest> {
         let Manifest { project, dependency_groups, tool } =
             toml::from_str(text).map_err(|error: toml::de::Error| {
@@ -95,16 +105,18 @@ impl Requirements {
         if project.dynamic.iter().any(|field| field == "dependencies") {
             return Err(InvalidManifest::Dynamic);
         }
+
         let sources = by_normalized_name(tool.uv.sources);
         let development = development(by_normalized_name(dependency_groups))?;
         let mut requirements = Self::default();
-        // Also those that only other packages require.
+        // Every local source is installed, even one that only another package requires.
         for (name, source) in &sources {
             if let Some(path) = source.get("path").and_then(toml::Value::as_str) {
                 let local = Local { path: path.into(), extras: BTreeSet::new() };
                 requirements.local.insert(name.clone(), local);
             }
         }
+
         let mut has_sdk = false;
         for requirement in project.dependencies.into_iter().chain(development) {
             let Some((name, extras)) = split(&requirement) else {
@@ -122,7 +134,8 @@ impl Requirements {
 }
 
 impl Local {
-    /// The argument of pip, which cannot be mistaken for a name.
+    /// Returns the argument that makes pip install this dependency. It is a path that cannot be
+    /// mistaken for a package name.
     pub(super) fn argument(&self) -> String {
         let path = Path::new(".").join(&self.path).display().to_string();
         let extras: Vec<&str> = self.extras.iter().map(String::as_str).collect();
@@ -130,7 +143,8 @@ impl Local {
     }
 }
 
-/// The requirements of the development group, and of the groups that it includes.
+/// Returns the requirements of the group `dev`, and of the groups that it includes, directly or
+/// indirectly.
 fn development(
     mut groups: BTreeMap<String, Vec<GroupItem>>,
 ) -> Result<Vec<String>, InvalidManifest> {
@@ -151,7 +165,8 @@ fn development(
     Ok(requirements)
 }
 
-/// The normalized name and the extras of a requirement such as `name[a,b]>=1`.
+/// Returns the normalized name and the extras of a requirement such as `name[a,b]>=1`, or `None` if
+/// it is malformed.
 fn split(requirement: &str) -> Option<(String, Vec<String>)> {
     let text = requirement.trim_start();
     if !text.starts_with(|first: char| first.is_ascii_alphanumeric()) {
@@ -171,7 +186,8 @@ fn by_normalized_name<T>(map: BTreeMap<String, T>) -> BTreeMap<String, T> {
     map.into_iter().map(|(name, value)| (normalize(&name), value)).collect()
 }
 
-/// As PEP 503 specifies.
+/// Normalizes the name of a package or group as PEP 503 specifies: lowercase, with each run of
+/// separators as one hyphen.
 fn normalize(name: &str) -> String {
     let words: Vec<&str> = name.split(is_separator).filter(|word| !word.is_empty()).collect();
     words.join("-").to_ascii_lowercase()
