@@ -1,8 +1,14 @@
-//! The provenance of a dead letter, stored in its record's headers.
+//! The *provenance* of a dead letter: why, where and when its record failed. It is stored in the
+//! record's headers.
 //!
 //! A dead letter keeps the key, value, headers and create time of its record. The broker adds
 //! headers whose names begin with `dlq-`, which clients cannot send, so the original record can be
 //! restored.
+//!
+//! An operator can *redrive* a dead letter, which processes its record again; later failures go
+//! into its *history*. A *reset* moves a deployment's cursor, and *supersedes* the dead letters of
+//! the records that will be read again. A *call* is an HTTP request that a module made for the
+//! record. It is *pinned* if it may have had an effect.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,6 +18,7 @@ use crate::{
     limits,
 };
 
+/// The prefix of the names of all provenance headers.
 const PREFIX: &str = "dlq-";
 const REASON: &str = "dlq-reason";
 const DETAIL: &str = "dlq-detail";
@@ -27,33 +34,39 @@ const DIGEST: &str = "dlq-digest";
 const ATTEMPTS: &str = "dlq-attempts";
 const FIRST_FAILED: &str = "dlq-first-failed-ts";
 const LAST_FAILED: &str = "dlq-last-failed-ts";
+/// The header that is repeated with each [`LaterFailure`] in a dead letter's history.
 const HISTORY: &str = "dlq-history";
+/// The maximum number of entries in a dead letter's history. The oldest is removed first.
 const HISTORY_MAX: usize = 14;
-/// The calls that the record had made at its latest failure, one on each line.
+/// The header that lists the calls that the record had made at its latest failure, one on each
+/// line.
 const CALLS: &str = "dlq-calls";
+/// The maximum size of the list of calls in a dead letter, in bytes.
 const CALLS_BYTES_MAX: usize = 8 << 10;
 const EDITED_FROM: &str = "dlq-edited-from";
 const EDITED_TS: &str = "dlq-edited-ts";
-/// A [`RecordOrigin`] as `TOPIC/PARTITION@OFFSET APPEND_TS#TOPIC_ID`. The last two are omitted, with their
-/// separators, if they are unknown.
+/// The header with a [`RecordOrigin`], as `TOPIC/PARTITION@OFFSET APPEND_TS#TOPIC_ID`. The last two
+/// parts are omitted, with their separators, if they are unknown.
 const ORIGIN: &str = "dlq-origin";
-/// Headers added by the first failure and by an edit, and the list of calls.
+/// The maximum number of provenance headers besides the history: those of the first failure, those
+/// of an edit, and the list of calls.
 const OTHER_HEADERS: usize = 18;
 
 const _: () = assert!(OTHER_HEADERS + HISTORY_MAX <= limits::BROKER_HEADERS_MAX);
 
-/// The position of the failed record.
+/// The position at which a failed record was read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordSource {
-    /// The topic's name.
+    /// The name of the topic that the record was read from.
     pub topic: String,
-    /// The partition.
+    /// The partition that the record was read from.
     pub partition: u32,
-    /// The offset.
+    /// The offset of the record in its partition.
     pub offset: Offset,
 }
 
-/// `orders/0@17`. A module's HTTP request is in an internal topic, and is shown as `HTTP request 17`.
+/// Displays the position as `orders/0@17`. A module's HTTP request is in an internal topic, and is
+/// shown as `HTTP request 17`.
 impl std::fmt::Display for RecordSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { topic, partition, offset } = self;
@@ -65,19 +78,21 @@ impl std::fmt::Display for RecordSource {
     }
 }
 
-/// The record that a chain of dead letters began with.
+/// The record at the start of a chain of dead letters, which arises when a deployment fails on
+/// another one's dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordOrigin {
-    /// Its position.
+    /// The position of the original record.
     pub source: RecordSource,
-    /// When it was appended there, if that is known.
+    /// When the original record was appended, if that is known.
     pub append_ts: Option<Timestamp>,
-    /// As [`DeadLetter::source_topic_id`].
+    /// The [identity](DeadLetter::source_topic_id) of the original record's topic, if it is known.
     pub topic_id: Option<u64>,
 }
 
 impl RecordOrigin {
-    /// Reads the origin from a record's headers; None if it is not a dead letter.
+    /// Reads the origin from the headers of a dead letter, or returns `None` if `record` is not
+    /// one.
     pub fn from_record(record: &Record) -> Option<Self> {
         let DeadLetter { source, source_append_ts, source_topic_id, .. } =
             DeadLetter::from_record(record)?;
@@ -89,6 +104,7 @@ impl RecordOrigin {
         }))
     }
 
+    /// Formats the origin as the value of the [`ORIGIN`] header.
     fn encode(&self) -> String {
         let RecordSource { topic, partition, offset } = &self.source;
         let time = self.append_ts.map(|time| format!(" {time}")).unwrap_or_default();
@@ -96,6 +112,7 @@ impl RecordOrigin {
         format!("{topic}/{partition}@{offset}{time}{id}")
     }
 
+    /// Parses the value of the [`ORIGIN`] header, or returns `None` if it is malformed.
     fn decode(value: &[u8]) -> Option<Self> {
         let (place, rest) = std::str::from_utf8(value).ok()?.rsplit_once('@')?;
         let (topic, partition) = place.rsplit_once('/')?;
@@ -116,46 +133,49 @@ impl RecordOrigin {
     }
 }
 
-/// Why, where and when a record failed.
+/// The provenance of a dead letter: why, where and when its record failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetter {
-    /// The cause of the last attempt.
+    /// Why the last attempt failed, as the name of a [`FailureReason`].
     pub reason: String,
-    /// Details, at most 1 KiB.
+    /// The error message of the last attempt, at most 1 KiB.
     pub detail: String,
-    /// The position of the record.
+    /// The position at which the record was read.
     pub source: RecordSource,
-    /// The deployment that failed on it.
+    /// The name of the deployment that failed to process the record.
     pub deployment: String,
-    /// The deployment's version.
+    /// The version of the deployment that failed to process the record.
     pub version: u32,
-    /// The module's digest; None without a module.
+    /// The SHA-256 of the deployment's module in hexadecimal, or `None` for a deployment without a
+    /// module.
     pub digest: Option<String>,
-    /// How many attempts failed.
+    /// The number of attempts that failed.
     pub attempts: u32,
-    /// Time of the first failed attempt.
+    /// When the first attempt failed.
     pub first_failed_ts: Timestamp,
-    /// Time of the last failed attempt.
+    /// When the last attempt failed.
     pub last_failed_ts: Timestamp,
-    /// When the record was appended to its source, as in [`Message::append_ts`](crate::Message::append_ts).
+    /// When the record was appended to its source topic, if that is known.
     pub source_append_ts: Option<Timestamp>,
-    /// The identity of the source topic, which a later topic of the same name does not have. None for
-    /// HTTP requests.
+    /// A number that identifies the source topic, and that a later topic of the same name does not
+    /// have. It is `None` for a module's HTTP requests.
     pub source_topic_id: Option<u64>,
-    /// When its lane was last reset before the record failed, which is part of the idempotency key of a
-    /// webhook's request.
+    /// When the deployment's cursor on this partition was last reset before the record failed, if
+    /// ever. The idempotency key of a webhook's request includes this time.
     pub reset_ts: Option<Timestamp>,
-    /// Later failures as text, oldest first: each a [`LaterFailure`].
+    /// The failures after redrives, oldest first, each as the text of a [`LaterFailure`].
     pub history: Vec<String>,
-    /// The offset of the dead letter that this edited one replaces.
+    /// The offset of the dead letter that this one replaces, if it is the result of an edit.
     pub edited_from: Option<Offset>,
 }
 
 impl DeadLetter {
-    /// The control header that marks a dead letter, or a copy of one. No client or module can set it.
+    /// The name of the control header that identifies a dead letter, or a copy of one. No client or
+    /// module can set it.
     pub const MARKER: &'static str = REASON;
 
-    /// Creates the provenance of a record after one failed attempt.
+    /// Creates the provenance of a record after one failed attempt. Its times are zero, and its
+    /// optional fields are unset.
     pub fn new(
         reason: FailureReason,
         detail: &str,
@@ -182,9 +202,10 @@ impl DeadLetter {
         }
     }
 
-    /// Returns `record` with this provenance in its headers. If it is already a dead letter, its
-    /// first provenance stays and this one is added to its history, which keeps the last 14. That is
-    /// meant for a redriven record; for any other, use [`replace_in`](Self::replace_in).
+    /// Returns `record` with this provenance in its headers. If the record is already a dead
+    /// letter, its first provenance stays, and this one is added to its history, which keeps the
+    /// last 14 entries. That suits a redriven record; for any other, use
+    /// [`replace_in`](Self::replace_in).
     pub fn attach_to(&self, record: &Record) -> Record {
         let mut encoded = record.clone();
         if record.control(REASON).is_some() {
@@ -197,6 +218,7 @@ impl DeadLetter {
             encoded.headers.push(Header::new(HISTORY, LaterFailure::new(self).to_string()));
             return encoded;
         }
+
         let mut add = |name, value: String| encoded.headers.push(Header::new(name, value));
         add(REASON, self.reason.clone());
         add(DETAIL, self.detail.clone());
@@ -223,7 +245,8 @@ impl DeadLetter {
         encoded
     }
 
-    /// Returns `record` with this provenance instead of any earlier one. Only its [`RecordOrigin`] stays.
+    /// Returns `record` with this provenance instead of any earlier one. Of the earlier one, only
+    /// the [`RecordOrigin`] stays.
     pub fn replace_in(&self, record: &Record) -> Record {
         let mut encoded = self.attach_to(&Self::original(record));
         let origin = RecordOrigin::from_record(record);
@@ -231,30 +254,36 @@ impl DeadLetter {
         encoded
     }
 
-    /// Whether the record is known to have failed before this time.
+    /// Returns whether the record is known to have failed before `time`.
     pub fn predates(&self, time: Timestamp) -> bool {
         self.last_failed_ts != Timestamp::ZERO && self.last_failed_ts < time
     }
 
-    /// The time of the earliest reset that can supersede it, which is one after its last failure. `None`
-    /// with `force`: no reset supersedes a dead letter whose redrive is forced.
+    /// Returns the earliest time at which a reset supersedes this dead letter, which is after its
+    /// last failure. Returns `None` with `force`, since no reset supersedes a dead letter whose
+    /// redrive is forced.
     pub fn superseded_since(&self, force: bool) -> Option<Timestamp> {
+        if force {
+            return None;
+        }
         // Each reset of a lane has a later time than the one before.
         let first = self.reset_ts.map_or(self.last_failed_ts, |reset_ts| reset_ts.plus_ms(1));
         let last = self.history.last().and_then(|entry| LaterFailure::parse(entry));
-        (!force).then(|| last.map_or(first, |last| first.max(last.failed_ts)))
+        Some(last.map_or(first, |last| first.max(last.failed_ts)))
     }
 
-    /// Whether a repair has found that a redrive may repeat the record's effects.
+    /// Returns whether a repair has noted in the history that a redrive may repeat the record's
+    /// effects.
     pub fn is_probable_duplicate(&self) -> bool {
         let mut later = self.history.iter().filter_map(|entry| LaterFailure::parse(entry));
         later.any(|failure| failure.reason == FailureReason::ProbableDuplicate.as_str())
     }
 
-    /// Follows the name of a pinned call in the list of [calls](Self::calls).
+    /// The text that follows the name of a pinned call in the list of [calls](Self::calls).
     pub const PINNED_LABEL: &str = " (pinned)";
 
-    /// Replaces the list of the calls that a dead letter's record has made. `calls` has a line for each.
+    /// Replaces the list of the HTTP calls that a dead letter's record has made. `calls` has one
+    /// line for each, and is truncated to 8 KiB.
     pub fn set_calls(dead_letter: &mut Record, calls: &str) {
         dead_letter.headers.retain(|header| !header.is_control(CALLS));
         if !calls.is_empty() {
@@ -263,32 +292,36 @@ impl DeadLetter {
         }
     }
 
-    /// The calls that a dead letter's record has made, each as a line for people.
+    /// Returns the HTTP calls that a dead letter's record has made, each as a line of text for
+    /// users.
     pub fn calls(dead_letter: &Record) -> Vec<String> {
         let calls = dead_letter.control(CALLS).map(|calls| String::from_utf8_lossy(calls));
         calls.unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
-    /// Whether the [calls](Self::calls) of a dead letter include a pinned one. A list that was cut short counts as one that does.
+    /// Returns whether the [calls](Self::calls) of a dead letter include a pinned one. A list that
+    /// may have been truncated counts as including one.
     pub fn lists_pinned_call(dead_letter: &Record) -> bool {
         let Some(calls) = dead_letter.control(CALLS) else { return false };
         let is_cut_short = calls.len() + char::MAX_LEN_UTF8 > CALLS_BYTES_MAX;
         is_cut_short || String::from_utf8_lossy(calls).contains(Self::PINNED_LABEL)
     }
 
-    /// Whether a record is the dead letter of one that had passed through too many modules, or a copy of it.
+    /// Returns whether `record` is a dead letter, or a copy of one, whose reason is that it had
+    /// passed through too many modules.
     pub fn is_for_hops(record: &impl RecordView) -> bool {
         record.find_control(REASON) == Some(FailureReason::Hops.as_str().as_bytes())
     }
 
-    /// Restores the original record.
+    /// Returns the original record of a dead letter, without its provenance headers.
     pub fn original(dead_letter: &Record) -> Record {
         let mut record = dead_letter.clone();
         record.headers.retain(|header| !(header.is_reserved() && header.name.starts_with(PREFIX)));
         record
     }
 
-    /// Copies the dead letter with another value, to replace the one at `offset`.
+    /// Returns a copy of `dead_letter` with another value. The copy records that it replaces the
+    /// dead letter at `offset`, and when it was edited.
     pub fn edited(dead_letter: &Record, value: Bytes, offset: Offset, now: Timestamp) -> Record {
         let mut edited = Record { value: Some(value), ..dead_letter.clone() };
         crate::subscription::revoke_origin(&mut edited);
@@ -300,30 +333,36 @@ impl DeadLetter {
         edited
     }
 
-    /// When a dead letter was last edited. Each edit of it has a later time.
+    /// Returns when a dead letter was last edited, or `None` if it never was. Each edit of a dead
+    /// letter has a later time than the one before.
     pub fn edited_ts(dead_letter: &Record) -> Option<Timestamp> {
         std::str::from_utf8(dead_letter.control(EDITED_TS)?).ok()?.parse().ok().map(Timestamp)
     }
 
-    /// Replaces the cause with that of the last failure, if the record failed again after a
-    /// redrive.
+    /// Returns the provenance with the cause, attempts and time of the last failure in its history.
+    /// It is unchanged if the record has not failed again after a redrive.
     #[must_use]
     pub fn latest(mut self) -> Self {
         let last = self.history.last().and_then(|entry| LaterFailure::parse(entry));
         let Some(LaterFailure { reason, detail, version, attempts, failed_ts, .. }) = last else {
             return self;
         };
-        (self.attempts, self.last_failed_ts) = (attempts, failed_ts);
+        self.attempts = attempts;
+        self.last_failed_ts = failed_ts;
+
         // An unchanged cause keeps its first failure time.
         let is_same = reason == self.reason && detail == self.detail;
         if !is_same {
-            (self.reason, self.detail, self.version) = (reason, detail, version);
+            self.reason = reason;
+            self.detail = detail;
+            self.version = version;
             self.first_failed_ts = failed_ts;
         }
         self
     }
 
-    /// Reads the provenance from a record's headers; None if it is not a dead letter.
+    /// Reads the provenance from the headers of `record`, or returns `None` if it is not a dead
+    /// letter.
     pub fn from_record(record: &Record) -> Option<Self> {
         let text =
             |name| record.control(name).map(|value| String::from_utf8_lossy(value).into_owned());
@@ -356,6 +395,7 @@ impl DeadLetter {
     }
 }
 
+/// Returns the start of `text` that has at most `bytes_max` bytes and ends at a character boundary.
 fn truncated(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }

@@ -25,90 +25,108 @@ use sha2::{Digest as _, Sha256};
 use crate::{DeploymentName, ExchangeKind, PrivateName, TopicName, limits};
 pub use readers::{ReaderNaming, ReaderScope};
 
-/// Leaves room for a queue on the dead-letter topic.
+/// The maximum length of a mapped name, in bytes. It leaves room for `.dlq`, so that a queue can be
+/// named after the dead-letter topic.
 const BYTES_MAX: usize = limits::DEPLOYMENT_NAME_BYTES_MAX - ".dlq".len();
+/// The text between the kind, the namespace and the name in a mapped name.
 const SEPARATOR: &str = "..";
-/// No escape looks like this, because `h` is not a hexadecimal digit.
+/// The text before the hash at the end of a truncated name. No escape looks like this, because `h`
+/// is not a hexadecimal digit.
 const HASH_MARKER: &str = "_h";
+/// The length of the hash at the end of a truncated name, in bytes.
 const HASH_BYTES: usize = 16;
-/// Neither an escape nor a separator, so no pattern for a namespace matches a subscriber.
+/// The text between the topic and the ID in the name of a subscriber. It is neither an escape nor a
+/// separator, so no pattern for a namespace matches a subscriber.
 const SUBSCRIBER_MARKER: &str = "_s";
+/// The length of the namespace's hash in the name of a private queue, in bytes.
 const NAMESPACE_HASH_BYTES: usize = 12;
 
 /// A resource as the client of another protocol identifies it. Any text of any length is valid.
 ///
-/// Resources that differ in kind, namespace or name get different names. The empty namespace is the
-/// default one. A hash is not reversible, so keep the original in a [`GatewayTopic`](crate::GatewayTopic).
+/// Resources that differ in kind, namespace or name get different Logmill names. The empty
+/// namespace is the default one. A hashed name cannot be reversed, so keep the original in a
+/// [`GatewayTopic`](crate::GatewayTopic).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForeignName<'a> {
-    /// A queue, by its name.
+    /// A client's queue with this name.
     Queue(&'a str),
-    /// An exchange, by its name.
+    /// An AMQP exchange with this name.
     Exchange(&'a str),
-    /// A resource that the engine does not distinguish, by a word for its kind and by its name. The word must differ
-    /// from those of the other variants.
+    /// A resource that the engine does not treat specially: a word for its kind, and its name. The
+    /// word must differ from the kinds of the other variants.
     Prefixed(&'static str, &'a str),
-    /// A topic that fans out to subscriptions, by its name.
+    /// An SNS topic with this name, which fans out to subscriptions.
     Topic(&'a str),
-    /// The pending messages of one subscriber of such a topic, by the topic's name and the subscriber's ID.
+    /// The pending messages of one subscriber of an SNS topic: the topic's name, and the
+    /// subscriber's ID.
     Subscriber(&'a str, &'a str),
-    /// A binding, by the values that identify it, such as source, destination and key. Their order matters.
+    /// An AMQP binding with these identifying values, such as its source, destination and key.
+    /// Their order matters.
     Binding(&'a [&'a [u8]]),
-    /// A subscription, by the values that identify it, such as topic and endpoint. Their order matters.
+    /// An SNS subscription with these identifying values, such as its topic and endpoint. Their
+    /// order matters.
     Subscription(&'a [&'a [u8]]),
 }
 
 impl ForeignName<'_> {
-    /// The name of its deployment: at most 96 bytes.
+    /// Returns the name of the deployment for this resource in `namespace`. It has at most 96
+    /// bytes.
     pub fn deployment(self, namespace: &str) -> DeploymentName {
         self.encode(namespace).parse().expect("an encoded name is valid")
     }
 
-    /// The name of its topic, which is the same text. It is never that of an internal or timers topic.
+    /// Returns the name of the topic for this resource in `namespace`, which is the same text as
+    /// its [deployment](Self::deployment) name. It is never the name of an internal or timers
+    /// topic.
     pub fn topic(self, namespace: &str) -> TopicName {
         self.encode(namespace).parse().expect("an encoded name is valid")
     }
 
-    /// Whether a name has the prefix of a binding or subscription. No grant can foresee such a name.
+    /// Returns whether `name` has the prefix of a binding or subscription. Such a name is a hash,
+    /// so no grant can name it in advance.
     pub fn is_generated(name: &DeploymentName) -> bool {
         matches!(name.as_str().split_once(SEPARATOR), Some(("binding" | "subscription", _)))
     }
 
-    /// Whether a name has the prefix of a queue, subscriber, binding or subscription.
+    /// Returns whether `name` has the prefix of a mapped queue, subscriber, binding or
+    /// subscription.
     pub fn is_reserved(name: &DeploymentName) -> bool {
         let kind = name.as_str().split_once(SEPARATOR).map(|(kind, _)| kind);
         matches!(kind, Some("queue" | "topic" | "binding" | "subscription"))
     }
 
-    /// Whether a name has the prefix of a subscription.
+    /// Returns whether `name` has the prefix of an SNS subscription.
     pub fn is_subscription(name: &DeploymentName) -> bool {
         matches!(name.as_str().split_once(SEPARATOR), Some(("subscription", _)))
     }
 
-    /// Whether a name is that of a subscriber's topic, or of its dead-letter topic.
+    /// Returns whether `name` belongs to the topic of an SNS subscriber, or to its dead-letter
+    /// topic.
     pub fn is_subscriber(name: &str) -> bool {
         name.strip_prefix("topic..").is_some_and(|rest| rest.contains(SUBSCRIBER_MARKER))
     }
 
-    /// Whether a name has the prefix of an exchange, or of a topic that fans out to subscriptions.
+    /// Returns whether `name` has the prefix of an AMQP exchange or of an SNS topic.
     pub fn is_fan_out(name: &TopicName) -> bool {
         matches!(name.as_str().split_once(SEPARATOR), Some(("exchange" | "topic", _)))
     }
 
-    /// Whether a name is that of an exchange or of a topic with subscriptions. Their clients declare these
-    /// topics, with settings that a topic which is created on first use would lack.
+    /// Returns whether `name` belongs to an AMQP exchange or an SNS topic. Clients must declare
+    /// these topics, since they need settings that a topic created on first use would lack.
     pub fn needs_declaration(name: &TopicName) -> bool {
         Self::is_fan_out(name) && !Self::is_subscriber(name.as_str())
     }
 
-    /// The rest of a name that has the prefix of an exchange. It is still escaped, and includes any namespace.
+    /// Returns the rest of `name` if it has the prefix of an exchange. The rest is still escaped,
+    /// and includes any namespace.
     pub fn strip_exchange_prefix(name: &TopicName) -> Option<&str> {
         name.as_str().strip_prefix("exchange..")
     }
 
-    /// The name of the exchange in the default namespace that has this topic, if that name is plain and was not hashed.
+    /// Returns the name of the exchange in the default namespace that maps to `topic`, if that name
+    /// is plain and was not hashed.
     pub fn plain_exchange_name(topic: &TopicName) -> Option<String> {
-        // The only escapes in a plain name.
+        // These are the only escapes that a plain name can need.
         let name = Self::strip_exchange_prefix(topic)?
             .replace("_2e", ".")
             .replace("_71", "q")
@@ -116,14 +134,15 @@ impl ForeignName<'_> {
         (is_plain(&name) && ForeignName::Exchange(&name).topic("") == *topic).then_some(name)
     }
 
-    /// Whether a name is that of an exchange that AMQP predeclares in every namespace.
+    /// Returns whether `name` is the topic of an exchange that AMQP predeclares in every namespace,
+    /// such as `amq.topic`.
     pub fn is_predeclared(name: &TopicName) -> bool {
         let last = name.as_str().rsplit_once(SEPARATOR).map(|(_, last)| last);
         Self::strip_exchange_prefix(name).is_some()
             && last.and_then(Self::predeclared_type).is_some()
     }
 
-    /// The type of the exchange that AMQP predeclares under this name, if there is one.
+    /// Returns the type of the exchange that AMQP predeclares under this name, if there is one.
     pub fn predeclared_type(exchange: &str) -> Option<ExchangeKind> {
         match exchange.strip_prefix("amq.")? {
             "match" => Some(ExchangeKind::Headers),
@@ -131,12 +150,15 @@ impl ForeignName<'_> {
         }
     }
 
-    /// Escapes the underscores that start no escape in a pattern with the prefix of a foreign name, such as `queue..`.
-    /// None if there are none. Such a pattern matches no name that another protocol creates.
+    /// Corrects a grant pattern for mapped names, such as `queue..my_*`, in which an underscore is
+    /// not escaped. Such a pattern would match no mapped name. Returns `None` if the pattern needs
+    /// no correction, or does not have the prefix of a mapped name.
     pub fn corrected_pattern(pattern: &str) -> Option<String> {
-        pattern
-            .split_once(SEPARATOR)
-            .filter(|(kind, _)| kind.bytes().all(|byte| byte.is_ascii_lowercase()))?;
+        let (kind, _) = pattern.split_once(SEPARATOR)?;
+        if !kind.bytes().all(|byte| byte.is_ascii_lowercase()) {
+            return None;
+        }
+
         let mut corrected = String::new();
         for (at, character) in pattern.char_indices() {
             corrected.push(character);
@@ -147,6 +169,8 @@ impl ForeignName<'_> {
         (corrected != pattern).then_some(corrected)
     }
 
+    /// Maps the resource in `namespace` to its Logmill name, as the table at the top of this file
+    /// specifies.
     fn encode(self, namespace: &str) -> String {
         match self {
             Self::Queue(name) if namespace.is_empty() && is_plain(name) => name.to_owned(),
@@ -165,7 +189,8 @@ impl ForeignName<'_> {
     }
 }
 
-/// Whether an underscore between these parts of a pattern can start an escape or a hash.
+/// Returns whether the underscore between the parts `before` and `after` of a pattern can be the
+/// start of an escape or a hash in a mapped name.
 fn starts_escape(before: &str, after: &str) -> bool {
     let is_digit = |character: char| matches!(character, '0'..='9' | 'a'..='f');
     if let Some(hash) = after.strip_prefix(['h', 's']) {
@@ -173,6 +198,7 @@ fn starts_escape(before: &str, after: &str) -> bool {
             hash.trim_start_matches(|character: char| is_digit(character) || character == '-');
         return rest.starts_with('*') || hash.len() - rest.len() >= 2 * HASH_BYTES;
     }
+
     let digits = after.split_at_checked(2).filter(|(digits, _)| digits.chars().all(is_digit));
     let Some((digits, rest)) = digits else {
         return after.trim_start_matches(is_digit).starts_with('*');
@@ -186,6 +212,8 @@ fn starts_escape(before: &str, after: &str) -> bool {
     }
 }
 
+/// Returns whether `name` is a plain name, which maps to itself for a queue in the default
+/// namespace.
 fn is_plain(name: &str) -> bool {
     name.len() <= BYTES_MAX
         && name.parse::<DeploymentName>().is_ok()
@@ -193,6 +221,8 @@ fn is_plain(name: &str) -> bool {
         && !name.ends_with(".timers")
 }
 
+/// Returns `KIND..[NAMESPACE..]NAME` with its parts escaped, or its hashed form if that is too
+/// long.
 fn named(kind: &str, namespace: &str, name: &str) -> String {
     let mut text = join(kind, namespace, name);
     if (text.ends_with(".dlq") || text.ends_with(".timers"))
@@ -203,8 +233,9 @@ fn named(kind: &str, namespace: &str, name: &str) -> String {
     if text.len() <= BYTES_MAX { text } else { hashed(kind, namespace, name, &[name.as_bytes()]) }
 }
 
+/// Returns the mapped name of the subscriber `id` of an SNS topic.
 fn subscriber(namespace: &str, topic: &str, id: &str) -> String {
-    // Without dots, it cannot end like the name of a dead-letter or timers topic.
+    // Without dots, the name cannot end like the name of a dead-letter or timers topic.
     let escaped = escape(id).replace('.', "_2e");
     let text = format!("{}{SUBSCRIBER_MARKER}{escaped}", join("topic", namespace, topic));
     if text.len() <= BYTES_MAX {
@@ -215,7 +246,8 @@ fn subscriber(namespace: &str, topic: &str, id: &str) -> String {
     }
 }
 
-/// As much of the escaped name as fits before the hash of the identity.
+/// Returns as much of `KIND..[NAMESPACE..]NAME` as fits, followed by a hash of the kind, the
+/// namespace and the `identity`.
 fn hashed(kind: &str, namespace: &str, name: &str, identity: &[&[u8]]) -> String {
     let mut hash = Sha256::new();
     for part in [kind.as_bytes(), namespace.as_bytes()].iter().chain(identity) {
@@ -227,6 +259,8 @@ fn hashed(kind: &str, namespace: &str, name: &str, identity: &[&[u8]]) -> String
     format!("{text}{HASH_MARKER}{}", hex::encode(&hash.finalize()[..HASH_BYTES]))
 }
 
+/// Joins `kind`, the escaped namespace unless it is the default one, and the escaped name with
+/// separators.
 fn join(kind: &str, namespace: &str, name: &str) -> String {
     match namespace {
         "" => [kind, escape(name).as_str()].join(SEPARATOR),
@@ -234,7 +268,8 @@ fn join(kind: &str, namespace: &str, name: &str) -> String {
     }
 }
 
-/// The result is ASCII, and has no dot at either end or next to another.
+/// Replaces each byte other than `A-Z a-z 0-9 - .` by `_` and two hexadecimal digits. It also
+/// escapes dots at either end and after another dot, so the result contains no separator.
 fn escape(text: &str) -> String {
     let mut escaped = String::new();
     for (at, byte) in text.bytes().enumerate() {

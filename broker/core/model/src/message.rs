@@ -1,7 +1,7 @@
-//! What the messages of the SQS and SNS APIs have in common.
+//! The message attributes and IDs that the SQS and SNS APIs have in common.
 //!
-//! A `String` attribute is a plain header, so modules and other clients see what they expect. Any other data
-//! type is stored in a second header, `sqs-type-NAME`.
+//! A `String` attribute is a plain header, so modules and other clients see what they expect. Any
+//! other data type is stored in a second header, `sqs-type-NAME`.
 
 use std::collections::BTreeMap;
 
@@ -9,32 +9,35 @@ use bytes::Bytes;
 
 use crate::{Header, Record};
 
-/// An attribute of a message.
+/// The data type and value of an SQS or SNS message attribute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MessageAttribute {
-    /// `String`, `Number` or `Binary`, optionally followed by a dot and a label.
+    /// The data type: `String`, `Number` or `Binary`, optionally followed by a dot and a custom
+    /// label.
     pub data_type: String,
-    /// Never empty.
+    /// The value of the attribute, which is never empty.
     pub value: Bytes,
 }
 
 impl MessageAttribute {
-    /// The data type of text.
+    /// The data type of an attribute that holds text.
     pub const TEXT: &str = "String";
-    /// The data type of bytes.
+    /// The data type of an attribute that holds arbitrary bytes.
     pub const BINARY: &str = "Binary";
 
-    /// Whether its value is not text.
+    /// Returns whether the attribute's data type is `Binary`, with or without a label.
     pub fn is_binary(&self) -> bool {
         self.data_type.split('.').next() == Some(Self::BINARY)
     }
 
-    /// The size that counts toward the limit of a message, in bytes.
+    /// Returns how many bytes the attribute with this `name` counts toward the size limit of a
+    /// message.
     pub fn bytes(&self, name: &str) -> usize {
         name.len() + self.data_type.len() + self.value.len()
     }
 
-    /// The headers that store it.
+    /// Returns the headers that store the attribute under `name`: its value, and its data type
+    /// unless that is `String`.
     pub fn to_headers(&self, name: &str) -> impl Iterator<Item = Header> + use<> {
         let data_type = (self.data_type != Self::TEXT).then(|| {
             Header::new(format!("{}{name}", Header::ATTRIBUTE_TYPE_PREFIX), self.data_type.clone())
@@ -44,7 +47,8 @@ impl MessageAttribute {
 }
 
 impl Record {
-    /// Its headers as message attributes, without metadata and empty values. The first of each name wins.
+    /// Returns the record's headers as message attributes by name, without the broker's metadata
+    /// and without empty values. If a name repeats, the first header counts.
     pub fn message_attributes(&self) -> BTreeMap<String, MessageAttribute> {
         let mut attributes = BTreeMap::new();
         for Header { name, value, role } in &self.headers {
@@ -66,7 +70,7 @@ impl Record {
 /// Formats the first 16 bytes as a version 8 (custom) UUID.
 ///
 /// # Panics
-/// If there are fewer.
+/// If `bytes` has fewer than 16 bytes.
 pub fn as_uuid(bytes: &[u8]) -> String {
     let mut digits = hex::encode(&bytes[..16]);
     digits.replace_range(12..13, "8");

@@ -29,11 +29,11 @@ const EDITED_PREFIX: &str = "edited:";
 named_enum! {
     /// How a fan-out subscriber receives messages.
     SubscriberProtocol as "protocol" {
-        /// From a queue.
+        /// The subscriber receives messages from a queue.
         Queue = "sqs",
-        /// As HTTP requests.
+        /// The subscriber receives messages as HTTP requests.
         Http = "http",
-        /// As HTTPS requests.
+        /// The subscriber receives messages as HTTPS requests.
         Https = "https",
     }
 }
@@ -82,8 +82,9 @@ impl SubscriberMessageType {
 pub struct FanOutSubscription {
     /// The recipient of the copies.
     pub subscriber: FanOutSubscriber,
-    /// The queue of each output: the subscribed one, and then any dead-letter queue. A record goes to the first that
-    /// exists and accepts it, or to the second if the conditions need too much work. Empty for an HTTP subscriber.
+    /// The queue that reads each of the binding's outputs: the subscribed queue, and then any
+    /// dead-letter queue. A record goes to the first that exists and accepts it, or to the second
+    /// if evaluating the conditions needs too much work. It is empty for an HTTP subscriber.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub queues: Vec<DeploymentName>,
     /// The topic of an HTTP subscriber's dead-letter queue.
@@ -104,7 +105,8 @@ impl FanOutSubscription {
         Self { subscriber, queues, dead_letters: None, endpoint }
     }
 
-    /// Whether a binding has the name and the topics that derive from its subscriber.
+    /// Returns whether the binding with this `name` and these `settings` has the name, source and
+    /// outputs that derive from the subscriber.
     pub fn fits(&self, name: &DeploymentName, settings: &DeploymentSpec) -> bool {
         let Self { subscriber, queues, .. } = self;
         let has_outputs = match subscriber.protocol {
@@ -159,7 +161,8 @@ impl SubscriberEndpoint {
         self.expires_at().is_some_and(|at| at <= now)
     }
 
-    /// When the subscription [expires](Self::has_expired); `None` unless it awaits a confirmation.
+    /// Returns when the subscription [expires](Self::has_expired) unless it is confirmed, or `None`
+    /// if it awaits no confirmation.
     pub fn expires_at(&self) -> Option<Timestamp> {
         let since = self.confirmation_requested_ts?;
         (self.state != SubscriptionState::Confirmed).then(|| since.plus_ms(CONFIRMATION_TIMEOUT_MS))
@@ -220,8 +223,9 @@ impl FanOutSubscriber {
         Self::from_header(subscriber_header(record)?)
     }
 
-    /// The subscriber that a record was copied for before it was [edited](crate::DeadLetter::edited). Its value
-    /// is not from the topic, so it must not be signed for that.
+    /// Returns the subscriber that a record was copied for before it was
+    /// [edited](crate::DeadLetter::edited). The edited value did not come from the topic, so it
+    /// must not be signed as one of its messages.
     pub fn from_edited(record: &Record) -> Option<Self> {
         Self::from_header(subscriber_header(record)?.strip_prefix(EDITED_PREFIX)?)
     }
@@ -238,7 +242,8 @@ impl FanOutSubscriber {
         format!("{}:{}", self.topic_arn, self.id)
     }
 
-    /// The binding that stores the subscription with this ID, of the topic with this name in the SNS API.
+    /// Returns the name of the binding that stores the subscription `id` of the SNS topic named
+    /// `topic`.
     pub fn binding_name(topic: &str, id: &str) -> DeploymentName {
         ForeignName::Subscription(&[topic.as_bytes(), id.as_bytes()]).deployment("")
     }
@@ -248,9 +253,10 @@ impl FanOutSubscriber {
         Self::binding_name(self.topic_name(), &self.id)
     }
 
-    /// The topic for the webhook of an HTTP subscriber. Its name starts with that of the SNS topic, so one
-    /// grant covers both. It ends with 128 bits of the ID's SHA-256: the status and the metrics show names, and
-    /// the ID itself authorizes an `UnsubscribeURL`.
+    /// Returns the topic that the webhook of an HTTP subscriber reads. Its name starts with the
+    /// name of the SNS topic, so one grant covers both. It ends with 128 bits of the ID's SHA-256
+    /// instead of the ID: the status and the metrics show names, and the ID itself authorizes an
+    /// `UnsubscribeURL`.
     pub fn webhook_topic(&self) -> TopicName {
         ForeignName::Subscriber(self.topic_name(), &self.hashed_id()).topic("")
     }

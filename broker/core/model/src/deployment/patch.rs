@@ -1,7 +1,8 @@
 //! Changes of a deployment's settings, as flags, project files and requests express them.
 //!
-//! The table in this file is the one list of these settings. Each row names a setting's place in a
-//! [`DeploymentSpec`] or in [`ModuleLimits`]; a setting applies to the kinds that have this place.
+//! The table in this file, `settings! { .. }`, is the one list of these settings, and generates
+//! [`DeploymentPatch`]. Each row names the field of a [`DeploymentSpec`] or of [`ModuleLimits`]
+//! that stores the setting. A setting applies to the kinds of deployment that have this field.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,34 +15,34 @@ use crate::{
     RecordSelection, StartPosition, TopicName, Unrouted, WebhookSettings, World,
 };
 
-/// A setting that a kind of deployment does not have.
+/// The error for a patch with a setting that the deployment cannot have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InapplicableSetting {
-    /// The setting with this flag.
+    /// The setting with this flag or description does not exist for this kind of deployment.
     #[error("{0} does not apply to a {1}; remove it")]
     Flag(&'static str, World),
-    /// The setting of stream modules with this flag.
+    /// The setting with this flag exists only for stream modules.
     #[error("{0} applies only to stream modules, which export `timers`; remove it")]
     Stream(&'static str),
-    /// A dead-letter topic for a queue that drops failed records.
+    /// The patch names a dead-letter topic for a queue that drops failed records.
     #[error(
         "a queue that drops failed records has no dead-letter topic; remove --dlq, or add --on-failure dead-letter"
     )]
     Dropping,
-    /// Another fate for the failed records of a queue that routes them.
+    /// The patch names a dead-letter topic or dropping for a queue that routes its failed records.
     #[error(
         "a queue that routes failed records neither drops them nor has a dead-letter topic; add --on-failure dead-letter, or --remove-route"
     )]
     Routing,
 }
 
-/// The change of a setting that may be absent.
+/// A change of an optional setting: it gets a value, or is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Update<T> {
-    /// Gives it this value.
+    /// Gives the setting this value.
     Set(T),
-    /// Removes it.
+    /// Removes the setting's value.
     Clear,
 }
 
@@ -57,14 +58,17 @@ impl<T> From<Option<T>> for Update<T> {
     }
 }
 
-/// The values that a patch changes.
-struct Places<'a> {
+/// The stored settings and limits of a deployment. For each row of the table, it has a method with
+/// the setting's name that returns the field that stores it, or `None` if this kind of deployment
+/// lacks the setting.
+struct StoredSettings<'a> {
     spec: &'a mut DeploymentSpec,
     limits: &'a mut ModuleLimits,
 }
 
-/// The type of a setting's place: the one after `in`, or else that of the setting.
-macro_rules! place {
+/// Expands to the type in which a setting is stored: the second argument if there is one, and
+/// otherwise the first.
+macro_rules! stored_type {
     ($type:ty) => {
         $type
     };
@@ -73,16 +77,28 @@ macro_rules! place {
     };
 }
 
-/// A field of an enum's variant. Returns None from the function for another variant.
+/// Expands to a field of an enum's variant, as an assignable expression. For another variant, it
+/// returns `None` from the enclosing function.
 macro_rules! field {
     ($value:expr, $enum:ident::$variant:ident.$field:ident) => {
         *(if let $enum::$variant { $field, .. } = &mut $value { Some($field) } else { None })?
     };
 }
 
+/// Defines [`DeploymentPatch`] and the accessors of [`StoredSettings`] from one row per setting:
+///
+/// ```text
+/// name: Type, "--flag" [in StoredType] => self.spec.path.to.field;
+/// ```
+///
+/// - The patch gets the field `name: Option<Type>`. For a setting that can be removed, `Type` is an [`Update`].
+/// - The string names the setting in the error for a deployment that lacks it.
+/// - `in StoredType` is the type of the stored field, if it is not `Type`.
+/// - The expression is the stored field. A `?` in it fails for the kinds of deployment that lack the setting.
 macro_rules! settings {
-    ($this:ident; $($(#[$doc:meta])* $name:ident: $type:ty, $flag:literal $(in $stored:ty)? => $place:expr;)*) => {
-        /// Changes of a deployment's settings and limits. None keeps a value.
+    ($this:ident; $($(#[$doc:meta])* $name:ident: $type:ty, $flag:literal $(in $stored:ty)? => $field:expr;)*) => {
+        /// A change of a deployment's settings and limits. A field that is `None` keeps the current
+        /// value.
         #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
         pub struct DeploymentPatch {
             $(
@@ -93,31 +109,33 @@ macro_rules! settings {
             /// Whether a queue without a route dead-letters or drops a failed record.
             #[serde(skip_serializing_if = "Option::is_none")]
             pub on_failure: Option<FailureAction>,
-            /// Where a queue routes its failed records.
+            /// The route along which a queue publishes its failed records.
             #[serde(skip_serializing_if = "Option::is_none")]
             pub route: Option<Update<Box<DeadLetterRoute>>>,
-            /// The annotations to set, or to remove for None. The others stay.
+            /// The annotations to set, by name. A value of `None` removes the annotation, and those
+            /// that are not listed stay.
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             pub annotations: BTreeMap<String, Option<String>>,
         }
 
-        impl Places<'_> {
-            $(fn $name(&mut $this) -> Option<&mut place!($type $(, $stored)?)> {
-                Some(&mut $place)
+        impl StoredSettings<'_> {
+            $(fn $name(&mut $this) -> Option<&mut stored_type!($type $(, $stored)?)> {
+                Some(&mut $field)
             })*
 
-            /// Takes the named setting from `other`, if this kind has it.
-            fn take(&mut self, name: &str, other: &mut Places<'_>) {
+            /// Swaps the setting `name` with its value in `other`, if both deployments have that
+            /// setting.
+            fn swap(&mut self, name: &str, other: &mut StoredSettings<'_>) {
                 $(if name == stringify!($name)
-                    && let Some((place, other)) = self.$name().zip(other.$name())
+                    && let Some((field, other)) = self.$name().zip(other.$name())
                 {
-                    std::mem::swap(place, other);
+                    std::mem::swap(field, other);
                 })*
             }
         }
 
         impl DeploymentPatch {
-            /// Fills the settings that are None from `fallback`.
+            /// Returns this patch, with each setting that it lacks taken from `fallback`.
             #[must_use]
             pub fn or(self, fallback: Self) -> Self {
                 Self {
@@ -128,25 +146,28 @@ macro_rules! settings {
                 }
             }
 
-            /// The field names of the settings that it sets, and that later versions inherit.
+            /// Returns the field names of the table's settings that the patch sets. It omits
+            /// `from`, which later versions do not inherit as a setting.
             pub fn names(&self) -> BTreeSet<String> {
                 let all = [$(self.$name.as_ref().map(|_| stringify!($name))),*].into_iter();
                 all.flatten().filter(|name| *name != "from").map(str::to_owned).collect()
             }
 
-            /// Returns the settings of the table whose values in `places` differ from those in `defaults`.
-            fn differences(places: &mut Places<'_>, defaults: &mut Places<'_>) -> Self {
+            /// Returns a patch with the table's settings whose values in `stored` differ from those
+            /// in `defaults`.
+            fn differences(stored: &mut StoredSettings<'_>, defaults: &mut StoredSettings<'_>) -> Self {
                 Self {
-                    $($name: difference(places.$name(), defaults.$name()),)*
+                    $($name: difference(stored.$name(), defaults.$name()),)*
                     ..Self::default()
                 }
             }
 
-            fn write(&self, places: &mut Places<'_>) -> Result<(), InapplicableSetting> {
-                let world = places.spec.world();
+            /// Writes the table's settings that the patch has to `stored`. It stops at the first that the deployment lacks.
+            fn write(&self, stored: &mut StoredSettings<'_>) -> Result<(), InapplicableSetting> {
+                let world = stored.spec.world();
                 $(if let Some(value) = &self.$name {
-                    let place = places.$name().ok_or(InapplicableSetting::Flag($flag, world))?;
-                    *place = Clone::clone(value).into_stored();
+                    let field = stored.$name().ok_or(InapplicableSetting::Flag($flag, world))?;
+                    *field = Clone::clone(value).into_stored();
                 })*
                 Ok(())
             }
@@ -210,110 +231,117 @@ impl<T> StoredAs<Option<T>> for Update<T> {
 
 settings! {
     self;
-    /// The topics it reads.
+    /// The source topics that the deployment reads.
     on: Vec<TopicName>, "--on" => self.spec.on;
-    /// The topics that it may write to.
+    /// The topics that the deployment may write to.
     out: Vec<OutputGrant>, "--out" => self.spec.out;
     /// The whole configuration that is passed to the module's `init`.
     config: Vec<(String, String)>, "--config" => self.spec.config;
-    /// Where a new deployment starts; rejected for an existing one.
+    /// The position at which a new deployment starts. It is rejected for an existing one.
     from: StartPosition, "--from" => self.spec.delivery_mut()?.from;
-    /// Failed attempts until a record is dead-lettered.
+    /// The number of failed attempts after which a record is dead-lettered.
     max_attempts: u32, "--max-attempts" => self.spec.delivery_mut()?.max_attempts;
     /// How long a failed record waits for its next attempt.
     backoff: Backoff, "--backoff" => self.spec.delivery_mut()?.backoff;
-    /// Which records are blocked by a record awaiting retry.
+    /// Which later records wait while a failed record awaits its retry.
     order: Order, "--order" => self.spec.delivery_mut()?.order;
-    /// Maximum number of parked records per lane under [`Order::Key`].
+    /// The maximum number of records per lane that await a retry or wait behind one, under
+    /// [`Order::Key`].
     max_parked: u32, "--max-parked" => self.spec.delivery_mut()?.max_parked;
-    /// The dead-letter topic.
+    /// The topic that receives the deployment's dead letters.
     dlq: TopicName, "--dlq" => field!(self.spec.delivery_mut()?.on_failure, OnFailure::DeadLetter.dlq);
-    /// The records that a queue delivers. It replaces both the expression and the filter.
+    /// The selection of the records that a queue delivers. It replaces both the expression and the
+    /// filter.
     selection: RecordSelection, "`logmill queue create --where`"
         => self.spec.queue_mut()?.selection;
     /// A queue's default lease duration, in milliseconds.
     lease_ms: u64, "--lease" => self.spec.queue_mut()?.lease_ms;
-    /// How often a queue may lease a record, or a webhook may start a request.
+    /// The maximum rate at which a queue leases records, or a webhook starts requests.
     rate: Update<Rate>, "--rate" in Option<Rate> => *self.spec.rate_mut()?;
-    /// A webhook's [concurrency](crate::HttpLimits::concurrency).
+    /// How many of a webhook's requests may await their response at once.
     concurrency: Update<u32>, "--concurrency" in Option<u32>
         => field!(self.spec.kind, DeploymentKind::Webhook.limits).concurrency;
-    /// A webhook's [timeout](crate::HttpLimits::timeout_ms), in milliseconds.
+    /// The time limit for a webhook's request and its response, in milliseconds.
     timeout_ms: u64, "--timeout" in Option<u64>
         => field!(self.spec.kind, DeploymentKind::Webhook.limits).timeout_ms;
-    /// See [`QueueSpec::ttl_ms`](crate::QueueSpec::ttl_ms).
+    /// How long after its append a record expires for a queue, in milliseconds.
     ttl_ms: Update<u64>, "--ttl" in Option<u64> => self.spec.queue_mut()?.ttl_ms;
-    /// See [`QueueSpec::delay_ms`](crate::QueueSpec::delay_ms).
+    /// How long a queue waits after the append of any record before it delivers it, in
+    /// milliseconds.
     delay_ms: u64, "a delay" => self.spec.queue_mut()?.delay_ms;
-    /// See [`QueueSpec::default_delay_ms`](crate::QueueSpec::default_delay_ms).
+    /// A queue's delay for the messages whose sender specifies none, in milliseconds.
     default_delay_ms: u64, "a default delay" => self.spec.queue_mut()?.default_delay_ms;
-    /// See [`QueueSpec::max_priority`](crate::QueueSpec::max_priority).
+    /// The highest priority that a queue distinguishes. With 0, it ignores priorities.
     max_priority: u8, "--max-priority" => self.spec.queue_mut()?.max_priority;
-    /// See [`QueueSpec::max_length`](crate::QueueSpec::max_length).
+    /// The maximum number of records that may wait in each partition of a queue.
     max_length: Update<u64>, "--max-length" in Option<u64> => self.spec.queue_mut()?.max_length;
-    /// See [`QueueSpec::overflow`](crate::QueueSpec::overflow).
+    /// What a queue does when a partition reaches its maximum length.
     overflow: Overflow, "--overflow" => self.spec.queue_mut()?.overflow;
-    /// See [`QueueSpec::single_active_consumer`](crate::QueueSpec::single_active_consumer).
+    /// Whether only one worker at a time gets records from a queue.
     single_active_consumer: bool, "--single-active-consumer" => self.spec.queue_mut()?.single_active_consumer;
-    /// See [`QueueSpec::drop_expired`](crate::QueueSpec::drop_expired).
+    /// Whether a queue with a route for failed records drops expired records instead of routing
+    /// them.
     drop_expired: bool, "dropping expired records" => self.spec.queue_mut()?.drop_expired;
-    /// See [`QueueSpec::unlimited_leases`](crate::QueueSpec::unlimited_leases).
+    /// Whether a queue's leases last until they are settled, unless the worker requests a duration.
     unlimited_leases: bool, "unlimited leases" => self.spec.queue_mut()?.unlimited_leases;
-    /// See [`QueueSpec::skip_discarded`](crate::QueueSpec::skip_discarded).
+    /// Whether a queue skips the records that clients have discarded from its topics.
     skip_discarded: bool, "skipping discarded records" => self.spec.queue_mut()?.skip_discarded;
-    /// How long a queue may be unused, in milliseconds; at least 1,000.
+    /// How long a queue may be unused before the broker deletes it, in milliseconds, at least
+    /// 1,000.
     expires_ms: Update<u64>, "--expires" in Option<u64> => self.spec.queue_mut()?.lifetime.expires_ms;
-    /// Whether a queue is deleted after its last session.
+    /// Whether a queue is deleted when its last session ends.
     auto_delete: bool, "auto-delete" => self.spec.queue_mut()?.lifetime.auto_delete;
-    /// See [`QueueLifetime::survives_restart`](crate::QueueLifetime::survives_restart).
+    /// Whether an auto-delete queue stays when it loses its sessions in a restart or failover.
     survives_restart: bool, "surviving a restart" => self.spec.queue_mut()?.lifetime.survives_restart;
-    /// The open connection to which a new queue is exclusive.
+    /// The ID of the open connection to which a new queue is exclusive.
     owner_connection: u64, "an owner connection" in Option<u64> => self.spec.queue_mut()?.lifetime.owner_connection;
-    /// See [`QueueSpec::policy`](crate::QueueSpec::policy).
+    /// A queue's SQS access policy as JSON, which selects the SNS topics that may send to it.
     policy: Update<String>, "a policy" in Option<String> => self.spec.queue_mut()?.policy;
-    /// See [`QueueSpec::max_message_bytes`](crate::QueueSpec::max_message_bytes).
+    /// The size of the largest SQS or SNS message that a queue accepts, in bytes.
     max_message_bytes: u64, "a message size" in Option<u64> => self.spec.queue_mut()?.max_message_bytes;
-    /// See [`QueueSpec::dedupe_scope`](crate::QueueSpec::dedupe_scope).
+    /// The messages of an SQS FIFO queue among which a deduplication ID must be unique.
     dedupe_scope: DedupeScope, "a dedupe scope" => self.spec.queue_mut()?.dedupe_scope;
-    /// The records that a binding copies.
+    /// The conditions that select the records that a binding copies.
     conditions: RecordConditions, "a condition" => field!(self.spec.kind, DeploymentKind::Binding.conditions);
     /// The queue with which a binding is deleted.
     queue: DeploymentName, "a bound queue" in Option<DeploymentName> => field!(self.spec.kind, DeploymentKind::Binding.queue);
     /// The SNS subscription that a binding implements.
     subscription: Box<FanOutSubscription>, "a subscription" in Option<Box<FanOutSubscription>>
         => field!(self.spec.kind, DeploymentKind::Binding.subscription);
-    /// Where a webhook sends records, and how.
+    /// The URL that a webhook sends records to, and the settings of its requests.
     target: WebhookSettings, "a URL" => field!(self.spec.kind, DeploymentKind::Webhook.target);
-    /// The source of a record's idempotency key.
+    /// Where a consumer finds the idempotency key of a record.
     idempotency: Idempotency, "--idempotency" => self.spec.consumer_mut()?.idempotency;
-    /// How long an idempotency key stays claimed, in milliseconds.
+    /// How long a consumer remembers an idempotency key, in milliseconds.
     idempotency_window_ms: u64, "--idempotency-window"
         => self.spec.consumer_mut()?.idempotency_window_ms;
-    /// Which records share their claims.
+    /// Among which of a consumer's records an idempotency key is unique.
     idempotency_scope: IdempotencyScope, "--idempotency-scope"
         => self.spec.consumer_mut()?.idempotency_scope;
     /// How long superseded values of the module's state are kept, in milliseconds.
     state_history_ms: u64, "--state-history" in Option<u64>
         => self.spec.consumer_mut()?.state_history_ms;
-    /// The number of lanes of a stream module. An existing one rejects another number.
+    /// The number of lanes of a stream module. An existing module rejects a different number.
     lanes: u32, "--lanes" => self.spec.stream_mut()?.lanes;
-    /// The source of a record's event time.
+    /// Where a stream module finds the event time of a record.
     event_time: EventTime, "--event-time" => self.spec.stream_mut()?.event_time;
     /// How far a partition's watermark stays behind its highest event time, in milliseconds.
     grace_ms: u64, "--grace" => self.spec.stream_mut()?.grace_ms;
-    /// How long a partition without new records holds the watermark, in milliseconds; 0 for ever.
+    /// How long a partition without new records holds back a stream module's watermark, in
+    /// milliseconds. 0 means forever.
     idle_ms: u64, "--idle" => self.spec.stream_mut()?.idle_ms;
     /// The topics whose latest value per key the module may look up.
     tables: Vec<TopicName>, "--table" => self.spec.stream_mut()?.tables;
     /// The policy for a record whose key belongs to another lane.
     misplaced_keys: MisplacedKeys, "--misplaced-keys" => self.spec.stream_mut()?.misplaced_keys;
-    /// The policy for records without a route.
+    /// The policy of a router or binding for records without a route.
     unrouted: Unrouted, "--unrouted or --alternate" => *self.spec.unrouted_mut()?;
-    /// Hosts that the module may send HTTP requests to.
+    /// The hosts that a consumer's module may send HTTP requests to.
     allow_http: Vec<String>, "--allow-http" => self.spec.consumer_mut()?.http.hosts;
-    /// Whether the hosts may resolve to private addresses.
+    /// Whether the hosts that a consumer's module may send to may resolve to private addresses.
     allow_private: bool, "--allow-private" => self.spec.consumer_mut()?.http.allow_private;
-    /// Secrets for request headers, as pairs of name and source.
+    /// The secrets that a consumer's module may put in request headers, as pairs of name and
+    /// source.
     secrets: Vec<(String, String)>, "--secret" => self.spec.consumer_mut()?.http.secrets;
     /// The [rate](crate::HttpLimits::rate) of the module's HTTP requests.
     http_rate: Update<Rate>, "--http-rate" in Option<Rate> => self.spec.consumer_mut()?.http_limits.rate;
@@ -322,13 +350,14 @@ settings! {
         => self.spec.consumer_mut()?.http_limits.concurrency;
     /// The [timeout](crate::HttpLimits::timeout_ms) of the module's HTTP requests, in milliseconds.
     http_timeout_ms: u64, "--http-timeout" in Option<u64> => self.spec.consumer_mut()?.http_limits.timeout_ms;
-    /// Failed attempts until one of the module's HTTP requests is given up.
+    /// The number of failed attempts after which the broker gives up on one of the module's HTTP
+    /// requests.
     http_max_attempts: u32, "--http-max-attempts" in Option<u32> => self.spec.consumer_mut()?.http_max_attempts;
-    /// Memory limit per instance, in bytes.
+    /// The memory limit of a module instance, in bytes.
     memory_bytes: u64, "--memory" => self.limits.memory_bytes;
-    /// Time limit per call, in milliseconds.
+    /// The time limit for one call of the module, in milliseconds.
     deadline_ms: u64, "--deadline" => self.limits.deadline_ms;
-    /// Limit on the module state of a lane, in bytes.
+    /// The limit on the module state of one lane, in bytes.
     max_state_bytes: u64, "--max-state" => self.limits.max_state_bytes;
 }
 
@@ -340,34 +369,39 @@ impl DeploymentPatch {
         spec: &DeploymentSpec,
         mut limits: ModuleLimits,
     ) -> Self {
-        let mut places = Places { spec: &mut spec.clone(), limits: &mut limits };
+        let mut stored = StoredSettings { spec: &mut spec.clone(), limits: &mut limits };
         let mut defaults =
-            Places { spec: &mut spec.defaults(name), limits: &mut ModuleLimits::default() };
+            StoredSettings { spec: &mut spec.defaults(name), limits: &mut ModuleLimits::default() };
 
-        let mut patch = Self::differences(&mut places, &mut defaults);
+        let mut patch = Self::differences(&mut stored, &mut defaults);
         patch.on_failure = spec.drops_failed().then_some(FailureAction::Drop);
         patch.route = spec.dead_letter_route().map(|route| Update::Set(Box::new(route.clone())));
         patch.annotated(spec.annotations.clone())
     }
 
-    /// Writes the settings that it has to those of deployment `name`.
+    /// Applies the patch to `spec` and `limits`, which belong to the deployment `name`.
     ///
     /// # Errors
-    /// If one does not apply to this kind of deployment. Others may have been written then.
+    /// [`InapplicableSetting`] if this kind of deployment lacks one of the settings. Other settings
+    /// may already have been written.
     pub fn apply(
         &self,
         name: &DeploymentName,
         spec: &mut DeploymentSpec,
         limits: &mut ModuleLimits,
     ) -> Result<(), InapplicableSetting> {
-        if let Some(flag) = self.stream_flag().filter(|_| spec.stream().is_none()) {
+        if let Some(flag) = self.stream_flag()
+            && spec.stream().is_none()
+        {
             return Err(InapplicableSetting::Stream(flag));
         }
+
         self.change_on_failure(name, spec)?;
-        self.write(&mut Places { spec, limits })?;
+        self.write(&mut StoredSettings { spec, limits })?;
         if spec.kind == DeploymentKind::Filter && !spec.out.is_empty() {
             return Err(InapplicableSetting::Flag("--out", World::Filter));
         }
+
         for (name, value) in &self.annotations {
             match value {
                 Some(value) => spec.annotations.insert(name.clone(), value.clone()),
@@ -377,20 +411,23 @@ impl DeploymentPatch {
         Ok(())
     }
 
-    /// Chooses between a dead-letter topic, a route and dropping. Neither of the last two is replaced implicitly.
+    /// Updates what a queue does with failed records: dead-letter, route or drop them. A queue
+    /// keeps its route or its dropping unless the patch changes that explicitly.
     fn change_on_failure(
         &self,
         name: &DeploymentName,
         spec: &mut DeploymentSpec,
     ) -> Result<(), InapplicableSetting> {
-        let route = self
-            .route
-            .clone()
-            .map_or_else(|| spec.dead_letter_route().cloned().map(Box::new), Option::from);
-        let drops = self
-            .on_failure
-            .map_or_else(|| spec.drops_failed(), |action| action == FailureAction::Drop);
+        let route: Option<Box<DeadLetterRoute>> = match &self.route {
+            Some(update) => update.clone().into(),
+            None => spec.dead_letter_route().cloned().map(Box::new),
+        };
+        let drops = match self.on_failure {
+            Some(action) => action == FailureAction::Drop,
+            None => spec.drops_failed(),
+        };
         let dlq = spec.dlq().cloned().unwrap_or_else(|| name.dead_letter_topic());
+
         let Some(queue) = spec.queue_mut() else {
             if self.on_failure.is_some() || self.route.is_some() {
                 return Err(InapplicableSetting::Flag("--on-failure or --route-to", spec.world()));
@@ -407,14 +444,15 @@ impl DeploymentPatch {
         Ok(())
     }
 
-    /// Also sets these annotations.
+    /// Returns the patch, extended to also set these annotations.
     #[must_use]
     pub fn annotated(mut self, annotations: Annotations) -> Self {
         self.annotations.extend(annotations.into_iter().map(|(name, value)| (name, Some(value))));
         self
     }
 
-    /// The flag of a setting that it has, and that only stream modules have.
+    /// Returns the flag of the first setting in the patch that only stream modules have, if there
+    /// is one.
     fn stream_flag(&self) -> Option<&'static str> {
         let flags = [
             ("--lanes", self.lanes.is_some()),
@@ -427,21 +465,23 @@ impl DeploymentPatch {
         flags.into_iter().find(|(_, is_set)| *is_set).map(|(flag, _)| flag)
     }
 
-    /// Whether it has a setting that only stream modules have.
+    /// Returns whether the patch has a setting that only stream modules have.
     pub fn has_stream_settings(&self) -> bool {
         self.stream_flag().is_some()
     }
 
-    /// The defaults to apply it to if the module is not at hand. A consumer is taken for a stream module
-    /// if the patch has settings of one.
+    /// Returns the default settings to apply the patch to when the module itself is not available.
+    /// A consumer is assumed to be a stream module if the patch has stream settings.
     pub fn assumed_defaults(&self, name: &DeploymentName, world: World) -> DeploymentSpec {
-        match world == World::Consumer && self.has_stream_settings() {
-            true => DeploymentSpec::new_stream(name, 0),
-            false => DeploymentSpec::new(name, world),
+        if world == World::Consumer && self.has_stream_settings() {
+            DeploymentSpec::new_stream(name, 0)
+        } else {
+            DeploymentSpec::new(name, world)
         }
     }
 
-    /// Returns the settings with these [names](Self::names) to the defaults of deployment `name`.
+    /// Resets the settings with these [field names](Self::names) in `spec` and `limits` to the
+    /// defaults of the deployment `name`.
     pub fn reset(
         names: &BTreeSet<String>,
         name: &DeploymentName,
@@ -449,21 +489,23 @@ impl DeploymentPatch {
         limits: &mut ModuleLimits,
     ) {
         let mut defaults =
-            Places { spec: &mut spec.defaults(name), limits: &mut ModuleLimits::default() };
-        let mut places = Places { spec, limits };
+            StoredSettings { spec: &mut spec.defaults(name), limits: &mut ModuleLimits::default() };
+        let mut stored = StoredSettings { spec, limits };
         for setting in names {
-            places.take(setting, &mut defaults);
+            stored.swap(setting, &mut defaults);
         }
     }
 
-    /// Whether a new consumer with these settings [claims topic-wide](DeploymentSpec::claims_topic_wide).
+    /// Returns whether a new consumer with these settings would [claim idempotency keys across all
+    /// of its records](DeploymentSpec::claims_topic_wide).
     pub fn claims_topic_wide(&self, name: &DeploymentName) -> bool {
         let mut spec = self.assumed_defaults(name, World::Consumer);
         self.apply(name, &mut spec, &mut ModuleLimits::default()).is_ok()
             && spec.claims_topic_wide()
     }
 
-    /// The topics that it names.
+    /// Iterates over the topics that the patch names as sources, tables, outputs or the dead-letter
+    /// topic.
     pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
         let outputs = self.out.iter().flatten().map(|grant| &grant.topic);
         let alternate = self.unrouted.as_ref().and_then(Unrouted::alternate);

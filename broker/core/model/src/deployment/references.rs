@@ -1,11 +1,12 @@
-//! The resources that a deployment refers to, and what their deletion means for it.
+//! The topics and deployments that a deployment refers to, and what their deletion means for it.
 
 use crate::internal::ResourceName;
 use crate::{
     DeploymentKind, DeploymentName, DeploymentSpec, FanOutSubscriber, TopicName, Unrouted, World,
 };
 
-/// How a deployment refers to a resource, from the weakest to the strongest.
+/// How strongly a deployment depends on a resource that it refers to. The variants are ordered from
+/// the weakest to the strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reference {
     /// The resource is looked up at each use, and may be missing.
@@ -17,7 +18,8 @@ pub enum Reference {
 }
 
 impl DeploymentSpec {
-    /// Everything that it refers to. May repeat resources.
+    /// Returns every topic and deployment that this deployment refers to, with the kind of each
+    /// reference. A resource may appear more than once.
     pub fn references(&self) -> Vec<(ResourceName, Reference)> {
         let mut all = Vec::new();
         for topic in self.topics() {
@@ -25,38 +27,48 @@ impl DeploymentSpec {
                 if self.exists_for(topic) { Reference::Owner } else { Reference::Strong };
             all.push((ResourceName::Topic(topic.clone()), reference));
         }
-        let routed = self.dead_letter_route().into_iter().flat_map(|route| route.topics());
-        all.extend(routed.map(|topic| (ResourceName::Topic(topic), Reference::Weak)));
-        all.extend(
-            self.selection().filter.map(|name| (ResourceName::Deployment(name), Reference::Strong)),
-        );
-        all.extend(self.owner().map(|name| (ResourceName::Deployment(name), Reference::Owner)));
+
+        if let Some(route) = self.dead_letter_route() {
+            for topic in route.topics() {
+                all.push((ResourceName::Topic(topic), Reference::Weak));
+            }
+        }
+        if let Some(filter) = self.selection().filter {
+            all.push((ResourceName::Deployment(filter), Reference::Strong));
+        }
+        if let Some(owner) = self.owner() {
+            all.push((ResourceName::Deployment(owner), Reference::Owner));
+        }
         all
     }
 
-    /// Its strongest reference to a resource.
+    /// Returns the deployment's strongest reference to `resource`, or `None` if it has none.
     pub fn reference_to(&self, resource: &ResourceName) -> Option<Reference> {
         let matching = self.references().into_iter().filter(|(other, _)| other == resource);
         matching.map(|(_, reference)| reference).max()
     }
 
-    /// Whether it is a binding that has no purpose without this topic.
+    /// Returns whether the deployment is a binding that has no purpose without `topic`, because
+    /// that is its only source or its only destination.
     fn exists_for(&self, topic: &TopicName) -> bool {
-        // A subscription outlives its queue. Without a binding that rejects records, its sources would accept them.
+        // Two kinds of binding outlive their destination: the subscription of a queue, and a
+        // binding that rejects unrouted records, without which its sources would accept them.
         let only_delivers = !self.needs_queue() && self.unrouted() != Some(&Unrouted::Refuse);
         self.world() == World::Binding
             && (self.on.iter().all(|source| source == topic)
                 || (only_delivers && self.outputs().all(|output| output == topic)))
     }
 
-    /// The deployment with which it is deleted. The binding and the webhook of an HTTP subscription own each other.
+    /// Returns the deployment with which this one is deleted, if any. A client's binding belongs to
+    /// its queue. The binding and the webhook of an SNS subscription over HTTP own each other.
     pub fn owner(&self) -> Option<DeploymentName> {
         match &self.kind {
             DeploymentKind::Binding { subscription: Some(subscription), .. } => {
                 (!self.needs_queue()).then(|| subscription.subscriber.webhook())
             }
             DeploymentKind::Binding { queue, .. } => {
-                queue.clone().filter(|_| self.outputs().all(|output| self.exists_for(output)))
+                let exists_for_outputs = self.outputs().all(|output| self.exists_for(output));
+                if exists_for_outputs { queue.clone() } else { None }
             }
             _ => self.webhook_subscriber().map(FanOutSubscriber::binding),
         }

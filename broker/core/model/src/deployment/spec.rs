@@ -1,4 +1,10 @@
 //! The settings of one version of a deployment, by kind, and their defaults.
+//!
+//! A *deployment* is a module (a consumer, router or filter), a queue, a binding or a webhook. Its
+//! *sources* are the topics that it reads. Consumers, queues and webhooks have *lanes*: one per
+//! source partition, each with a cursor. A *stream module* is a consumer with state per key and
+//! timers; its *tables* are topics in which it looks up values. A consumer *claims* the idempotency
+//! key of each record that it processes, and skips later records with that key.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +17,25 @@ use crate::{
     RecordSelection, StartPosition, StreamSpec, TopicName, Unrouted, WebhookSettings, World,
 };
 
-/// Texts by name that a gateway stores with a deployment, such as the tags of an SQS queue. The engine never reads them.
+/// Named texts that a gateway stores with a deployment, such as the tags of an SQS queue. The
+/// engine never reads them.
 pub type Annotations = BTreeMap<String, String>;
 
-/// The settings of one version of a deployment. Immutable once deployed. It is serialized as one flat map.
+/// The settings of one version of a deployment, which never change once it is deployed. They are
+/// serialized as one flat map.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeploymentSpec {
-    /// Its kind, with the settings that only this kind has.
+    /// The kind of the deployment, with the settings that only this kind has.
     #[serde(flatten)]
     pub kind: DeploymentKind,
-    /// The topics it reads.
+    /// The source topics that the deployment reads.
     pub on: Vec<TopicName>,
-    /// The topics it may write to.
+    /// The topics that the deployment may write to.
     pub out: Vec<OutputGrant>,
-    /// Passed to the module's `init`. Empty without a module.
+    /// The configuration that is passed to the module's `init`, as pairs of name and value. It is
+    /// empty without a module.
     pub config: Vec<(String, String)>,
-    /// Its annotations.
+    /// The named texts that a gateway stores with the deployment.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub annotations: Annotations,
 }
@@ -44,91 +53,97 @@ pub enum DeploymentKind {
     },
     /// A module selects the records that a subscriber gets.
     Filter,
-    /// Leases records to workers.
+    /// A work queue leases records to workers.
     Queue(QueueSpec),
-    /// Sends records to a URL.
+    /// A webhook sends records to a URL.
     Webhook {
-        /// How records are retried and dead-lettered.
+        /// Where the webhook starts, and how it retries and dead-letters records.
         #[serde(flatten)]
         delivery: DeliverySpec,
-        /// Where they are sent, and how they are selected and signed.
+        /// The URL that the webhook sends to, and how it selects records and signs requests.
         #[serde(flatten)]
         target: WebhookSettings,
-        /// How fast they are sent.
+        /// The limits on the rate, concurrency and duration of the webhook's requests.
         #[serde(flatten)]
         limits: HttpLimits,
     },
-    /// Copies the records that match to its output topics.
+    /// A binding copies the records that match its conditions to its output topics.
     Binding {
-        /// The records to copy.
+        /// The conditions that select the records to copy.
         #[serde(flatten)]
         conditions: RecordConditions,
         /// The policy for records that no binding matches.
         unrouted: Unrouted,
-        /// The queue that a client has bound with it. Several queues can read its destination.
+        /// The queue that a client bound with this binding, if any. The destination topic does not
+        /// identify it, since several queues can read that topic.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         queue: Option<DeploymentName>,
-        /// The SNS subscription that it implements.
+        /// The SNS subscription that the binding implements, if any.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         subscription: Option<Box<FanOutSubscription>>,
     },
 }
 
-/// The settings that only a consumer has.
+/// The settings that only a consumer module has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsumerSpec {
-    /// How records are retried and dead-lettered.
+    /// Where the consumer starts, and how it retries and dead-letters records.
     #[serde(flatten)]
     pub delivery: DeliverySpec,
-    /// The source of a record's idempotency key.
+    /// Where the consumer finds the idempotency key of a record.
     pub idempotency: Idempotency,
     /// How long an idempotency key stays claimed, in milliseconds.
     pub idempotency_window_ms: u64,
-    /// Which records share their claims, both those of the broker and those of the module.
+    /// Among which records an idempotency key is unique. This applies both to the keys that the
+    /// broker claims and to those that the module claims itself.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub idempotency_scope: IdempotencyScope,
-    /// Where its module may send HTTP requests.
+    /// The hosts and secrets that the module may use in HTTP requests.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub http: HttpGrants,
-    /// How fast those requests are sent.
+    /// The limits on the rate, concurrency and duration of the module's HTTP requests.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub http_limits: HttpLimits,
-    /// Failed attempts until one of those requests is given up; `None` for [`HttpLimits::ATTEMPTS_DEFAULT`].
+    /// The number of failed attempts after which the broker gives up on one of the module's HTTP
+    /// requests. `None` means [`HttpLimits::ATTEMPTS_DEFAULT`].
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub http_max_attempts: Option<u32>,
-    /// How long superseded values of its state are kept for replays, in milliseconds;
+    /// How long superseded values of the module's state are kept for replays, in milliseconds, or
     /// `None` for the broker's default.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub state_history_ms: Option<u64>,
-    /// Present if its module is a stream module. A deployment cannot gain or lose it.
+    /// The settings of a stream module, or `None` for an ordinary consumer. A later version cannot
+    /// switch between the two.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub stream: Option<Box<StreamSpec>>,
 }
 
-/// How a deployment with lanes starts, retries and dead-letters records.
+/// Where a consumer, queue or webhook starts, and how it retries and dead-letters records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliverySpec {
-    /// Where the first version starts.
+    /// The position at which the deployment's first version starts reading.
     pub from: StartPosition,
-    /// Failed attempts until a record is dead-lettered, at least 1. A queue may have
-    /// [`UNLIMITED`](Self::UNLIMITED).
+    /// The number of failed attempts after which a record is dead-lettered, at least 1. A queue may
+    /// have [`UNLIMITED`](Self::UNLIMITED).
     pub max_attempts: u32,
     /// How long a failed record waits for its next attempt.
     pub backoff: Backoff,
-    /// Which records are blocked by a record awaiting retry.
+    /// Which later records wait while a failed record awaits its retry.
     pub order: Order,
-    /// Maximum number of parked records per lane under [`Order::Key`], at least 1, or
-    /// [`UNLIMITED`](Self::UNLIMITED).
+    /// The maximum number of *parked* records per lane under [`Order::Key`]: those that await a
+    /// retry, or wait behind one. It is at least 1, or [`UNLIMITED`](Self::UNLIMITED).
     pub max_parked: u32,
-    /// What happens to a failed record.
+    /// What happens to a record that is rejected, or whose last attempt fails.
     #[serde(flatten)]
     pub on_failure: OnFailure,
 }
 
 impl DeliverySpec {
-    /// The highest [`max_attempts`](Self::max_attempts), other than `unlimited`.
+    /// The highest value of [`max_attempts`](Self::max_attempts), other than
+    /// [`UNLIMITED`](Self::UNLIMITED).
     pub const ATTEMPTS_MAX: u32 = 10_000;
-    /// The value of [`max_attempts`](Self::max_attempts) and [`max_parked`](Self::max_parked) for `unlimited`.
+    /// The value of [`max_attempts`](Self::max_attempts) and [`max_parked`](Self::max_parked) that
+    /// stands for `unlimited`.
     pub const UNLIMITED: u32 = u32::MAX;
 
     /// Formats a value of [`max_attempts`](Self::max_attempts) as a number, or as `unlimited`.
@@ -139,7 +154,8 @@ impl DeliverySpec {
         }
     }
 
-    /// A consumer's defaults.
+    /// Returns the delivery settings that a consumer has by default, with `dlq` as its dead-letter
+    /// topic.
     pub(super) fn new(dlq: TopicName) -> Self {
         Self {
             from: StartPosition::Latest,
@@ -153,7 +169,8 @@ impl DeliverySpec {
 }
 
 impl DeploymentSpec {
-    /// The defaults of a deployment. It has no sources yet, and a webhook no URL.
+    /// Returns the default settings for a deployment of this kind named `name`. They have no
+    /// sources yet, and for a webhook no URL.
     pub fn new(name: &DeploymentName, world: World) -> Self {
         let delivery = DeliverySpec::new(name.dead_letter_topic());
         let kind = match world {
@@ -198,7 +215,8 @@ impl DeploymentSpec {
         }
     }
 
-    /// The defaults of a stream module with this many lanes; 0 if their number is not known yet.
+    /// Returns the default settings for the stream module `name` with this many `lanes`. Pass 0 if
+    /// their number is not known yet.
     pub fn new_stream(name: &DeploymentName, lanes: u32) -> Self {
         let mut spec = Self::new(name, World::Consumer);
         if let Some(consumer) = spec.consumer_mut() {
@@ -216,7 +234,8 @@ impl DeploymentSpec {
         spec
     }
 
-    /// The defaults of deployment `name` that has these settings. Its kind and its lanes cannot change.
+    /// Returns the default settings for the deployment `name` that currently has these settings.
+    /// They keep its kind and its number of lanes, which cannot change.
     #[must_use]
     pub fn defaults(&self, name: &DeploymentName) -> Self {
         match self.stream() {
@@ -225,8 +244,9 @@ impl DeploymentSpec {
         }
     }
 
-    /// Takes from the `active` version what a complete specification does not determine: the start
-    /// position, the approval of hosts, and the predecessor of a queue.
+    /// Copies from the `active` version what even a complete specification does not determine: the
+    /// start position, whether an administrator has approved the HTTP hosts, and when a queue's
+    /// predecessor was deleted.
     pub fn inherit_history(&mut self, active: &Self) {
         if let Some((delivery, active)) = self.delivery_mut().zip(active.delivery()) {
             delivery.from = active.from;
@@ -239,7 +259,7 @@ impl DeploymentSpec {
         }
     }
 
-    /// The name of its kind.
+    /// Returns the kind of the deployment, without its settings.
     pub fn world(&self) -> World {
         match self.kind {
             DeploymentKind::Consumer(_) => World::Consumer,
@@ -251,62 +271,68 @@ impl DeploymentSpec {
         }
     }
 
-    /// The settings of a consumer.
+    /// Returns the consumer settings, or `None` if the deployment is not a consumer.
     pub fn consumer(&self) -> Option<&ConsumerSpec> {
         if let DeploymentKind::Consumer(consumer) = &self.kind { Some(consumer) } else { None }
     }
 
-    /// The settings of a consumer.
+    /// Returns the consumer settings for modification, or `None` if the deployment is not a
+    /// consumer.
     pub fn consumer_mut(&mut self) -> Option<&mut ConsumerSpec> {
         if let DeploymentKind::Consumer(consumer) = &mut self.kind { Some(consumer) } else { None }
     }
 
-    /// The settings of a stream module.
+    /// Returns the stream settings, or `None` if the deployment is not a stream module.
     pub fn stream(&self) -> Option<&StreamSpec> {
         self.consumer()?.stream.as_deref()
     }
 
-    /// The settings of a stream module.
+    /// Returns the stream settings for modification, or `None` if the deployment is not a stream
+    /// module.
     pub fn stream_mut(&mut self) -> Option<&mut StreamSpec> {
         self.consumer_mut()?.stream.as_deref_mut()
     }
 
-    /// The timers topic of a stream module.
+    /// Returns the topic in which a stream module records its fired timers, or `None` for other
+    /// deployments.
     pub fn timers(&self) -> Option<&TopicName> {
         self.stream().map(|stream| &stream.timers)
     }
 
-    /// The tables of a stream module; empty for other kinds.
+    /// Returns the topics that a stream module reads as tables. Other deployments have none.
     pub fn tables(&self) -> &[TopicName] {
         self.stream().map_or(&[], |stream| stream.tables.as_slice())
     }
 
-    /// The topics whose partitions have cursors: its sources, then its timers topic.
+    /// Iterates over the topics whose partitions the deployment has cursors on: its sources, then
+    /// its timers topic.
     pub fn inputs(&self) -> impl Iterator<Item = &TopicName> {
         self.on.iter().chain(self.timers())
     }
 
-    /// The settings of a queue.
+    /// Returns the queue settings, or `None` if the deployment is not a queue.
     pub fn queue(&self) -> Option<&QueueSpec> {
         if let DeploymentKind::Queue(queue) = &self.kind { Some(queue) } else { None }
     }
 
-    /// The settings of a queue.
+    /// Returns the queue settings for modification, or `None` if the deployment is not a queue.
     pub fn queue_mut(&mut self) -> Option<&mut QueueSpec> {
         if let DeploymentKind::Queue(queue) = &mut self.kind { Some(queue) } else { None }
     }
 
-    /// The TTL of a queue, in milliseconds.
+    /// Returns the TTL that a queue sets for its records, in milliseconds, or `None` if it has none
+    /// or the deployment is not a queue.
     pub fn queue_ttl_ms(&self) -> Option<u64> {
         self.queue()?.ttl_ms
     }
 
-    /// The target of a webhook.
+    /// Returns the URL and the request settings of a webhook, or `None` if the deployment is not a
+    /// webhook.
     pub fn webhook(&self) -> Option<&WebhookSettings> {
         if let DeploymentKind::Webhook { target, .. } = &self.kind { Some(target) } else { None }
     }
 
-    /// The SNS subscription that a binding implements.
+    /// Returns the SNS subscription that the deployment implements, if it is such a binding.
     pub fn subscription(&self) -> Option<&FanOutSubscription> {
         if let DeploymentKind::Binding { subscription, .. } = &self.kind {
             subscription.as_deref()
@@ -315,28 +341,32 @@ impl DeploymentSpec {
         }
     }
 
-    /// Whether it is the subscription of a [queue](FanOutSubscription::queues).
+    /// Returns whether the deployment is the binding of an SNS subscription that delivers to a
+    /// [queue](FanOutSubscription::queues).
     pub fn needs_queue(&self) -> bool {
         self.subscription().is_some_and(|subscription| !subscription.queues.is_empty())
     }
 
-    /// The conditions under which a queue is deleted. Other kinds have none.
+    /// Returns the conditions under which the broker deletes a queue. Other deployments have none.
     pub fn queue_lifetime(&self) -> QueueLifetime {
         self.queue().map(|queue| queue.lifetime).unwrap_or_default()
     }
 
-    /// The records that a queue or webhook delivers. The other kinds select all.
+    /// Returns the selection of the records that a queue or webhook delivers. For other
+    /// deployments, it selects all records.
     pub fn selection(&self) -> RecordSelection {
-        if let Some(queue) = self.queue() {
-            return queue.selection.clone();
+        match &self.kind {
+            DeploymentKind::Queue(queue) => queue.selection.clone(),
+            DeploymentKind::Webhook { target, .. } => RecordSelection {
+                expression: target.expression.clone(),
+                filter: target.filter.clone(),
+            },
+            _ => RecordSelection::default(),
         }
-        self.webhook().map_or_else(RecordSelection::default, |target| RecordSelection {
-            expression: target.expression.clone(),
-            filter: target.filter.clone(),
-        })
     }
 
-    /// The delivery settings of a deployment that has lanes.
+    /// Returns the start and retry settings of a consumer, queue or webhook, or `None` for other
+    /// deployments.
     pub fn delivery(&self) -> Option<&DeliverySpec> {
         use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
         match &self.kind {
@@ -355,7 +385,8 @@ impl DeploymentSpec {
         }
     }
 
-    /// The policy of a router or binding for records without a route.
+    /// Returns the policy of a router or binding for records without a route, or `None` for other
+    /// deployments.
     pub fn unrouted(&self) -> Option<&Unrouted> {
         use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
         match &self.kind {
@@ -372,7 +403,8 @@ impl DeploymentSpec {
         }
     }
 
-    /// Where its module may send HTTP requests. Only a consumer's grants can be non-empty.
+    /// Returns the hosts and secrets that a consumer's module may use in HTTP requests. They are
+    /// empty for other deployments.
     pub fn http(&self) -> &HttpGrants {
         static EMPTY: HttpGrants = HttpGrants {
             hosts: Vec::new(),
@@ -383,7 +415,8 @@ impl DeploymentSpec {
         self.consumer().map_or(&EMPTY, |consumer| &consumer.http)
     }
 
-    /// The limits on the requests of a webhook or of a consumer's module. Other kinds have the defaults.
+    /// Returns the limits on the HTTP requests of a webhook or of a consumer's module. Other
+    /// deployments have the defaults.
     pub fn http_limits(&self) -> HttpLimits {
         match &self.kind {
             DeploymentKind::Webhook { limits, .. } => *limits,
@@ -392,7 +425,8 @@ impl DeploymentSpec {
         }
     }
 
-    /// The rate at which a queue or a webhook delivers records.
+    /// Returns the rate limit of a queue or a webhook for modification, or `None` for other
+    /// deployments. The inner `None` means no limit.
     pub(super) fn rate_mut(&mut self) -> Option<&mut Option<Rate>> {
         match &mut self.kind {
             DeploymentKind::Queue(queue) => Some(&mut queue.rate),
@@ -401,7 +435,8 @@ impl DeploymentSpec {
         }
     }
 
-    /// The dead-letter topic of a deployment that has lanes, unless it drops or routes failed records.
+    /// Returns the dead-letter topic of a consumer, queue or webhook, unless it drops or routes its
+    /// failed records.
     pub fn dlq(&self) -> Option<&TopicName> {
         if let OnFailure::DeadLetter { dlq } = &self.delivery()?.on_failure {
             Some(dlq)
@@ -410,7 +445,8 @@ impl DeploymentSpec {
         }
     }
 
-    /// Where a queue routes its failed records. It then has no dead-letter topic.
+    /// Returns the route along which a queue publishes its failed records, if it has one. Such a
+    /// queue has no dead-letter topic.
     pub fn dead_letter_route(&self) -> Option<&DeadLetterRoute> {
         if let OnFailure::Route { route } = &self.delivery()?.on_failure {
             Some(route)
@@ -419,46 +455,51 @@ impl DeploymentSpec {
         }
     }
 
-    /// Whether it is a queue that drops failed records, and so has no dead-letter topic.
+    /// Returns whether the deployment is a queue that drops failed records, and so has no
+    /// dead-letter topic.
     pub fn drops_failed(&self) -> bool {
         self.delivery().is_some_and(|delivery| delivery.on_failure == OnFailure::Drop)
     }
 
-    /// The output topics, without the dead-letter topic.
+    /// Iterates over the output topics, including the alternate topic for unrouted records, but not
+    /// the dead-letter topic.
     pub fn outputs(&self) -> impl Iterator<Item = &TopicName> {
         let alternate = self.unrouted().and_then(Unrouted::alternate);
         self.out.iter().map(|grant| &grant.topic).chain(alternate)
     }
 
-    /// Its sources and output topics. May repeat topics.
+    /// Iterates over the deployment's sources and output topics. A topic may appear more than once.
     pub fn sources_and_outputs(&self) -> impl Iterator<Item = &TopicName> {
         self.on.iter().chain(self.outputs())
     }
 
-    /// The topics that require the right to deploy: all but its tables. May repeat topics.
+    /// Iterates over the topics on which deploying requires the right `deploy`: all of the
+    /// deployment's topics except its tables. A topic may appear more than once.
     pub fn managed_topics(&self) -> impl Iterator<Item = &TopicName> {
         self.sources_and_outputs().chain(self.dlq()).chain(self.timers())
     }
 
-    /// Every topic that it reads or writes, including its dead-letter topic, its timers topic and its
-    /// tables. May repeat topics.
+    /// Iterates over every topic that the deployment reads or writes: its sources first, then its
+    /// outputs, dead-letter topic, timers topic and tables. A topic may appear more than once.
     pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
         self.managed_topics().chain(self.tables())
     }
 
-    /// The topics other than its sources that a shard needs to run it. They may not exist, and may repeat.
+    /// Returns the topics other than the sources that a shard needs in order to run the deployment,
+    /// including those that its dead-letter route may lead to. They may not exist, and may appear
+    /// more than once.
     pub fn targets(&self) -> Vec<TopicName> {
-        let route = self.dead_letter_route();
         let mut targets: Vec<_> = self.topics().skip(self.on.len()).cloned().collect();
-        targets.extend(
-            route.and_then(DeadLetterRoute::exchange).into_iter().flat_map(ExchangeRef::candidates),
-        );
-        targets.extend(route.and_then(|route| route.topic(None)));
+        if let Some(route) = self.dead_letter_route() {
+            targets.extend(route.exchange().into_iter().flat_map(ExchangeRef::candidates));
+            targets.extend(route.topic(None));
+        }
         targets
     }
 
-    /// Whether the settings show that keys are claimed across all records, by the broker or by the module. One
-    /// shard must then run the deployment.
+    /// Returns whether the settings show that a consumer claims idempotency keys across all of its
+    /// records, so that one shard must run it. A non-default window counts as a sign that the
+    /// module claims keys itself.
     pub fn claims_topic_wide(&self) -> bool {
         !self.claims_per_key()
             && self.consumer().is_some_and(|consumer| {
@@ -467,7 +508,8 @@ impl DeploymentSpec {
             })
     }
 
-    /// Whether the settings show that only records with the same record key can be duplicates.
+    /// Returns whether the settings show that only records with the same record key can be
+    /// duplicates for a consumer.
     pub fn claims_per_key(&self) -> bool {
         self.consumer().is_some_and(|consumer| {
             consumer.idempotency_scope == IdempotencyScope::Key
@@ -475,12 +517,13 @@ impl DeploymentSpec {
         })
     }
 
-    /// The subscriber of a webhook that sends SNS messages. Other deployments have none.
+    /// Returns the SNS subscriber of a webhook that delivers an HTTP subscription, or `None` for
+    /// other deployments.
     pub fn webhook_subscriber(&self) -> Option<&FanOutSubscriber> {
         Some(&self.webhook()?.subscriber.as_ref()?.subscriber)
     }
 
-    /// The settings for display, with the encrypted secrets removed.
+    /// Returns a copy for display, without a webhook's encrypted signing keys and header values.
     pub fn without_secrets(&self) -> Self {
         let mut spec = self.clone();
         if let DeploymentKind::Webhook { target, .. } = &mut spec.kind {

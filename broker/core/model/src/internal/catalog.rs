@@ -1,4 +1,10 @@
-//! `_catalog`: which topics and deployments exist.
+//! The records of the internal topic `_catalog`: the definitions of topics, deployments and their
+//! versions.
+//!
+//! A *client's queue* is a queue that an SQS or AMQP client has declared; it reads a topic with its
+//! name. A *repair* applies the result of replaying a module, and records changed outputs and HTTP
+//! requests as *corrections* in separate topics. A *stream module* is a consumer with state per
+//! key; its *tables* are topics in which it looks up values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,75 +23,81 @@ const TOPIC: Kind = Kind(1, "topic");
 const DEPLOYMENT: Kind = Kind(2, "deployment");
 const VERSION: Kind = Kind(3, "version");
 
-/// A topic.
+/// The definition of a topic, as the catalog stores it.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicRecord {
-    /// Its id.
+    /// The ID of the topic, which is never reused.
     pub id: TopicId,
-    /// How many partitions it has.
+    /// The number of partitions of the topic.
     pub partitions: u32,
-    /// The count that was last requested, if the broker has added partitions since for the dead letters of other shards.
+    /// The number of partitions that was last requested, if the broker has added more since then
+    /// for the dead letters of other shards.
     pub requested_partitions: Option<u32>,
-    /// When it was created.
+    /// When the topic was created.
     pub created_ts: Timestamp,
-    /// How long its records are kept.
+    /// The settings that decide which records the topic stores, and for how long.
     #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
     pub policy: TopicPolicy,
-    /// Allows producing with signed webhook requests over HTTP.
+    /// The signature scheme and secret with which senders of incoming webhooks may produce to the
+    /// topic, if it accepts them.
     pub webhook: Option<WebhookRecord>,
-    /// Where the body of a signed webhook delivery has its record key; None if the URL chooses the key.
+    /// Where the record key is in the body of a signed incoming webhook, or `None` if the URL
+    /// chooses the key.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub webhook_key: Option<crate::Pointer>,
-    /// The partition counts that it had before, ascending.
+    /// The numbers of partitions that the topic had before, in ascending order.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub earlier_partitions: Vec<u32>,
-    /// When it last got more partitions.
+    /// When partitions were last added to the topic, if ever.
     pub grown_ts: Option<Timestamp>,
-    /// Set for `TOPIC.corrections`, to the ID of `TOPIC`.
+    /// If this topic is `TOPIC.corrections`, the ID of `TOPIC`.
     pub corrects: Option<TopicId>,
-    /// When a queue of its name was last deleted with its messages. A new one skips the records up to this
-    /// time, which are exactly those that were committed before the deletion.
+    /// When the client's queue of this topic's name was last deleted with its messages. A new queue
+    /// skips the records up to this time, which are exactly those that were committed before the
+    /// deletion.
     pub queue_deleted_ts: Option<Timestamp>,
-    /// When a queue on it was last purged, while it had a dedupe window. Later messages are no duplicates of earlier ones.
+    /// When a queue on this topic was last purged while the topic had a dedupe window. Later
+    /// messages do not count as duplicates of earlier ones.
     pub queue_purged_ts: Option<Timestamp>,
-    /// When the broker deletes it.
+    /// The condition under which the broker deletes the topic by itself.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub lifetime: TopicLifetime,
-    /// When the broker deletes it together with the queues that are named after it, if a client has set a time.
+    /// When the broker deletes the topic together with the queues that are named after it, if a
+    /// client has set such a time.
     pub expires_ts: Option<Timestamp>,
-    /// Its settings as an exchange, if it was declared as one.
+    /// The topic's settings as an AMQP exchange, if it was declared as one.
     pub exchange: Option<Exchange>,
-    /// The project and environment that created it, if any.
+    /// The project and environment that created the topic, if any.
     pub owner: Option<Owner>,
-    /// The shards of its partitions.
+    /// The distribution of the topic's partitions over the shards.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub layout: TopicLayout,
-    /// Its settings that have Kafka's names, apart from the policy.
+    /// The topic's settings that have Kafka's names, apart from those in `policy`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub kafka_settings: KafkaSettings,
-    /// Its labels.
+    /// The labels that users have attached to the topic.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub labels: crate::TopicLabels,
     /// The name and the settings that a gateway keeps for the topic; `None` unless a gateway's client has created it.
     pub gateway: Option<crate::GatewayTopic>,
 }
 
-/// The signature settings of a webhook sender.
+/// The settings with which a topic verifies the signatures of incoming webhooks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WebhookRecord {
-    /// The signature scheme.
+    /// The scheme with which the sender signs its requests.
     pub scheme: WebhookScheme,
-    /// The shared secret.
+    /// The secret that the broker shares with the sender, encrypted.
     pub secret: SealedSecret,
 }
 
 impl TopicRecord {
-    /// As [`queue_deleted_ts`](Self::queue_deleted_ts) in a proposed commit, a placeholder that the sequencer
-    /// replaces with the time of the deletion. It is never stored.
+    /// A placeholder for [`queue_deleted_ts`](Self::queue_deleted_ts) in a proposed commit, which
+    /// the sequencer replaces with the commit's time. It is never stored.
     pub const QUEUE_DELETED_NOW: Timestamp = Timestamp(u64::MAX);
 
-    /// A topic with the default settings and no owner, in one shard.
+    /// Creates a topic with the default settings and no owner, on a standalone broker.
     pub fn new(id: TopicId, partitions: u32, created_ts: Timestamp) -> Self {
         Self {
             id,
@@ -111,19 +123,21 @@ impl TopicRecord {
         }
     }
 
-    /// Whether it is deleted with the last binding from it.
+    /// Returns whether the topic is an exchange that is deleted with the last binding from it.
     pub fn is_auto_delete(&self) -> bool {
         self.policy.route_only
             && self.exchange.as_ref().is_some_and(|exchange| exchange.auto_delete)
     }
 
-    /// Its alternate exchange, which is its only reference to another resource.
+    /// Returns the topic's alternate exchange, if it has one. It is the only reference that a topic
+    /// can have to another resource.
     pub fn alternate(&self) -> Option<&ExchangeRef> {
         self.exchange.as_ref()?.alternate.as_ref()
     }
 
-    /// Why this shard does not have all of its records as one sequence without gaps, as a predicate such as "is
-    /// compacted". Protocols that have no partitions need that.
+    /// Returns why this shard does not have all of the topic's records as one sequence without
+    /// gaps, as a phrase such as "is compacted". Returns `None` if it does, which protocols without
+    /// partitions require.
     pub fn why_no_single_sequence(&self) -> Option<&'static str> {
         match self {
             Self { partitions: 2.., .. } => Some("has several partitions"),
@@ -133,39 +147,44 @@ impl TopicRecord {
         }
     }
 
-    /// A number that no other topic has, not even a deleted one of the same name or one of another broker.
+    /// Returns a number that no other topic has, not even a deleted one of the same name or one on
+    /// another broker.
     pub fn identity(&self) -> u64 {
         (self.created_ts.0 << 20) | (self.id.0 & 0xf_ffff)
     }
 
-    /// How long a record is safe from compaction, in ms.
+    /// Returns how long after its append a record is safe from compaction, in milliseconds.
     pub fn min_compaction_lag_ms(&self) -> u64 {
         self.kafka_settings.get("min.compaction.lag.ms").unwrap_or(0)
     }
 
-    /// How long a record may wait for compaction, in ms. None: no deadline.
+    /// Returns how long a record may wait for compaction, in milliseconds, or `None` if there is no
+    /// deadline.
     pub fn max_compaction_lag_ms(&self) -> Option<u64> {
         let lag_ms = self.kafka_settings.get("max.compaction.lag.ms");
         lag_ms.filter(|lag_ms: &u64| *lag_ms < i64::MAX.unsigned_abs())
     }
 
-    /// How long compaction keeps tombstones, in ms. None: the log's default.
+    /// Returns how long compaction keeps tombstones, in milliseconds, or `None` for the log's
+    /// default.
     pub fn tombstone_retention_ms(&self) -> Option<u64> {
         self.kafka_settings.get("delete.retention.ms")
     }
 
-    /// Whether Kafka clients see the append time as the timestamp of a record.
+    /// Returns whether Kafka clients see the append time, rather than the create time, as the
+    /// timestamp of a record.
     pub fn uses_append_time(&self) -> bool {
         let kind = self.kafka_settings.0.get("message.timestamp.type");
         kind.is_some_and(|kind| kind == "LogAppendTime")
     }
 
-    /// The codec of the batches that Kafka consumers get. None: `producer`.
+    /// Returns the codec of the batches that Kafka consumers get, or `None` if they get the
+    /// producer's codec.
     pub fn kafka_compression(&self) -> Option<KafkaCodec> {
         self.kafka_settings.get("compression.type")
     }
 
-    /// Its partitions.
+    /// Iterates over the IDs of all of the topic's partitions, in any shard.
     pub fn partition_ids(&self) -> impl Iterator<Item = PartitionId> + use<> {
         let id = self.id;
         let partitions = self.partitions;
@@ -173,84 +192,96 @@ impl TopicRecord {
     }
 }
 
-/// The current state of a deployment.
+/// The part of a deployment's definition that does not belong to one version, as the catalog stores
+/// it.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeploymentRecord {
-    /// Its id.
+    /// The ID of the deployment, which is never reused.
     pub id: DeploymentId,
-    /// The module's world.
+    /// The kind of the deployment.
     pub world: World,
-    /// The shards that run it; never empty. Lane `p` is in [its shard](super::shard_of_partition) among them. A
-    /// deployment with lanes never leaves a shard, which may have its dead letters and HTTP requests.
+    /// The shards that run the deployment, never none.
+    /// [`shard_of_partition`](super::shard_of_partition) picks the shard of lane `p` among them. A
+    /// deployment with lanes never leaves a shard, since that may hold its dead letters and HTTP
+    /// requests.
     pub shards: Vec<ShardId>,
-    /// The active version.
+    /// The number of the version that is active.
     pub active_version: u32,
-    /// Whether it should run.
+    /// Whether the deployment should run or is paused.
     pub state: DesiredState,
-    /// The limits of its instances, which can change without a new version.
+    /// The resource limits of the deployment's module, which can change without a new version.
     pub limits: ModuleLimits,
-    /// Number of records that had an outcome when the active version was activated.
+    /// The number of records that already had an outcome when the active version was activated.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub records_before: u64,
-    /// The key that authenticates the ids of leases. Queues only.
+    /// The key that authenticates the IDs of the deployment's leases, if it leases records.
     pub lease_key: Option<[u64; 2]>,
-    /// The source of its module's random numbers. No API returns it. It is not sealed, so that a replay
-    /// does not depend on the secrets key.
+    /// The seed of the module's random numbers. No API returns it. It is stored unencrypted, so
+    /// that a replay does not depend on the broker's secrets key.
     pub secret: Secret,
-    /// The settings that a project file set last; see [`DeploymentPatch::names`](crate::DeploymentPatch::names).
+    /// The [names](crate::DeploymentPatch::names) of the settings whose values last came from a
+    /// project file. Removing such a setting from the file resets it.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub declared: BTreeSet<String>,
-    /// The project and environment that created it, if any.
+    /// The project and environment that created the deployment, if any.
     pub owner: Option<Owner>,
-    /// Whether an auto-delete queue has had a session. Not used for one that survives a restart.
+    /// Whether an auto-delete queue has had a session. It is not used for a queue that survives a
+    /// restart.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub had_session: bool,
-    /// The sources and tables of a stream module's versions that are no longer stored. A table may be absent
-    /// while a stored version has it.
+    /// The sources and tables of the versions of a stream module that are no longer stored. A table
+    /// may be missing here while a stored version still has it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub former_inputs: FormerInputs,
-    /// The topics that the request corrections of its versions that are no longer stored [reveal](FormerInputs::add_revealed).
+    /// The topics whose data may be in the request corrections of the versions that are no longer
+    /// stored; see [`FormerInputs::add_revealed`].
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub revealed: FormerInputs,
     /// The topic for the corrections of a consumer's HTTP requests, once it exists.
     pub request_corrections: Option<TopicName>,
-    /// In a cluster of several shards: where the lanes of each source begin, and when it became a source.
+    /// For each source topic, the position at which its lanes start and the time at which it became
+    /// a source. Only a cluster with several shards records this.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub starts: BTreeMap<TopicName, (StartPosition, Timestamp)>,
 }
 
-/// A bounded set of topics that have contributed to a module's state or corrections.
+/// A bounded set of the topics that have contributed data to a module's state or corrections.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FormerInputs {
-    /// At most 256 topics.
+    /// The contributing topics, at most 256.
     pub topics: BTreeSet<TopicName>,
-    /// Whether there were more, so that any topic may have contributed.
+    /// Whether there were more topics than fit, so that any topic may have contributed.
     pub is_truncated: bool,
 }
 
 impl FormerInputs {
     const TOPICS_MAX: usize = 256;
 
-    /// Adds the sources and tables of a version, if it is a stream module. Omits the tables in `kept_tables`.
+    /// Adds the sources and tables of the version with these `settings`, if it is a stream module.
+    /// It omits the tables in `kept_tables`.
     pub fn add(&mut self, settings: &DeploymentSpec, kept_tables: &[TopicName]) {
         let Some(stream) = settings.stream() else { return };
         let tables = stream.tables.iter().filter(|table| !kept_tables.contains(table));
         self.extend(settings.on.iter().chain(tables));
     }
 
-    /// Adds the topics whose data the request corrections of a consumer's version may have, beyond those of its state.
-    /// The requests count as data of the dead-letter topic, which has the failed ones.
+    /// Adds the topics whose data may be in the request corrections of the consumer version with
+    /// these `settings`, beyond the topics of its state: its outputs, and for an ordinary consumer
+    /// the sources that the `active` version no longer has. HTTP requests count as data of the
+    /// dead-letter topic, which holds the failed ones.
     pub fn add_revealed(&mut self, settings: &DeploymentSpec, active: &DeploymentSpec) {
         let Some(consumer) = settings.consumer() else { return };
-        let requests = settings.dlq().filter(|_| !consumer.http.is_empty());
-        let former = settings
-            .on
-            .iter()
-            .filter(|source| consumer.stream.is_none() && !active.on.contains(source));
-        self.extend(settings.outputs().chain(requests).chain(former));
+        self.extend(settings.outputs());
+        if !consumer.http.is_empty() {
+            self.extend(settings.dlq().into_iter());
+        }
+        if consumer.stream.is_none() {
+            self.extend(settings.on.iter().filter(|source| !active.on.contains(source)));
+        }
     }
 
+    /// Adds these topics as far as there is room, and notes if any is left out.
     fn extend<'a>(&mut self, topics: impl Iterator<Item = &'a TopicName>) {
         for topic in topics {
             if self.topics.len() < Self::TOPICS_MAX {
@@ -262,7 +293,8 @@ impl FormerInputs {
 }
 
 impl DeploymentRecord {
-    /// A running deployment at its first version, with the default limits. It has an empty secret and no lease key.
+    /// Creates a running deployment at its first version, with the default limits. It has an empty
+    /// secret and no lease key.
     pub fn new(id: DeploymentId, world: World) -> Self {
         Self {
             id,
@@ -284,7 +316,8 @@ impl DeploymentRecord {
         }
     }
 
-    /// Its own partitions of internal topics; only consumers have any.
+    /// Iterates over the partitions of internal topics that belong to the deployment. A consumer
+    /// has one in each per-consumer topic, and a queue or webhook only one in `_decisions`.
     pub fn partition_ids(&self) -> impl Iterator<Item = PartitionId> + use<> {
         let world = self.world;
         PartitionId::for_consumer(self.id).filter(move |partition| {
@@ -296,44 +329,44 @@ impl DeploymentRecord {
 /// One version of a deployment. Its module and settings are immutable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionRecord {
-    /// The module; None for a queue, binding or webhook.
+    /// The digest of the version's module, or `None` for a queue, binding or webhook.
     pub digest: Option<ModuleDigest>,
-    /// Its settings.
+    /// The settings of this version.
     pub settings: DeploymentSpec,
-    /// When it was deployed.
+    /// When this version was deployed.
     pub created_ts: Timestamp,
-    /// The note given at deploy time.
+    /// The note that the user gave when deploying this version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// Number of records that it had settled when another version was activated.
+    /// The number of records that this version had settled when another version was activated.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub records: u64,
 }
 
-/// A record of `_catalog`; None means that the key was deleted.
+/// A decoded record of `_catalog`. A value of `None` deletes the record's key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CatalogRecord {
-    /// A topic.
+    /// The definition of the topic with this name.
     Topic(TopicName, Option<TopicRecord>),
-    /// A deployment.
+    /// The version-independent state of the deployment with this name.
     Deployment(DeploymentName, Option<DeploymentRecord>),
-    /// One version of a deployment.
+    /// The version with this number of the deployment with this name.
     Version(DeploymentName, u32, Option<VersionRecord>),
 }
 
 /// The name of a topic or deployment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub enum ResourceName {
-    /// A topic.
+    /// The name of a topic.
     #[display("topic {_0}")]
     Topic(TopicName),
-    /// A deployment.
+    /// The name of a deployment.
     #[display("deployment {_0}")]
     Deployment(DeploymentName),
 }
 
 impl CatalogRecord {
-    /// The resource that it belongs to.
+    /// Returns the topic or deployment that the record is about.
     pub fn resource(&self) -> ResourceName {
         match self {
             Self::Topic(name, _) => ResourceName::Topic(name.clone()),
@@ -343,7 +376,7 @@ impl CatalogRecord {
         }
     }
 
-    /// Encodes the record to append.
+    /// Encodes the record for appending to `_catalog`.
     pub fn encode(&self) -> Record {
         match self {
             Self::Topic(name, topic) => TOPIC.record(format!("topic/{name}"), topic.as_ref()),
@@ -356,10 +389,10 @@ impl CatalogRecord {
         }
     }
 
-    /// Decodes a record of `_catalog`.
+    /// Decodes the key and value of a record of `_catalog`.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the key is unknown or the value is invalid.
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let bad = || Error::Layout { noun: "catalog record", what: "unknown key".to_owned() };
         Ok(match key_parts(key, 3)[..] {
