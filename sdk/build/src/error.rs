@@ -1,4 +1,4 @@
-//! The errors of building a component.
+//! The errors of reading a project and building its modules.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,12 +10,12 @@ use crate::project::{DEFAULT_ENVIRONMENT, Location};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The crate or package can't become a module.
+    /// A Rust crate, or a Python or Node.js package, cannot be built into a module.
     #[error("{} {what}", path.display())]
     NotModule {
-        /// Its directory, its manifest or its entry point.
+        /// The directory, manifest or source file that has the problem.
         path: PathBuf,
-        /// The problem and how to fix it.
+        /// The problem and how to fix it, as a phrase that follows the path.
         what: String,
     },
     /// Cargo is not installed.
@@ -28,15 +28,15 @@ pub enum Error {
         crate::toolchain::APT_COMMAND
     )]
     NoTarget {
-        /// The failed installation attempts, in parentheses, or empty.
+        /// What was tried to install the target, in parentheses, or an empty string.
         tried: String,
     },
     /// Cargo could not build the project.
     #[error("failed to build {}; cargo output:\n{output}", dir.display())]
     Compile {
-        /// The project.
+        /// The directory of the crate that failed to build.
         dir: PathBuf,
-        /// The end of cargo's output.
+        /// The last lines of Cargo's output.
         output: String,
     },
     /// Python, Node.js or npm is not installed.
@@ -45,9 +45,9 @@ pub enum Error {
         program.display(), required.0, required.1
     )]
     NoInterpreter {
-        /// The name of the product.
+        /// The name of the missing product, such as `Python`.
         name: &'static str,
-        /// The program.
+        /// The program that could not be run.
         program: PathBuf,
         /// The oldest supported major and minor version.
         required: (u32, u32),
@@ -59,13 +59,13 @@ pub enum Error {
         if program.is_absolute() { ", and delete this virtual environment" } else { "" }
     )]
     OldInterpreter {
-        /// The name of the product.
+        /// The name of the outdated product, such as `Python`.
         name: &'static str,
         /// The program: a name in `PATH`, or the interpreter of a virtual environment.
         program: PathBuf,
-        /// Its major and minor version.
+        /// The major and minor version that the program reported.
         found: (u32, u32),
-        /// The oldest supported one.
+        /// The oldest supported major and minor version.
         required: (u32, u32),
     },
     /// Python lacks the modules that create a virtual environment with pip.
@@ -74,7 +74,7 @@ pub enum Error {
         program.display()
     )]
     NoEnsurepip {
-        /// The interpreter.
+        /// The Python interpreter that lacks the modules.
         program: PathBuf,
     },
     /// The toolchain of a package is missing, and installing it is forbidden.
@@ -84,62 +84,63 @@ pub enum Error {
         crate::NO_INSTALL_VARIABLE
     )]
     NotInstalled {
-        /// The `.venv` or `node_modules`.
+        /// The package's `.venv` or `node_modules` directory.
         dir: PathBuf,
     },
-    /// pip or npm failed.
+    /// pip or npm failed to install the dependencies of a package.
     #[error("failed to install the dependencies into {}; output:\n{output}", dir.display())]
     Install {
-        /// The `.venv` or `node_modules`.
+        /// The package's `.venv` or `node_modules` directory.
         dir: PathBuf,
-        /// The end of the output.
+        /// The last lines of the package manager's output.
         output: String,
     },
-    /// The SDK of its language could not build an entry point.
+    /// The SDK for Python, TypeScript or JavaScript could not build a module.
     #[error("failed to build {}; output:\n{output}", file.display())]
     Builder {
-        /// The entry point.
+        /// The source file of the module.
         file: PathBuf,
-        /// The end of the builder's error output.
+        /// The last lines of the SDK's error output.
         output: String,
     },
-    /// The project file names a world that the component doesn't export.
+    /// The project file names a world (consumer, router or filter) that the component does not
+    /// export.
     #[error(
         "the module {module} is a {world} in logmill.toml, but its component exports {}",
         exported.iter().map(|world| world.as_str()).collect::<Vec<_>>().join(", ")
     )]
     OtherWorld {
-        /// The module.
+        /// The name of the module in the project file.
         module: String,
-        /// The world in the project file.
+        /// The world that the project file names.
         world: World,
-        /// The exported worlds.
+        /// The worlds that the component exports.
         exported: Vec<World>,
     },
     /// The project's own build command failed.
     #[error("failed to build module {module}: `{command}` failed; output:\n{output}")]
     BuildCommand {
-        /// The module.
+        /// The name of the module in the project file.
         module: String,
-        /// The command.
+        /// The `build` command of the module.
         command: String,
-        /// The end of its output.
+        /// The last lines of the command's error output.
         output: String,
     },
     /// The directory has no project file.
     #[error("{} has no logmill.toml; specify the directory of a module or an example", dir.display())]
     NoProjectFile {
-        /// The directory.
+        /// The directory that has no `logmill.toml`.
         dir: PathBuf,
     },
     /// The project file is invalid.
     #[error("{}:{location}: {what}", file.display())]
     ProjectFile {
-        /// The project file.
+        /// The path of the project file.
         file: PathBuf,
-        /// The location of the problem.
+        /// The line and column of the problem in the file.
         location: Location,
-        /// The problem.
+        /// A description of the problem, which never contains the value of a variable.
         what: String,
     },
     /// The project file does not declare the selected environment.
@@ -149,26 +150,26 @@ pub enum Error {
         environments(declared)
     )]
     UnknownEnvironment {
-        /// The project file.
+        /// The path of the project file.
         file: PathBuf,
-        /// The selected environment.
+        /// The name of the environment that was selected.
         name: String,
-        /// The environments of the file.
+        /// The names of the environments that the file declares.
         declared: Vec<String>,
     },
-    /// A file can't be read or written, or a program can't be started.
+    /// A file cannot be read or written, or a program cannot be started.
     #[error("{what} {}: {source}", path.display())]
     Io {
-        /// The failed operation.
+        /// The operation that failed, such as `failed to read`.
         what: &'static str,
-        /// The file or program.
+        /// The file or program that the operation was on.
         path: PathBuf,
-        /// The cause.
+        /// The error of the operating system.
         source: io::Error,
     },
 }
 
-/// Lists the environments that can be selected.
+/// Lists the environments that can be selected: `default`, followed by the other `declared` ones.
 fn environments(declared: &[String]) -> String {
     let others = declared.iter().map(String::as_str).filter(|name| *name != DEFAULT_ENVIRONMENT);
     std::iter::once(DEFAULT_ENVIRONMENT).chain(others).collect::<Vec<_>>().join(", ")

@@ -1,7 +1,8 @@
-//! The project file `logmill.toml`: the resources of a project, and how to build and test its modules.
+//! The project file `logmill.toml`: the resources of a project, and how to build and test its
+//! modules.
 //!
-//! [`Declarations`] is everything that the file declares for one environment. [`Project`] is the part that a
-//! build or a test needs.
+//! [`Declarations`] is everything that the file declares for one *environment*: a named set of
+//! overrides, such as `[env.prod]`. [`Project`] is the part that a build or a test needs.
 
 mod convert;
 mod display;
@@ -10,7 +11,6 @@ mod form;
 mod keys;
 mod scalars;
 pub mod settings;
-
 mod syntax;
 mod tables;
 mod variables;
@@ -37,58 +37,63 @@ pub const FILE: &str = "logmill.toml";
 /// The environment that applies if none is selected. A file need not declare it.
 pub const DEFAULT_ENVIRONMENT: &str = "default";
 
-/// A directory with a project file.
+/// The modules of a directory with a project file, and their test input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Project {
-    /// The directory.
+    /// The directory of the project file.
     pub dir: PathBuf,
-    /// Its modules in the order of the file, with unique names. There may be none.
+    /// The project's modules in the order of the file, with unique names. There may be none.
     pub modules: Vec<Module>,
-    /// Their test input.
+    /// The file of input records for testing the modules, if the project has one.
     pub input: Option<Input>,
-    /// The file with the steps of their test, which replaces the input in `logmill module test`.
+    /// The file with the steps of the modules' test, if any. It replaces the input in
+    /// `logmill module test`.
     pub test: Option<PathBuf>,
     /// Whether the file also declares resources that are not modules.
     pub has_other_resources: bool,
 }
 
-/// A module of a project.
+/// A module of a project: how to build it, and how to deploy it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Module {
-    /// The deployment's name.
+    /// The name of the module's deployment.
     pub name: String,
-    /// The world to use; None if it exports only one.
+    /// The module's kind (consumer, router or filter), or `None` to use the only one that its
+    /// component exports.
     pub world: Option<World>,
-    /// Its directory.
+    /// The directory of the module's sources.
     pub dir: PathBuf,
-    /// Where its component comes from.
+    /// Where the module's component comes from.
     pub source: Source,
-    /// The settings of `[deploy]`. Configuration and secrets are sorted by name.
+    /// The settings in the module's `deploy` table. Configuration and secrets are sorted by name.
     pub deploy: DeploymentPatch,
-    /// Whether to deploy it paused.
+    /// Whether to deploy the module in the paused state.
     pub paused: bool,
-    /// The `shard_offset` of its project.
+    /// The `shard_offset` of the module's project: in a cluster, the shard of partition 0 of the
+    /// topics that it creates.
     pub shard_offset: Option<u16>,
-    /// Whether it comes from a project file, and not from a bare crate or component.
+    /// Whether the module is declared in a project file, rather than given as a bare crate or
+    /// component.
     pub has_project_file: bool,
-    /// The file with the expected results of the input.
+    /// The file with the results that the module's test expects, if any.
     pub expect: Option<PathBuf>,
 }
 
-/// The source of a component.
+/// Where the component of a module comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
-    /// The Rust crate in the module's directory.
+    /// Cargo builds the Rust crate in the module's directory.
     Cargo,
-    /// A source file in Python, TypeScript or JavaScript, relative to the module's directory.
+    /// An SDK builds this source file in Python, TypeScript or JavaScript, which is relative to the
+    /// module's directory.
     Entry(EntryPoint),
-    /// An existing file.
+    /// The component is this existing file.
     Component(PathBuf),
-    /// A file that a command creates, run by `sh -c` in the module's directory.
+    /// A shell command creates the component. It is run by `sh -c` in the module's directory.
     Command {
-        /// The command.
+        /// The shell command that builds the component.
         command: String,
-        /// The file.
+        /// The file that the command creates.
         component: PathBuf,
     },
 }
@@ -106,7 +111,7 @@ impl Project {
     /// Like [`load`](Self::load), with the overrides of an environment.
     ///
     /// # Errors
-    /// Those of `load`, and [`Error::UnknownEnvironment`].
+    /// The errors of `load`, and [`Error::UnknownEnvironment`].
     pub fn load_environment(dir: &Path, environment: &str) -> Result<Self, Error> {
         let text = read(dir)?;
         let mut file = ProjectFile::select(&text, dir, environment)?;
@@ -116,7 +121,8 @@ impl Project {
         Ok(Self { has_other_resources, ..Self::new(dir, &modules) })
     }
 
-    /// The modules and the input that the project file of `dir` declares, with their paths joined to `dir`.
+    /// Extracts the modules and the test input from the `declarations` of the project file in
+    /// `dir`. Their paths are joined to `dir`.
     pub fn new(dir: &Path, declarations: &Declarations) -> Self {
         let input = declarations.input.clone();
         let Declarations { topics, queues, bindings, webhooks, crons, tokens, .. } = declarations;
@@ -140,11 +146,11 @@ impl Project {
 }
 
 impl Declarations {
-    /// Reads the project file of a directory, with the variables of this process. A variable that is not UTF-8
-    /// counts as unset.
+    /// Reads the project file of a directory, with the environment variables of this process. A
+    /// variable that is not UTF-8 counts as unset.
     ///
     /// # Errors
-    /// [`Error::NoProjectFile`], [`Error::Io`], and those of [`parse`](Self::parse).
+    /// [`Error::NoProjectFile`], [`Error::Io`], and the errors of [`parse`](Self::parse).
     pub fn load(dir: &Path, environment: &str) -> Result<Self, Error> {
         Self::parse(&read(dir)?, dir, environment, &variable)
     }
@@ -164,6 +170,7 @@ impl Declarations {
     }
 }
 
+/// Reads the text of the project file in `dir`. Invalid UTF-8 is reported with its line and column.
 fn read(dir: &Path) -> Result<String, Error> {
     let path = dir.join(FILE);
     let failed = |error: std::io::Error| match error.kind() {
@@ -171,6 +178,7 @@ fn read(dir: &Path) -> Result<String, Error> {
         _ => Error::io("failed to read", &path, error),
     };
     let bytes = std::fs::read(&path).map_err(failed)?;
+
     let first = logmill_model::strip_bom(&bytes).ok().and_then(|text| text.utf8_chunks().next());
     if let Some(chunk) = first.filter(|chunk| !chunk.invalid().is_empty()) {
         let message = "invalid UTF-8; save the file as UTF-8".to_owned();
@@ -180,6 +188,8 @@ fn read(dir: &Path) -> Result<String, Error> {
     logmill_model::decode_text(bytes).map_err(failed)
 }
 
+/// Returns the value of an environment variable of this process, or `None` if it is unset or not
+/// UTF-8.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }

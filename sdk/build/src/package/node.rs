@@ -15,17 +15,21 @@ use crate::entry_point::Ecosystem;
 use crate::{Error, Options};
 
 const DIR: &str = "node_modules";
+/// The package name of Logmill's module SDK for Node.js, on which every module must depend.
 const SDK: &str = "@logmill/module";
+/// The SDK's script that builds a module into a component, relative to the package's root.
 const BUILDER: &str = "node_modules/@logmill/module/bin/build.mjs";
 const NODE: Required = Required { name: "Node.js", version: (20, 0) };
 const NPM: Required = Required { name: "npm", version: (7, 0) };
 
+/// The `node_modules` of a TypeScript or JavaScript package.
 pub(super) struct NodeModules {
     root: PathBuf,
-    /// The paths of its local dependencies.
+    /// The paths of the dependencies that are installed from a local directory or archive.
     local: Vec<PathBuf>,
 }
 
+/// The parts of a `package.json` that determine what to install.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Manifest {
@@ -34,7 +38,8 @@ struct Manifest {
 }
 
 impl NodeModules {
-    /// `text` is that of the package.json in `root`.
+    /// Describes the installation of the package at `root`, given the `text` of its `package.json`.
+    /// The package must depend on the module SDK.
     pub(super) fn new(root: &Path, text: &str) -> Result<Self, Error> {
         let invalid = |what: String| Error::not_module(root.join(Ecosystem::Node.manifest()), what);
         let Manifest { mut dependencies, dev_dependencies } =
@@ -45,6 +50,7 @@ impl NodeModules {
                 "does not depend on {SDK}; declare it as in a project that `logmill module new` creates"
             )));
         }
+
         let local = dependencies.values().filter_map(|source| {
             let is_path = source.starts_with(['.', '/']);
             if is_path { Some(source.as_str()) } else { source.strip_prefix("file:") }
@@ -73,7 +79,7 @@ impl Environment for NodeModules {
         vec![Path::new(DIR).join(".package-lock.json")]
     }
 
-    /// npm's links are relative.
+    /// Returns no paths: npm's links are relative, so the installation can move with its package.
     fn location(&self) -> Vec<PathBuf> {
         Vec::new()
     }
@@ -85,6 +91,7 @@ impl Environment for NodeModules {
     fn prepare(&self, reason: Reason, options: &Options<'_>) -> Result<Command, Error> {
         NODE.check(command("node", &self.root, options))?;
         NPM.check(command("npm", &self.root, options))?;
+
         // npm would keep a package that is partly unpacked.
         let dir = self.root.join(DIR);
         if reason == Reason::Unfinished
@@ -93,6 +100,7 @@ impl Environment for NodeModules {
         {
             return Err(Error::io("failed to remove", dir, error));
         }
+
         let mut npm = command("npm", &self.root, options);
         // The toolchain is a development dependency, which NODE_ENV=production would omit.
         npm.args(["install", "--no-audit", "--no-fund", "--include=dev"]);
@@ -111,7 +119,8 @@ impl Environment for NodeModules {
     }
 }
 
-/// Removes the packages. The stamp stays, so that the next build continues after an interruption.
+/// Removes all packages from the `node_modules` at `dir`. The stamp that marks the installation as
+/// unfinished stays, so that the next build continues after an interruption.
 fn clear(dir: &Path) -> io::Result<()> {
     if dir.is_symlink() {
         return fs::remove_file(dir);

@@ -1,4 +1,8 @@
-//! Converts declarations to the settings of a broker, and those settings back to declarations.
+//! Converts the declarations of a project file to the settings of a broker, and back for
+//! `logmill export`.
+//!
+//! Most settings need no code here: the groups in `settings.rs` convert themselves by field name.
+//! This file handles the keys whose shape differs from the setting that they stand for.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -77,7 +81,8 @@ impl From<FanOutSubscription> for Subscription {
 }
 
 impl Topic {
-    /// Declares a topic without Kafka settings, labels, a placement or a webhook secret. The policy's `kafka_cleanup` has no key.
+    /// Declares a topic with this policy, and without any of the other optional keys. The policy's
+    /// `kafka_cleanup` has no key, and is dropped.
     pub fn new(name: TopicName, partitions: u32, policy: &TopicPolicy) -> Self {
         Self {
             name,
@@ -231,7 +236,7 @@ impl Webhook {
 }
 
 impl Cron {
-    /// The record that it produces.
+    /// Returns the record that the cron entry produces.
     pub fn record(&self) -> Record {
         let Self { key, value, headers, .. } = self.clone();
         let headers = headers.into_iter();
@@ -246,7 +251,8 @@ impl Cron {
 }
 
 impl Token {
-    /// Declares a token that never expires and has no access key. `allow` becomes the first grants.
+    /// Declares a token with these rights that never expires and has no access key. The rights in
+    /// `allow` become its first grants.
     pub fn new(name: TokenName, rights: &Rights) -> Self {
         let allowed =
             rights.allow.iter().map(|right| Grant::on_topics(*right, rights.topic.clone()));
@@ -262,7 +268,7 @@ impl Token {
         }
     }
 
-    /// Its grants and quotas.
+    /// Returns the token's grants and quotas.
     pub fn rights(&self) -> Rights {
         let quotas = Quotas {
             bytes_per_second: self.max_bytes_per_second,
@@ -274,7 +280,8 @@ impl Token {
 }
 
 impl ModuleDeclaration {
-    /// The module to build, given the directory of the project file.
+    /// Returns the module to build and deploy, with its paths joined to `dir`, the directory of the
+    /// project file.
     pub fn module(&self, dir: &Path) -> Module {
         let source = match (self.build.clone(), self.component.as_ref().map(|file| dir.join(file)))
         {
@@ -357,20 +364,21 @@ impl Deploy {
     }
 }
 
-/// A deployment on a broker, with placeholders for what cannot be read from there.
+/// A deployment on a broker that is being exported, with placeholders for what cannot be read from
+/// the broker.
 #[derive(Clone, Copy, derive_more::Debug)]
 pub struct ExportedDeployment<'a> {
-    /// Its name.
+    /// The name of the deployment.
     pub name: &'a DeploymentName,
-    /// Its settings.
+    /// The settings of the deployment's active version.
     pub spec: &'a DeploymentSpec,
-    /// Its limits. Only modules declare them.
+    /// The resource limits of the deployment. Only modules declare them.
     pub limits: ModuleLimits,
-    /// Whether to declare it as paused.
+    /// Whether to declare the deployment as paused.
     pub paused: bool,
-    /// The `component` of a module.
+    /// The path to declare as the `component` of a module.
     pub component: &'a Path,
-    /// Returns a source for the webhook's secret header of this name.
+    /// Returns the source to declare for the webhook's secret header with this name.
     #[debug(skip)]
     pub secret: &'a dyn Fn(&str) -> SecretSource,
 }

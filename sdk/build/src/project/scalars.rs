@@ -1,4 +1,7 @@
-//! The forms of single values. They use the parsers of the command's flags.
+//! The forms of single values in a project file, such as durations, sizes and names.
+//!
+//! A [`Form`] defines how one kind of value is read, written and described in the JSON Schema.
+//! These forms use the same parsers as the flags of the `logmill` command.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -24,19 +27,23 @@ use super::variables::{escape, substitute};
 use crate::values::{self, SecretSource, WebhookHeaderValue};
 use crate::{EntryPoint, format_size, parse_bytes, parse_ms};
 
-// The types that a value may be written as. Any of them may be a string, which can hold a variable.
+// Each of these constants lists the JSON Schema types in which a kind of value may be written. All
+// include `string`, because only a string can hold a variable.
 const TEXT: &[&str] = &["string"];
 const INTEGER: &[&str] = &["integer", "string"];
 const BOOLEAN: &[&str] = &["boolean", "string"];
 const ANY: &[&str] = &["string", "integer", "number", "boolean"];
 
-/// A row is `Form [=> Value], types, "what is expected" [, parse [, format]];`. With a `Value`, it also
-/// defines the type `Form`. The defaults of `parse` and `format` are `FromStr` and `Display`.
+/// Implements [`Form`] for single values. A row is `Form [=> Value], TYPES, "what is expected" [,
+/// parse [, format]];`.
+///
+/// With `=> Value`, the macro also defines the marker type `Form`; otherwise `Form` is the value's
+/// own type. `parse` and `format` default to `FromStr` and `Display`.
 macro_rules! scalars {
     ($(
         $form:ident $(=> $value:ty)?, $types:ident, $expected:literal $(, $parse:expr $(, $format:expr)?)?;
     )*) => {$(
-        $(#[doc = concat!("A form of `", stringify!($value), "`.")] pub(super) enum $form {})?
+        $(#[doc = concat!("The form of a `", stringify!($value), "` that is written as ", $expected, ".")] pub(super) enum $form {})?
 
         impl Form for $form {
             type Value = or!([$($value)?] Self);
@@ -119,7 +126,7 @@ scalars! {
     WebhookOrder => Order, TEXT, "partition or key", values::parse_webhook_order;
 }
 
-/// The form of a topic's `webhook_secret`.
+/// The form of a topic's `webhook_secret`: `SCHEME:env:VARIABLE`, `SCHEME:file:PATH` or `off`.
 pub(super) enum WebhookSecret {}
 
 impl Form for WebhookSecret {
@@ -149,20 +156,20 @@ impl Form for KafkaSettings {
                 return Err(Invalid::at(spanned_key, what));
             }
             let change = |value: Option<String>| KafkaChange::from([(key.to_owned(), value)]);
-            // Checks only the name.
+            // Resetting the setting checks only its name, so that an unknown name is reported at the key.
             settings.changed(&change(None)).map_err(|error| Invalid::at(spanned_key, error))?;
+
             let value = ConfigValue::read(node, context)?;
-            settings = settings.changed(&change(Some(value))).map_err(|error| {
+            settings = match settings.changed(&change(Some(value))) {
+                Ok(changed) => changed,
                 // The error quotes the value, and a variable may hold a secret.
-                Invalid::at(
-                    node,
-                    if has_variables(node) {
-                        format!("invalid value of {key} after its variables are replaced")
-                    } else {
-                        error.to_string()
-                    },
-                )
-            })?;
+                Err(_) if has_variables(node) => {
+                    let message =
+                        format!("invalid value of {key} after its variables are replaced");
+                    return Err(Invalid::at(node, message));
+                }
+                Err(error) => return Err(Invalid::at(node, error)),
+            };
         }
         Ok(settings)
     }
@@ -176,7 +183,7 @@ impl Form for KafkaSettings {
     }
 }
 
-/// The form of a module's secret, whose source is on the broker's machine.
+/// The form of a module's secret: `env:VARIABLE` or `file:PATH` on the broker's machine.
 pub(super) enum ModuleSecret {}
 
 impl Form for ModuleSecret {
@@ -205,8 +212,11 @@ impl Form for WebhookHeaderValue {
     }
 }
 
-/// Reads a value that may name the `source` of a secret. Only the file itself may say whether and where
-/// there is one: a variable may hold untrusted text.
+/// Reads a value that may name the source of a secret, which `source` extracts.
+///
+/// Only the file itself may say whether the source is an environment variable or a file, since a
+/// `${VARIABLE}` may hold untrusted text. So the value is read a second time with a harmless text
+/// for every variable, and is rejected if that changes the kind of source.
 fn read_with_source<T: Clone, E: Display>(
     node: &Node<'_>,
     context: Context<'_>,
@@ -225,6 +235,8 @@ fn read_with_source<T: Clone, E: Display>(
     Ok(value)
 }
 
+/// Reads a single value: checks that it has one of the JSON Schema `types`, replaces its variables,
+/// and parses it. `expected` describes a valid value in errors.
 fn read_scalar<T, E: Display>(
     node: &Node<'_>,
     context: Context<'_>,
@@ -234,17 +246,16 @@ fn read_scalar<T, E: Display>(
 ) -> Result<T, Invalid> {
     let written = written(node, context, types, expected)?;
     let text = substitute(&written, context.variables).map_err(|error| Invalid::at(node, error))?;
-    parse(&text).map_err(|error| {
+    match parse(&text) {
+        Ok(value) => Ok(value),
         // Parsers quote their input, and a variable may hold a secret.
-        Invalid::at(
-            node,
-            if has_variables(node) {
-                format!("invalid value after its variables are replaced; expected {expected}")
-            } else {
-                error.to_string()
-            },
-        )
-    })
+        Err(_) if has_variables(node) => {
+            let message =
+                format!("invalid value after its variables are replaced; expected {expected}");
+            Err(Invalid::at(node, message))
+        }
+        Err(error) => Err(Invalid::at(node, error)),
+    }
 }
 
 /// Returns the text of a single value, with its variables not yet replaced. The value must have one of the JSON
@@ -264,6 +275,8 @@ fn written<'a>(
     }
 }
 
+/// Writes `text` as a TOML integer or boolean if `types` prefers that and the text is one.
+/// Otherwise it becomes a string, with any `${` escaped.
 fn write_scalar(text: &str, types: &[&str]) -> Item {
     match (text.parse::<i64>(), text.parse::<bool>()) {
         (Ok(number), _) if types == INTEGER => toml_edit::value(number),
@@ -272,6 +285,7 @@ fn write_scalar(text: &str, types: &[&str]) -> Item {
     }
 }
 
+/// Returns the JSON Schema of a value that may have any of these `types`.
 fn scalar_schema(types: &[&str]) -> Json {
     match types {
         [only] => json!({"type": only}),
@@ -279,6 +293,7 @@ fn scalar_schema(types: &[&str]) -> Json {
     }
 }
 
+/// Parses a whole number between `min` and `max`, including both.
 fn number<T: FromStr + PartialOrd + Display + Copy>(
     text: &str,
     min: T,
@@ -288,16 +303,17 @@ fn number<T: FromStr + PartialOrd + Display + Copy>(
     number.ok_or_else(|| format!("must be a whole number between {min} and {max}, got {text:?}"))
 }
 
-/// Keeps a text that is a valid `T`.
+/// Checks that `text` parses as a `T`, and returns the text itself.
 fn checked<T: FromStr>(text: &str) -> Result<String, T::Err> {
     text.parse::<T>().map(|_| text.to_owned())
 }
 
+/// Formats an output topic as `[ALIAS=]TOPIC`.
 fn format_output(OutputGrant { alias, topic }: &OutputGrant) -> String {
     alias.as_ref().map_or_else(|| topic.to_string(), |alias| format!("{alias}={topic}"))
 }
 
-/// A shell command. The shell replaces its variables.
+/// The form of a shell command. Its variables are left for the shell to replace.
 pub(super) enum Command {}
 
 impl Form for Command {
@@ -312,7 +328,7 @@ impl Form for Command {
     }
 }
 
-/// Any bytes: text, or `{ base64 = "…" }`.
+/// The form of arbitrary bytes: text, or `{ base64 = "…" }`.
 pub(super) enum Binary {}
 
 impl Form for Binary {

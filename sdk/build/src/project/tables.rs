@@ -412,12 +412,14 @@ table! {
 }
 
 impl Topic {
+    /// Returns a message if the settings of the topic's policy contradict each other.
     fn conflict(&self) -> Option<String> {
         self.policy.check().err().map(|error| error.to_string())
     }
 }
 
 impl Token {
+    /// Returns a message if the token would have no rights.
     fn conflict(&self) -> Option<String> {
         let what = "the token has no rights; add `grants` or `read_state`";
         (self.grants.is_empty() && self.read_state.is_empty()).then(|| what.to_owned())
@@ -425,6 +427,7 @@ impl Token {
 }
 
 impl Queue {
+    /// Returns a message if the queue's `route_*` keys contradict each other.
     fn conflict(&self) -> Option<String> {
         let what = match (&self.route_to, &self.route_exchange) {
             (Some(_), Some(_)) => "`route_to` cannot be combined with `route_exchange`; choose one",
@@ -437,9 +440,11 @@ impl Queue {
     }
 }
 
+/// The message for a binding or router that has both keys for records without a route.
 const TWO_POLICIES: &str = "`unrouted` cannot be combined with `alternate`; choose one";
 
 impl Binding {
+    /// Returns a message if the binding's keys contradict each other, or one has no effect.
     fn conflict(&self) -> Option<String> {
         if self.conditions.any && self.conditions.headers.is_empty() {
             return Some(
@@ -451,12 +456,14 @@ impl Binding {
 }
 
 impl Deploy {
+    /// Returns a message if the module has both `unrouted` and `alternate`.
     fn conflict(&self) -> Option<String> {
         (self.unrouted.is_some() && self.alternate.is_some()).then(|| TWO_POLICIES.to_owned())
     }
 }
 
 impl ModuleDeclaration {
+    /// Returns a message if the module's keys name no way to build it, or contradictory ways.
     fn conflict(&self) -> Option<String> {
         let what = match (&self.build, &self.component, &self.path) {
             (None, None, _) if self.entry.is_some() => return None,
