@@ -1,5 +1,10 @@
-//! The topics and deployments that exist.
-//! The controller shard has all of them, and every other shard those that it [needs](Catalog::needed_in).
+//! The catalog: the definitions of the topics and deployments that exist.
+//!
+//! The *controller shard* has all definitions, and every other shard has those that it
+//! [needs](Catalog::needed_in). A deployment has numbered *versions*, of which one is *active*. A
+//! *forwarding queue* is a local log partition for records that belong to another shard. A *repair*
+//! writes *corrections* for a topic's records to `TOPIC.corrections`, and for a module's HTTP
+//! requests to `NAME.requests.corrections`.
 
 mod index;
 mod measure;
@@ -19,43 +24,50 @@ use logmill_model::{
 
 use crate::Error;
 
+use index::IndexUpdate;
 pub use index::{DeploymentSet, Role, TopicSet};
 pub use measure::{DeploymentMeasure, Measure, TopicMeasure};
 
-/// What a record of the catalog does to the partitions of the log.
+/// The log partitions that a catalog record creates or deletes.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PartitionChange {
     Created(Vec<PartitionId>),
     Deleted(Vec<PartitionId>),
 }
 
-/// Topics and deployments as of some commit. Cheap to clone.
+/// The definitions of topics and deployments as of some commit, with their indexes. Cloning is
+/// cheap.
 #[derive(Debug, Clone, Default)]
 pub struct Catalog {
     topics: SharedMap<TopicName, Arc<TopicRecord>>,
+    /// The name of each topic, by its ID.
     names: SharedMap<TopicId, TopicName>,
-    /// Topics that reject records, with the size of a partition at which they do, in bytes.
+    /// For each topic that rejects records when it is full, the size of a partition at which it
+    /// does, in bytes.
     full_at_bytes: SharedMap<TopicId, u64>,
-    /// Topics with a dedupe window.
+    /// The topics that have a dedupe window, by ID.
     deduplicated: SharedMap<TopicId, Arc<TopicRecord>>,
     deployments: SharedMap<DeploymentName, Arc<DeploymentRecord>>,
+    /// The stored versions of all deployments, by deployment name and version number.
     versions: SharedMap<(DeploymentName, u32), Arc<VersionRecord>>,
     index: index::Index,
     recent: index::RecentChanges,
-    /// The topics that have partitions in other shards.
+    /// The topics that have partitions in other shards, by ID.
     distributed: SharedMap<TopicId, Arc<TopicRecord>>,
 }
 
 impl Catalog {
-    /// Applies one record.
+    /// Applies one record of `_catalog`, and returns the log partitions that it creates or deletes,
+    /// if any.
     pub fn apply(&mut self, record: &CatalogRecord) -> Option<PartitionChange> {
-        self.set_indexed(record, false);
+        self.update_index(record, IndexUpdate::Remove);
         let change = self.store(record);
-        self.set_indexed(record, true);
+        self.update_index(record, IndexUpdate::Add);
         self.recent.push(record);
         change
     }
 
+    /// Stores or deletes the definition in `record`, without updating `index`.
     fn store(&mut self, record: &CatalogRecord) -> Option<PartitionChange> {
         match record {
             CatalogRecord::Topic(name, Some(topic)) => {
@@ -69,6 +81,7 @@ impl Catalog {
                     Some(_) => self.deduplicated.insert(topic.id, Arc::clone(&topic)),
                     None => self.deduplicated.remove(&topic.id),
                 };
+
                 let old = self.topics.insert(name.clone(), Arc::clone(&topic));
                 self.add_partitions(old.as_deref(), topic)
             }
@@ -105,6 +118,8 @@ impl Catalog {
         }
     }
 
+    /// Notes whether a stored `topic` has remote partitions, and returns the log partitions that it
+    /// has in addition to its `old` definition.
     fn add_partitions(
         &mut self,
         old: Option<&TopicRecord>,
@@ -119,31 +134,39 @@ impl Catalog {
         change
     }
 
+    /// Forgets the ID of a deleted topic, and returns its log partitions.
     fn remove_partitions(&mut self, topic: &TopicRecord) -> PartitionChange {
         self.names.remove(&topic.id);
         self.distributed.remove(&topic.id);
         PartitionChange::Deleted(topic.stored_partitions().collect())
     }
 
-    /// The topics that have partitions in other shards, in no order.
+    /// Iterates over the topics that have partitions in other shards, in no particular order.
     pub fn distributed(&self) -> impl Iterator<Item = (&TopicName, &Arc<TopicRecord>)> {
         self.distributed.iter().filter_map(|(id, topic)| Some((self.names.get(id)?, topic)))
     }
 
-    /// See [`TopicRecord::is_routed_on_arrival`].
+    /// Returns whether the bindings of this partition's topic apply to its records only once they
+    /// arrive in the shard that owns it; see [`TopicRecord::is_routed_on_arrival`].
     pub fn is_routed_on_arrival(&self, partition: PartitionId) -> bool {
         self.distributed
             .get(&partition.topic)
             .is_some_and(|topic| topic.is_routed_on_arrival(partition.index))
     }
 
-    /// The shard that a log partition is the forwarding queue for, if it is one.
+    /// Returns the shard that this log partition forwards to, or `None` if it is not a forwarding
+    /// queue.
     pub fn forwarded_to(&self, partition: PartitionId) -> Option<ShardId> {
         let topic = self.distributed.get(&partition.topic)?;
-        topic.remote_shard(partition.index).filter(|_| partition.index < topic.partitions)
+        // Higher indices belong to table copies, which forward nothing.
+        if partition.index >= topic.partitions {
+            return None;
+        }
+        topic.remote_shard(partition.index)
     }
 
-    /// The shards that store a topic or run a deployment, from that of partition 0 on; empty if it is unknown.
+    /// Returns the shards that store a topic or run a deployment, starting with the shard of
+    /// partition 0. The result is empty if there is no such resource.
     pub fn shards_of(&self, name: &ResourceName) -> Vec<ShardId> {
         let shards = match name {
             ResourceName::Topic(name) => self.topic(name).map(|topic| topic.shards()),
@@ -154,7 +177,8 @@ impl Catalog {
         shards.unwrap_or_default()
     }
 
-    /// The newest record of each key.
+    /// Iterates over the records that would rebuild this catalog: one for each topic, deployment
+    /// and stored version.
     pub fn records(&self) -> impl Iterator<Item = CatalogRecord> {
         let topics = self
             .topics
@@ -169,7 +193,7 @@ impl Catalog {
         topics.chain(deployments).chain(versions)
     }
 
-    /// Whether it has a topic or deployment of this name.
+    /// Returns whether the catalog has a topic or deployment with this name.
     pub fn has(&self, name: &ResourceName) -> bool {
         match name {
             ResourceName::Topic(name) => self.topics.contains_key(name),
@@ -185,7 +209,8 @@ impl Catalog {
         self.topics.iter()
     }
 
-    /// All partitions except those of internal topics that always exist.
+    /// Iterates over the log partitions of all topics and deployments. It omits the partitions of
+    /// internal topics that always exist.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         let topic_partitions = self.topics.values().flat_map(|topic| topic.stored_partitions());
         topic_partitions
@@ -196,46 +221,52 @@ impl Catalog {
         self.names.get(&id)
     }
 
-    /// The name of a topic, or its ID if the name is unknown.
+    /// Returns the name of a topic for a message, or its ID if the name is unknown.
     pub fn display_topic(&self, id: TopicId) -> String {
         self.topic_name(id).map_or_else(|| id.to_string(), ToString::to_string)
     }
 
-    /// Whether a topic routes records without storing them.
+    /// Returns whether `topic` exists and routes records without storing them.
     pub fn is_route_only(&self, topic: &TopicName) -> bool {
         self.topic(topic).is_some_and(|topic| topic.policy.route_only)
     }
 
-    /// The size at which a partition of the topic rejects records, in bytes; `None` if it never does.
+    /// Returns the size at which a partition of this topic rejects records, in bytes, or `None` if
+    /// it never does.
     pub fn full_at_bytes(&self, id: TopicId) -> Option<u64> {
         self.full_at_bytes.get(&id).copied()
     }
 
-    /// How long a partition stores only one record per idempotency key, in ms; `None` if it ignores keys, or
-    /// another shard checks them.
+    /// Returns how long a partition stores only one record per idempotency key, in milliseconds.
+    /// Returns `None` if its topic has no dedupe window, or if another shard owns the partition and
+    /// checks the keys.
     pub fn dedupe_window_ms(&self, partition: PartitionId) -> Option<u64> {
-        self.deduplicated(partition.topic)
-            .filter(|topic| topic.remote_shard(partition.index).is_none())?
-            .policy
-            .dedupe_window_ms
+        let topic = self.deduplicated(partition.topic)?;
+        if topic.remote_shard(partition.index).is_some() {
+            return None;
+        }
+        topic.policy.dedupe_window_ms
     }
 
-    /// The topic with this ID, if it has a dedupe window in any shard.
+    /// Returns the topic with this ID if it has a dedupe window, whichever shards own its
+    /// partitions.
     pub fn deduplicated(&self, id: TopicId) -> Option<&Arc<TopicRecord>> {
         self.deduplicated.get(&id)
     }
 
-    /// The topics that have a dedupe window, in no order.
+    /// Iterates over the names of the topics that have a dedupe window, in no particular order.
     pub fn deduplicated_topics(&self) -> impl Iterator<Item = &TopicName> {
         self.deduplicated.keys().filter_map(|id| self.topic_name(*id))
     }
 
-    /// Whether the active version of a deployment in this shard sends its dead letters to a topic.
+    /// Returns whether the active version of any deployment in this catalog sends its dead letters
+    /// to this topic.
     pub fn is_dead_letter_topic(&self, id: TopicId) -> bool {
         self.topic_name(id).is_some_and(|name| self.has_user(name, Role::DeadLetters))
     }
 
-    /// Whether only the last value of each key is kept. A forwarding queue keeps all.
+    /// Returns whether a log partition keeps only the last value of each key. A forwarding queue
+    /// keeps all records, even for a compacted topic.
     pub fn is_compacted(&self, partition: PartitionId) -> bool {
         let id = partition.topic;
         if id.is_internal() {
@@ -249,10 +280,10 @@ impl Catalog {
         self.deployments.get(name)
     }
 
-    /// The deployment with this name, for a request about it.
+    /// Returns the deployment with this name, for a request that requires it to exist.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`].
+    /// [`Error::UnknownDeployment`] if there is none.
     pub fn existing(&self, name: &DeploymentName) -> Result<&Arc<DeploymentRecord>, Error> {
         self.deployment(name).ok_or_else(|| Error::UnknownDeployment(name.clone()))
     }
@@ -265,17 +296,18 @@ impl Catalog {
         self.versions.get(&(name.clone(), number))
     }
 
-    /// The settings of a deployment's active version.
+    /// Returns the settings of a deployment's active version, or `None` if there is no such
+    /// deployment.
     pub fn settings(&self, name: &DeploymentName) -> Option<&DeploymentSpec> {
         Some(&self.active_version(name)?.settings)
     }
 
-    /// The numbers of a deployment's versions, in ascending order.
+    /// Returns the numbers of a deployment's stored versions, in ascending order.
     pub fn version_numbers(&self, name: &DeploymentName) -> Vec<u32> {
         self.stored_versions(name).map(|(number, _)| number).collect()
     }
 
-    /// The stored versions of a deployment with their numbers, in ascending order.
+    /// Iterates over the stored versions of a deployment with their numbers, in ascending order.
     pub fn stored_versions(
         &self,
         name: &DeploymentName,
@@ -284,8 +316,8 @@ impl Catalog {
         self.versions.range(range).map(|((_, number), version)| (*number, &**version))
     }
 
-    /// The sources and tables of all versions of a stream module, including those that are no longer stored.
-    /// Empty for other deployments.
+    /// Returns the source topics and tables of all versions of a stream module, including versions
+    /// that are no longer stored. The result is empty for other deployments.
     pub fn inputs_of_all_versions(&self, name: &DeploymentName) -> FormerInputs {
         let removed = self.deployment(name).map(|record| record.former_inputs.clone());
         let mut inputs = removed.unwrap_or_default();
@@ -295,61 +327,66 @@ impl Catalog {
         inputs
     }
 
-    /// The modules that versions use.
+    /// Returns the digests of the WebAssembly modules that any stored version uses.
     pub fn modules(&self) -> HashSet<ModuleDigest> {
         let modules = self.deployments_in(DeploymentSet::Modules);
         let versions = modules.flat_map(|(name, _)| self.stored_versions(name));
         versions.filter_map(|(_, version)| version.digest).collect()
     }
 
-    /// The version of a deployment that is active.
+    /// Returns the active version of a deployment, or `None` if there is no such deployment.
     pub fn active_version(&self, name: &DeploymentName) -> Option<&Arc<VersionRecord>> {
         self.version(name, self.deployment(name)?.active_version)
     }
 
-    /// All deployments by name, with the settings of their active versions.
+    /// Iterates over all deployments in the order of their names, with the settings of their active
+    /// versions.
     pub fn active_settings(&self) -> impl Iterator<Item = (&DeploymentName, &DeploymentSpec)> {
         self.deployments.keys().filter_map(|name| Some((name, self.settings(name)?)))
     }
 
-    /// The topic that is now the exchange of this name, if there is one.
+    /// Returns the topic that currently serves as this AMQP exchange, if there is one.
     pub fn exchange(&self, exchange: &ExchangeRef) -> Option<TopicName> {
         exchange.resolve(|topic| Some(self.topic(topic)?.lifetime))
     }
 
-    /// The stream module whose timers topic this is.
+    /// Returns the stream module that records its fired timers in `topic`, if there is one.
     pub fn timers_owner(&self, topic: &TopicName) -> Option<DeploymentName> {
         self.users(topic, Role::Timers).next().map(|(name, _)| name.clone())
     }
 
-    /// The topic for the corrections of a consumer's HTTP requests, once it exists.
+    /// Returns the topic with the corrections of a consumer's HTTP requests, if it exists.
     pub fn request_corrections_of(&self, name: &DeploymentName) -> Option<&TopicName> {
         self.deployment(name)?.request_corrections.as_ref()
     }
 
-    /// The topic for the corrections of a topic's records, once it exists.
+    /// Returns the name and the definition of the topic with the corrections of `topic`, if it
+    /// exists.
     pub fn corrections_of(&self, topic: &TopicName) -> Option<(TopicName, &TopicRecord)> {
         let name = topic.corrections_topic()?;
         let corrections = self.topic(&name)?;
         (corrections.corrects == Some(self.topic(topic)?.id)).then_some((name, corrections))
     }
 
-    /// The partition for the corrections of a partition's records, once it exists.
+    /// Returns the partition with the corrections of this partition's records, if it exists.
     pub fn corrections_partition(&self, partition: PartitionId) -> Option<PartitionId> {
         let (_, corrections) = self.corrections_of(self.topic_name(partition.topic)?)?;
         Some(PartitionId::new(corrections.id, partition.index))
     }
 
-    /// The topic whose corrections are in this one.
+    /// Returns the topic whose corrections are stored in `corrections`, or `None` if that is not a
+    /// corrections topic.
     pub fn topic_corrected_in(&self, corrections: &TopicName) -> Option<TopicName> {
         self.topic(corrections)?.corrects?;
         corrections.corrected_topic()
     }
 
-    /// Checks that clients and deployments may write to a topic and delete it.
+    /// Checks that clients and deployments may write to `topic` and delete it, which is not so for
+    /// the topics that the broker manages.
     ///
     /// # Errors
-    /// [`Error::TimersTopic`], [`Error::CorrectionsTopic`].
+    /// [`Error::TimersTopic`] for a stream module's timers topic, and [`Error::CorrectionsTopic`]
+    /// for a name that is reserved for corrections.
     pub fn require_ordinary(&self, topic: &TopicName) -> Result<(), Error> {
         if topic.as_str().ends_with(TopicName::CORRECTIONS_SUFFIX) {
             return Err(Error::CorrectionsTopic(topic.clone()));
@@ -357,10 +394,11 @@ impl Catalog {
         self.require_no_timers(topic)
     }
 
-    /// Checks that a topic's settings may change, and that its bindings apply.
+    /// Checks that `topic` is not the timers topic of a stream module, whose settings cannot change
+    /// and on which bindings do not apply.
     ///
     /// # Errors
-    /// [`Error::TimersTopic`].
+    /// [`Error::TimersTopic`] if it is.
     pub fn require_no_timers(&self, topic: &TopicName) -> Result<(), Error> {
         match self.timers_owner(topic) {
             Some(_) => Err(Error::TimersTopic(topic.clone())),
@@ -368,8 +406,8 @@ impl Catalog {
         }
     }
 
-    /// The deployments whose active version reads from a topic, writes to it, or sends dead letters
-    /// to it.
+    /// Iterates over the deployments whose active version reads `topic`, writes to it, or sends
+    /// dead letters to it.
     pub fn users_of<'a>(
         &'a self,
         topic: &'a TopicName,
@@ -379,7 +417,8 @@ impl Catalog {
             .map(|(name, _)| name)
     }
 
-    /// The lanes of a deployment on those of these topics that exist.
+    /// Returns the lanes that a deployment has in this shard: one for each local partition of the
+    /// topics `on`. Topics that do not exist are skipped.
     pub fn lanes<'a>(
         &self,
         deployment: DeploymentId,

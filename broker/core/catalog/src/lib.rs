@@ -1,7 +1,8 @@
-//! The definitions of a cluster, and the rules for changing them.
+//! The definitions of a cluster's topics and deployments, and the rules for changing them.
 //!
-//! [`Catalog`] holds the topics and deployments. [`planner::plan`] turns the commands of a [`Principal`] into the next
-//! catalog and its impacts. **This crate performs no IO:** what it cannot read from the catalog, it gets as [`Facts`].
+//! [`Catalog`] holds the definitions. [`planner::plan`] turns the commands of a [`Principal`] into
+//! the next catalog and its *impacts*: the destructive effects that the client must accept. **This
+//! crate performs no IO:** it gets everything that is not in the catalog as [`Facts`].
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,13 @@
-//! The indexes of the catalog, with which a change or a background task visits only what concerns it.
+//! The indexes of the catalog, with which a change or a background task visits only the resources
+//! that concern it.
 //!
-//! **An entry depends only on the records of its own topic or deployment**, so no change invalidates another's.
+//! A deployment *uses* a topic in a [`Role`] if its active version names the topic. A *private*
+//! name belongs to an AMQP queue that the broker has named. An exchange's *alternate* is the
+//! exchange for its unmatched records, and the *candidates* of an exchange are the topics that its
+//! name can resolve to.
+//!
+//! **An index entry depends only on the records of its own topic or deployment**, so a change never
+//! invalidates the entries of another resource.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,30 +25,37 @@ use logmill_model::{
 use super::Catalog;
 use crate::limits::CATALOG_CHANGES_KEPT;
 
-/// A deployment, with the settings of its active version.
+/// A deployment that uses a topic: its name, and the settings of its active version.
 type User<'a> = (&'a DeploymentName, &'a DeploymentSpec);
 
 /// How the active version of a deployment uses a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// As a source of a consumer, queue, webhook or filter.
+    /// The topic is a source of a consumer, queue, webhook or filter.
     Reader,
-    /// As a source of a router.
+    /// The topic is a source of a router.
     Router,
-    /// As a source of a binding.
+    /// The topic is a source of a binding.
     Binding,
+    /// The topic records the fired timers of a stream module.
     Timers,
-    /// For the corrections of its HTTP requests.
+    /// The topic holds the corrections of a consumer's HTTP requests.
     RequestCorrections,
+    /// A stream module looks up the latest value per key in the topic.
     Table,
+    /// The deployment writes outputs or copies to the topic.
     Output,
+    /// The topic receives the deployment's dead letters.
     DeadLetters,
-    /// As a possible destination of failed or unrouted records, which need not exist.
+    /// The topic is a possible destination of a queue's route for failed records. It need not
+    /// exist.
     Route,
 }
 
 impl Role {
+    /// The roles in which a deployment reads a topic as a source.
     const SOURCES: [Self; 3] = [Self::Reader, Self::Router, Self::Binding];
+    /// All roles other than the [sources](Self::SOURCES).
     const TARGETS: [Self; 6] = [
         Self::Timers,
         Self::RequestCorrections,
@@ -52,7 +66,7 @@ impl Role {
     ];
 }
 
-/// The topics that these settings name.
+/// Returns each topic that a deployment with these `settings` uses, with its role.
 fn references(settings: &DeploymentSpec) -> Vec<(Role, TopicName)> {
     let source = match settings.world() {
         World::Router => Role::Router,
@@ -64,33 +78,37 @@ fn references(settings: &DeploymentSpec) -> Vec<(Role, TopicName)> {
     all.extend(settings.tables().iter().map(|topic| (Role::Table, topic.clone())));
     all.extend(settings.outputs().map(|topic| (Role::Output, topic.clone())));
     all.extend(settings.dlq().map(|topic| (Role::DeadLetters, topic.clone())));
+
+    // The targets that have no other role yet are those of the route for failed records.
+    let other_targets = &all[settings.on.len()..];
     let mut routed = settings.targets();
-    routed.retain(|topic| !all[settings.on.len()..].iter().any(|(_, known)| known == topic));
+    routed.retain(|topic| !other_targets.iter().any(|(_, known)| known == topic));
     all.extend(routed.into_iter().map(|topic| (Role::Route, topic)));
     all
 }
 
-/// The deployments that need some kind of maintenance.
+/// An indexed set of the deployments that need a certain kind of maintenance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DeploymentSet {
-    /// Those with a module.
+    /// The deployments that run a module.
     Modules,
-    /// The queues with a lifetime, and the unconfirmed subscriptions.
+    /// The deployments that the broker may delete by itself: queues with a limited lifetime, and
+    /// unconfirmed SNS subscriptions.
     Expiring,
-    /// Those with a [`PrivateName`], or with an output that has one.
+    /// The deployments that have a [`PrivateName`], or an output topic with one.
     Private,
 }
 
-/// The topics that need some kind of maintenance.
+/// An indexed set of the topics that need a certain kind of maintenance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TopicSet {
-    /// Those that remove records by age or size.
+    /// The topics that remove records by age or size.
     Limited,
-    /// Those that remove processed records.
+    /// The topics that remove records once their readers have processed them.
     RemovingProcessed,
     /// The topics that are deleted at a [set time](TopicRecord::expires_ts).
     Expiring,
-    /// Those with a [`PrivateName`].
+    /// The topics that have a [`PrivateName`].
     Private,
 }
 
@@ -98,36 +116,54 @@ fn is_private(name: &str) -> bool {
     PrivateName::parse(name).is_some()
 }
 
+/// Whether the entries of a resource are added to the index or removed from it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum IndexUpdate {
+    Add,
+    Remove,
+}
+
+impl IndexUpdate {
+    /// Returns the value to store for an entry, or `None` if the entry is to be removed.
+    fn entry<T>(self, value: impl FnOnce() -> T) -> Option<T> {
+        match self {
+            Self::Add => Some(value()),
+            Self::Remove => None,
+        }
+    }
+}
+
+/// The lookup tables that the catalog derives from its definitions.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Index {
+    /// For each role and topic, the deployments that use the topic in that role, with their active
+    /// versions.
     users: NestedMap<(Role, TopicName), DeploymentName, Arc<VersionRecord>>,
-    /// The exchanges, by each candidate for their alternate.
+    /// For each topic, the exchanges whose alternate has that topic as a candidate.
     alternates: NestedMap<TopicName, TopicName, ()>,
-    /// The queues that make a topic reject records, each with the length at which it does.
+    /// For each topic, the queues that make it reject records, each with the length at which it
+    /// does.
     bounded_queues: NestedMap<TopicName, DeploymentId, u64>,
     deployment_names: SharedMap<DeploymentId, DeploymentName>,
     deployments: NestedMap<DeploymentSet, DeploymentName, Arc<DeploymentRecord>>,
     topics: NestedMap<TopicSet, TopicName, Arc<TopicRecord>>,
 }
 
-/// The resources that the most recent records have changed, numbered from 0.
+/// The resources that the most recent catalog records have changed, by the number of the record,
+/// counting from 0.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RecentChanges(SharedMap<u64, ResourceName>);
 
 impl RecentChanges {
+    /// Returns the number that the next change gets.
     fn end(&self) -> u64 {
         self.0.last().map_or(0, |(number, _)| number + 1)
     }
 
+    /// Notes the resource that `record` changes, and forgets the oldest change beyond the limit.
     pub(super) fn push(&mut self, record: &CatalogRecord) {
-        let name = match record {
-            CatalogRecord::Topic(name, _) => ResourceName::Topic(name.clone()),
-            CatalogRecord::Deployment(name, _) | CatalogRecord::Version(name, ..) => {
-                ResourceName::Deployment(name.clone())
-            }
-        };
         let number = self.end();
-        self.0.insert(number, name);
+        self.0.insert(number, record.resource());
         if let Some(oldest) = number.checked_sub(CATALOG_CHANGES_KEPT) {
             self.0.remove(&oldest);
         }
@@ -135,68 +171,81 @@ impl RecentChanges {
 }
 
 impl Catalog {
-    /// Adds or removes the entries of the topic or deployment that a record is about, as it is stored now.
-    pub(super) fn set_indexed(&mut self, record: &CatalogRecord, is_added: bool) {
+    /// Adds or removes the index entries of the topic or deployment that `record` is about, based
+    /// on its currently stored definition.
+    pub(super) fn update_index(&mut self, record: &CatalogRecord, update: IndexUpdate) {
         match record {
-            CatalogRecord::Topic(name, _) => self.index_topic(name, is_added),
+            CatalogRecord::Topic(name, _) => self.index_topic(name, update),
             CatalogRecord::Deployment(name, _) | CatalogRecord::Version(name, ..) => {
-                self.index_deployment(name, is_added)
+                self.index_deployment(name, update)
             }
         }
     }
 
-    fn index_topic(&mut self, name: &TopicName, is_added: bool) {
+    /// Adds or removes the index entries of the topic `name`, if it exists.
+    fn index_topic(&mut self, name: &TopicName, update: IndexUpdate) {
         let Some(topic) = self.topics.get(name) else { return };
         for candidate in topic.alternate().into_iter().flat_map(ExchangeRef::candidates) {
-            self.index.alternates.set_in(&candidate, name, is_added.then_some(()));
+            self.index.alternates.set_in(&candidate, name, update.entry(|| ()));
         }
+
         let policy = &topic.policy;
         let is_limited = policy.removed_after_ms().is_some()
             || (policy.retention_bytes.is_some() && policy.on_full == OnFull::DropOldest);
-        let sets = [
-            is_limited.then_some(TopicSet::Limited),
-            policy.follows_readers().then_some(TopicSet::RemovingProcessed),
-            topic.expires_ts.map(|_| TopicSet::Expiring),
-            is_private(name.as_str()).then_some(TopicSet::Private),
+        let memberships = [
+            (TopicSet::Limited, is_limited),
+            (TopicSet::RemovingProcessed, policy.follows_readers()),
+            (TopicSet::Expiring, topic.expires_ts.is_some()),
+            (TopicSet::Private, is_private(name.as_str())),
         ];
-        for set in sets.iter().flatten() {
-            self.index.topics.set_in(set, name, is_added.then(|| Arc::clone(topic)));
+        for (set, is_member) in memberships {
+            if is_member {
+                self.index.topics.set_in(&set, name, update.entry(|| Arc::clone(topic)));
+            }
         }
     }
 
-    fn index_deployment(&mut self, name: &DeploymentName, is_added: bool) {
+    /// Adds or removes the index entries of the deployment `name` and its active version, as far as they exist.
+    fn index_deployment(&mut self, name: &DeploymentName, update: IndexUpdate) {
         let Some(record) = self.deployments.get(name) else { return };
-        self.index.deployment_names.set(&record.id, is_added.then(|| name.clone()));
-        let mut sets = Vec::from_iter(record.world.has_module().then_some(DeploymentSet::Modules));
+        self.index.deployment_names.set(&record.id, update.entry(|| name.clone()));
+
+        let mut sets = Vec::new();
+        if record.world.has_module() {
+            sets.push(DeploymentSet::Modules);
+        }
         if let Some(version) = self.version(name, record.active_version).cloned() {
             let settings = &version.settings;
             let corrections =
                 record.request_corrections.clone().map(|topic| (Role::RequestCorrections, topic));
             for reference in references(settings).into_iter().chain(corrections) {
-                self.index.users.set_in(&reference, name, is_added.then(|| Arc::clone(&version)));
+                self.index.users.set_in(&reference, name, update.entry(|| Arc::clone(&version)));
             }
             if let Some(max) = settings.queue().and_then(|queue| queue.rejects_at()) {
                 for topic in &settings.on {
-                    self.index.bounded_queues.set_in(topic, &record.id, is_added.then_some(max));
+                    self.index.bounded_queues.set_in(topic, &record.id, update.entry(|| max));
                 }
             }
-            if settings.queue_lifetime().is_limited()
-                || settings
-                    .subscription()
-                    .is_some_and(|found| found.endpoint.state != SubscriptionState::Confirmed)
-            {
+
+            let is_unconfirmed = settings.subscription().is_some_and(|subscription| {
+                subscription.endpoint.state != SubscriptionState::Confirmed
+            });
+            if settings.queue_lifetime().is_limited() || is_unconfirmed {
                 sets.push(DeploymentSet::Expiring);
             }
-            if is_private(name.as_str()) || settings.outputs().any(|to| is_private(to.as_str())) {
+            if is_private(name.as_str())
+                || settings.outputs().any(|output| is_private(output.as_str()))
+            {
                 sets.push(DeploymentSet::Private);
             }
         }
+
         for set in sets {
-            self.index.deployments.set_in(&set, name, is_added.then(|| Arc::clone(record)));
+            self.index.deployments.set_in(&set, name, update.entry(|| Arc::clone(record)));
         }
     }
 
-    /// The deployments that use a topic in one role, by name.
+    /// Iterates over the deployments that use `topic` in this `role`, in the order of their names.
     pub fn users<'a>(
         &'a self,
         topic: &TopicName,
@@ -206,24 +255,32 @@ impl Catalog {
         users.map(|(name, version)| (name, &version.settings))
     }
 
-    /// The queues that make a topic reject records, each with the length at which it does.
+    /// Iterates over the queues that make `topic` reject records, each with the length at which it
+    /// does.
     pub fn bounded_queues(&self, topic: TopicId) -> impl Iterator<Item = (DeploymentId, u64)> {
-        let all = Some(&self.index.bounded_queues).filter(|all| !all.is_empty());
-        let queues = all.and_then(|all| all.get(self.topic_name(topic)?));
+        // Most brokers have no such queue, and can skip looking up the topic's name.
+        let all = &self.index.bounded_queues;
+        let queues = if all.is_empty() {
+            None
+        } else {
+            self.topic_name(topic).and_then(|name| all.get(name))
+        };
         queues.into_iter().flat_map(|queues| queues.iter()).map(|(id, max)| (*id, *max))
     }
 
-    /// Whether a topic rejects records at some size, or at some length of a queue.
+    /// Returns whether `topic` can reject records: at some size of a partition, or at some length
+    /// of a queue.
     pub fn can_be_full(&self, topic: TopicId) -> bool {
         self.full_at_bytes(topic).is_some() || self.bounded_queues(topic).next().is_some()
     }
 
-    /// Whether any deployment uses a topic in this role.
+    /// Returns whether any deployment uses `topic` in this `role`.
     pub fn has_user(&self, topic: &TopicName, role: Role) -> bool {
         self.index.users.contains_key(&(role, topic.clone()))
     }
 
-    /// Like [`users`](Self::users), for several roles. Returns each deployment once.
+    /// Iterates over the deployments that use `topic` in any of these `roles`, each once, in the
+    /// order of their names.
     pub fn users_in<'a>(
         &'a self,
         topic: &TopicName,
@@ -234,22 +291,24 @@ impl Catalog {
         all.dedup_by(|left, right| left.0 == right.0)
     }
 
-    /// The deployments that name a topic in any role.
+    /// Iterates over the deployments that use `topic` in any role.
     pub fn referrers<'a>(&'a self, topic: &TopicName) -> impl Iterator<Item = User<'a>> + use<'a> {
         self.users_in(topic, &[&Role::SOURCES[..], &Role::TARGETS].concat())
     }
 
-    /// The deployments that have a topic as a source.
+    /// Iterates over the deployments that have `topic` as a source.
     pub fn readers_of<'a>(&'a self, topic: &TopicName) -> impl Iterator<Item = User<'a>> + use<'a> {
         self.users_in(topic, &Role::SOURCES)
     }
 
-    /// The deployments that have a topic among their [targets](DeploymentSpec::targets), or for their request corrections.
+    /// Iterates over the deployments that use `topic` other than as a source: among their
+    /// [targets](DeploymentSpec::targets), or for their request corrections.
     pub fn targeting<'a>(&'a self, topic: &TopicName) -> impl Iterator<Item = User<'a>> + use<'a> {
         self.users_in(topic, &Role::TARGETS)
     }
 
-    /// The exchanges whose alternate has a topic among its [candidates](ExchangeRef::candidates).
+    /// Iterates over the exchanges whose alternate has `topic` among its
+    /// [candidates](ExchangeRef::candidates).
     pub fn alternating_to<'a>(
         &'a self,
         topic: &TopicName,
@@ -257,7 +316,7 @@ impl Catalog {
         self.index.alternates.iter_in(topic).map(|(name, ())| name)
     }
 
-    /// The candidates for the alternate exchange of a topic.
+    /// Iterates over the candidate topics for the alternate exchange of `topic`, if it has one.
     pub fn alternates_of(&self, topic: &TopicName) -> impl Iterator<Item = TopicName> + use<> {
         self.topic(topic)
             .and_then(|topic| topic.alternate())
@@ -266,7 +325,7 @@ impl Catalog {
             .flatten()
     }
 
-    /// The queues that read a topic, by name.
+    /// Iterates over the queues that read `topic`, in the order of their names.
     pub fn queues_on<'a>(&'a self, topic: &TopicName) -> impl Iterator<Item = User<'a>> + use<'a> {
         self.users(topic, Role::Reader).filter(|(_, settings)| settings.world() == World::Queue)
     }
@@ -293,8 +352,9 @@ impl Catalog {
         self.index.topics.iter_in(&set)
     }
 
-    /// The resources that may have been created, changed or deleted since an `older` clone of this catalog was made.
-    /// If that is too long ago, these are all resources of both.
+    /// Returns the resources that may have been created, changed or deleted since `older` was
+    /// cloned from this catalog. If that was too many changes ago, it returns all resources of both
+    /// catalogs.
     pub fn changed_since(&self, older: &Self) -> BTreeSet<ResourceName> {
         let since = older.recent.end();
         if self.recent.end() > since + CATALOG_CHANGES_KEPT {

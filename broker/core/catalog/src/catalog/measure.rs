@@ -1,4 +1,7 @@
-//! The quantities outside the catalog on which a plan depends.
+//! The quantities outside the catalog on which the plan for a change depends, such as the number of
+//! records that it would delete.
+//!
+//! The planner asks for a [`Measure`], and the engine collects its value from the shards.
 
 use std::collections::BTreeSet;
 
@@ -8,60 +11,64 @@ use serde::{Deserialize, Serialize};
 
 use super::Catalog;
 
-/// A quantity of which each shard has a part. The parts add up, and that of a missing resource is 0.
+/// A quantity of a topic or deployment, of which each shard has a part. The total is the sum of the
+/// parts, and is 0 for a resource that does not exist.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Measure {
-    /// One of a topic.
+    /// A quantity of the topic with this name.
     Topic(TopicName, TopicMeasure),
-    /// One of a deployment.
+    /// A quantity of the deployment with this name.
     Deployment(DeploymentName, DeploymentMeasure),
 }
 
 /// A quantity of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TopicMeasure {
-    /// Its stored records.
+    /// The number of records that the topic stores.
     Records,
-    /// The records that are delayed for it.
+    /// The number of delayed records that wait to be appended to the topic.
     Delayed,
-    /// The forwarding queues that have records for it.
+    /// The number of forwarding queues that still hold records for the topic, on their way from
+    /// another shard.
     InTransit,
-    /// The records that these limits of retention would remove now.
+    /// The number of the topic's records that these retention limits would remove now.
     Beyond {
-        /// The age, in milliseconds.
+        /// The limit on the age of records, in milliseconds, or `None` for no limit.
         time_ms: Option<u64>,
-        /// The size of a partition.
+        /// The limit on the size of a partition, in bytes, or `None` for no limit.
         bytes: Option<u64>,
     },
-    /// The transactional Kafka producers that have recently written to it.
+    /// The number of transactional Kafka producers that have recently written to the topic.
     TransactionalProducers,
 }
 
 /// A quantity of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DeploymentMeasure {
-    /// The records of a source that have no outcome.
+    /// The number of records of this source topic that have no outcome yet.
     Lag(TopicName),
-    /// The records of a source that have made HTTP calls and have no outcome yet.
+    /// The number of records of this source topic that have made HTTP calls, and have no outcome
+    /// yet.
     WaitingCalls(TopicName),
-    /// The bytes of state in the lanes of a source.
+    /// The size of the module state in the lanes of this source topic, in bytes.
     StateBytes(TopicName),
-    /// The lanes with more than this many bytes of state.
+    /// The number of the deployment's lanes that have more than this many bytes of state.
     LanesAbove(u64),
-    /// The shards in which it has written state.
+    /// The number of shards in which the deployment has written module state.
     WithState,
-    /// The shards in which it has claims.
+    /// The number of shards in which the deployment has claimed idempotency keys.
     WithClaims,
-    /// The shards that keep older state than this history would, in milliseconds. None is the broker's default.
+    /// The number of shards that keep superseded module state for longer than this many
+    /// milliseconds. `None` stands for the broker's default.
     WithHistoryBeyond(Option<u64>),
-    /// The lanes whose clocks have moved.
+    /// The number of a stream module's lanes whose clocks have advanced.
     StartedClocks,
-    /// Its open dead letters.
+    /// The number of the deployment's dead letters that have been neither redriven nor purged.
     DeadLetters,
 }
 
 impl Measure {
-    /// The shards that may have a part.
+    /// Returns the shards that may have a part of this quantity.
     pub fn shards(&self, catalog: &Catalog) -> BTreeSet<ShardId> {
         let name = match self {
             Self::Topic(name, TopicMeasure::Delayed | TopicMeasure::InTransit) => {

@@ -1,23 +1,30 @@
-//! Parses and validates request URLs.
+//! Parses and validates the URLs of outgoing HTTP requests.
 
 use url::{Host, Url};
 
+/// The maximum length of the URL of an outgoing request, in bytes.
 const URL_BYTES_MAX: usize = 8 * 1024;
 
-/// Why a URL cannot be requested. Never quotes the URL, because it may contain a secret.
+/// Why the broker cannot send requests to a URL. The message never quotes the URL, because it may
+/// contain a secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("bad URL: {0}; use https://HOST/PATH")]
 pub struct InvalidUrl(String);
 
-/// Parses a URL for requests.
+/// Parses the URL of an outgoing request.
+///
+/// # Errors
+/// [`InvalidUrl`] unless it is an `http` or `https` URL of at most 8 KiB, with a host and without
+/// credentials or whitespace.
 pub fn parse(text: &str) -> Result<Url, InvalidUrl> {
     let bad = |why: &str| Err(InvalidUrl(why.to_owned()));
     if text.len() > URL_BYTES_MAX {
         return bad("must be at most 8 KiB");
     }
-    if text.chars().any(|c| c.is_control() || c.is_whitespace()) {
+    if text.chars().any(|character| character.is_control() || character.is_whitespace()) {
         return bad("must not contain spaces or control characters");
     }
+
     let url = Url::parse(text).map_err(|error| InvalidUrl(error.to_string()))?;
     if !matches!(url.scheme(), "http" | "https") {
         return bad("scheme must be http or https");
@@ -31,7 +38,7 @@ pub fn parse(text: &str) -> Result<Url, InvalidUrl> {
     }
 }
 
-/// `HOST:PORT` of a parsed URL.
+/// Returns `HOST:PORT` of a parsed URL, with the scheme's default port if it names none.
 pub fn host_of(url: &Url) -> String {
     let host = url.host_str().unwrap_or_default();
     let port = url.port_or_known_default().unwrap_or_default();

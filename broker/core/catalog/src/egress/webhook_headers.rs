@@ -1,4 +1,5 @@
-//! Validates the headers that are configured for a webhook. Pure.
+//! Validates the headers that are configured for an outgoing webhook, and names the contexts in
+//! which its secrets are encrypted.
 
 use std::collections::BTreeSet;
 
@@ -8,16 +9,21 @@ use logmill_model::{DeploymentName, WebhookSettings};
 
 use super::access::is_own;
 
-/// The headers of Standard Webhooks.
+/// The header of Standard Webhooks that identifies a message across retries.
 pub const ID: HeaderName = HeaderName::from_static("webhook-id");
+/// The header of Standard Webhooks with the time of an attempt.
 pub const TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
+/// The header of Standard Webhooks with the signatures of a request.
 pub const SIGNATURE: HeaderName = HeaderName::from_static("webhook-signature");
 
+/// The maximum number of headers that can be configured for a webhook.
 const HEADERS_MAX: usize = 32;
+/// The maximum length of the name of a webhook's header, in bytes.
 const NAME_BYTES_MAX: usize = 256;
+/// The maximum length of the value of a webhook's header, in bytes.
 const VALUE_BYTES_MAX: usize = 8 * 1024;
 
-/// Why a webhook cannot have a header. Never quotes a value, which may be a secret.
+/// Why a webhook cannot have a header. The message never quotes a value, which may be a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidHeader {
     #[error("a webhook must have at most {HEADERS_MAX} headers, got {0}")]
@@ -32,20 +38,32 @@ pub enum InvalidHeader {
     Duplicate(HeaderName),
 }
 
+/// Parses the name of a header for a webhook.
+///
+/// # Errors
+/// [`InvalidHeader::Name`] if the name is malformed or too long, and [`InvalidHeader::Own`] if the broker sets that
+/// header itself.
 pub fn parse_name(text: &str) -> Result<HeaderName, InvalidHeader> {
-    match HeaderName::from_bytes(text.as_bytes()).ok().filter(|_| text.len() <= NAME_BYTES_MAX) {
-        None => Err(InvalidHeader::Name(text.chars().take(NAME_BYTES_MAX).collect())),
-        Some(name) if is_own(&name) || [ID, TIMESTAMP, SIGNATURE].contains(&name) => {
-            Err(InvalidHeader::Own(name))
-        }
-        Some(name) => Ok(name),
+    let name = match HeaderName::from_bytes(text.as_bytes()) {
+        Ok(name) if text.len() <= NAME_BYTES_MAX => name,
+        _ => return Err(InvalidHeader::Name(text.chars().take(NAME_BYTES_MAX).collect())),
+    };
+    if is_own(&name) || [ID, TIMESTAMP, SIGNATURE].contains(&name) {
+        return Err(InvalidHeader::Own(name));
     }
+    Ok(name)
 }
 
+/// Parses the value of the webhook's header `name`.
+///
+/// # Errors
+/// [`InvalidHeader::Value`] if the value is too long, is not UTF-8, or has control characters.
 pub fn parse_value(name: &HeaderName, value: &[u8]) -> Result<HeaderValue, InvalidHeader> {
-    let is_text = value.len() <= VALUE_BYTES_MAX && std::str::from_utf8(value).is_ok();
-    let value = HeaderValue::from_bytes(value).ok().filter(|_| is_text);
-    value.ok_or_else(|| InvalidHeader::Value(name.clone()))
+    let is_short_text = value.len() <= VALUE_BYTES_MAX && std::str::from_utf8(value).is_ok();
+    match HeaderValue::from_bytes(value) {
+        Ok(value) if is_short_text => Ok(value),
+        _ => Err(InvalidHeader::Value(name.clone())),
+    }
 }
 
 /// Checks the number and the names of the headers of a webhook, or of a request that changes them.
@@ -74,12 +92,14 @@ pub(crate) fn check(settings: &WebhookSettings) -> Result<(), InvalidHeader> {
     Ok(())
 }
 
-/// The encryption context of a webhook's secrets.
+/// Returns the context in which the secrets of the webhook `name` are encrypted. A secret decrypts
+/// only in the same context.
 pub fn purpose(name: &DeploymentName) -> String {
     format!("outgoing-webhook/{name}")
 }
 
-/// The encryption context of a secret header, which therefore cannot be sent to another host.
+/// Returns the context in which the value of a webhook's secret header is encrypted. It includes
+/// the URL's origin, so the value cannot be sent to another host.
 pub fn header_purpose(name: &DeploymentName, url: &::url::Url, header: &str) -> String {
     format!("{} {} {header}", purpose(name), url.origin().ascii_serialization())
 }
