@@ -1,4 +1,8 @@
-//! Serves HTTP/2, authenticates each call, and runs its method.
+//! Serves the HTTP/2 connections of Pub/Sub clients, authenticates each gRPC call, and dispatches
+//! it to its method.
+//!
+//! A connection is *admitted* once one of its calls has authenticated. Until then, the broker
+//! closes it after a deadline.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -38,14 +42,18 @@ enum Closed {
     Stalled,
 }
 
-/// What the connections of a listener share.
+/// The state that all connections of a listener share.
 #[derive(Clone)]
 struct Shared {
+    /// The flow control of all `StreamingPull` calls.
     credits: Arc<Credits>,
+    /// Has a permit for each byte that calls may buffer while they wait, up to
+    /// [`limits::WAITING_BYTES_MAX`].
     waiting_bytes: Arc<Semaphore>,
 }
 
-/// Accepts connections until the process stops.
+/// Serves the Pub/Sub API on `listener` until the process stops. `tls` has the broker's current TLS
+/// configuration.
 pub fn serve(
     service: Arc<Service>,
     listener: TcpListener,
@@ -66,14 +74,19 @@ pub fn serve(
     }))
 }
 
+/// The state that the calls of one HTTP/2 connection share.
 struct Connection {
     shared: Shared,
     peer: Peer,
+    /// The controller shard, which serves all Pub/Sub requests.
     shard: Arc<Shard>,
+    /// Tracks whether the connection is admitted, and its deadline until then.
     visitor: Visitor,
     encoder: Encoder,
 }
 
+/// Serves one connection until the client leaves, stalls or fails to authenticate in time, or the
+/// shard stops.
 async fn serve_client(shared: Shared, client: TcpClient, shard: Arc<Shard>) -> Result<(), Closed> {
     let TcpClient { service, stream, origin, visitor, .. } = client;
     let peer = service.peer(Protocol::PubSub, origin.address);
@@ -83,6 +96,7 @@ async fn serve_client(shared: Shared, client: TcpClient, shard: Arc<Shard>) -> R
         progress: Arc::default(),
     };
     let connection = Arc::new(Connection { shared, peer, shard, visitor, encoder });
+
     let calls = service_fn(|request| {
         let connection = Arc::clone(&connection);
         async move { Ok::<_, Infallible>(connection.respond(request).await) }
@@ -99,24 +113,28 @@ async fn serve_client(shared: Shared, client: TcpClient, shard: Arc<Shard>) -> R
             .keep_alive_timeout(limits::PING_INTERVAL)
             .serve_connection(TokioIo::new(stream), calls)
     );
+
     let unauthenticated = async {
         let timed_out = connection.visitor.step(std::future::pending::<()>()).await;
         if connection.visitor.is_admitted() { std::future::pending().await } else { timed_out }
     };
     let result = tokio::select! {
-        // Most clients leave without ending HTTP/2 or TLS.
+        // Most clients leave without ending HTTP/2 or TLS, so an error after admission is not
+        // reported.
         served = &mut serving => return if connection.visitor.is_admitted() { Ok(()) } else { Ok(served?) },
         () = connection.encoder.stalled.notified() => return Err(Closed::Stalled),
         timed_out = unauthenticated => timed_out,
         () = connection.shard.stopping() => Ok(()),
     };
+
     serving.as_mut().graceful_shutdown();
     // The client retries the calls that are still open.
     let _ = timeout(limits::GOODBYE_DEADLINE, serving).await;
     Ok(result?)
 }
 
-/// The token of a call, as an API key or an OAuth token; empty for anonymous access.
+/// Returns the token in a call's headers, which is its API key or else its bearer token. Empty for
+/// anonymous access.
 fn token(headers: &HeaderMap) -> Result<&str> {
     let invalid =
         || Error::new(Code::Unauthenticated, "send a token as the API key, or as a bearer token");
@@ -124,14 +142,17 @@ fn token(headers: &HeaderMap) -> Result<&str> {
         (Some(key), _) => key.to_str().map_err(|_| invalid()),
         (None, Some(value)) => {
             let parts = value.to_str().ok().and_then(|value| value.split_once(' '));
-            let bearer = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-            bearer.map(|(_, token)| token).ok_or_else(invalid)
+            match parts {
+                Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Ok(token),
+                _ => Err(invalid()),
+            }
         }
         (None, None) => Ok(""),
     }
 }
 
 impl Connection {
+    /// Returns the response to one HTTP/2 request, and turns any error into a gRPC status.
     async fn respond(&self, request: Request<Incoming>) -> Response {
         let content_type = request.headers().get(CONTENT_TYPE).map(|value| value.as_bytes());
         let is_grpc = matches!(content_type, Some(b"application/grpc" | b"application/grpc+proto"));
@@ -143,6 +164,8 @@ impl Connection {
         Box::pin(self.call(request)).await.unwrap_or_else(|error| error.0.into_http())
     }
 
+    /// Authenticates a call by its token, and admits the connection. The returned caller works only
+    /// on this shard.
     async fn authenticate(&self, headers: &HeaderMap) -> Result<Caller> {
         let token = token(headers)?;
         let caller =
@@ -158,6 +181,7 @@ impl Connection {
         Ok(caller.pinned(Arc::clone(&self.shard)))
     }
 
+    /// Authenticates a gRPC call, and runs the method that its path names.
     async fn call(&self, request: Request<Incoming>) -> Result<Response> {
         let (head, body) = request.into_parts();
         let caller = &self.authenticate(&head.headers).await?;
@@ -167,6 +191,7 @@ impl Connection {
         // Behind a proxy, concurrent calls of one connection may have different tokens.
         let encoder =
             &Encoder { budget: caller.identity().peer().responses.clone(), ..self.encoder.clone() };
+
         let path = head.uri.path();
         let method = path.strip_prefix("/google.pubsub.v1.").unwrap_or_default();
         let bytes_max = match method {
@@ -174,6 +199,7 @@ impl Connection {
             _ => limits::SETTINGS_BYTES_MAX,
         };
         let call = Unary { requests, encoder, bytes_max };
+
         let response = match method {
             "Publisher/CreateTopic" => call.run(|request| topics::create(caller, request)).await,
             "Publisher/GetTopic" => call.run(|request| topics::get(caller, request)).await,
@@ -216,14 +242,17 @@ impl Connection {
             }
             "Subscriber/Pull" => {
                 // A pull may wait for long, so it keeps no memory for requests.
-                let request = grpc::decode(call.requests.into_only(bytes_max).await?.0)?;
+                let (request, memory) = call.requests.into_only(bytes_max).await?;
+                drop(memory);
+                let request = grpc::decode(request)?;
                 let deadline = grpc::parse_timeout(&head.headers);
-                Ok(encoder.encode(Box::pin(pull::pull(caller, request, deadline)).await?).await)
+                let pulled = Box::pin(pull::pull(caller, request, deadline)).await?;
+                Ok(encoder.encode(pulled).await)
             }
             "Subscriber/StreamingPull" => {
                 return Box::pin(pull::stream(caller, credits, call.requests, encoder)).await;
             }
-            // Every list is an empty message.
+            // The broker has no snapshots or schemas, and all empty lists have the same encoding.
             "Publisher/ListTopicSnapshots"
             | "Subscriber/ListSnapshots"
             | "SchemaService/ListSchemas" => {
@@ -235,14 +264,17 @@ impl Connection {
     }
 }
 
-/// A call with one request and one response.
+/// A unary gRPC call, which has one request and one response.
 struct Unary<'a> {
     requests: Requests,
     encoder: &'a Encoder,
+    /// The maximum size of the encoded request, in bytes.
     bytes_max: usize,
 }
 
 impl Unary<'_> {
+    /// Reads and decodes the request, calls `method`, and returns the chunks of the encoded
+    /// response. The request's memory stays reserved while `method` runs.
     async fn run<M: Message + Default, F: Future<Output = Result<impl Message>>>(
         self,
         method: impl FnOnce(M) -> F,

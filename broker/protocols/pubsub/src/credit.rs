@@ -1,7 +1,10 @@
 //! The flow control of `StreamingPull`.
 //!
+//! A client limits the number and the size of its stream's *outstanding* messages: those that it has received and not
+//! yet acknowledged or rejected. The room that is left under these limits is the stream's *credit*.
+//!
 //! Clients settle messages through separate calls, on any connection. So one table has the outstanding messages of all
-//! streams. A message stops counting when it is settled, when its deadline passes, or when its stream ends.
+//! streams. A message stops counting when it is settled, when its acknowledgment deadline passes, or when its stream ends.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,45 +16,65 @@ use tokio::sync::Notify;
 
 use crate::limits::OUTSTANDING_MAX;
 
-/// A delivery: its queue, its offset and its lease.
-type Key = (DeploymentId, Offset, u64);
+/// Identifies a `StreamingPull` call among those of this listener.
+type StreamId = u64;
 
-fn key(lease: &LeaseId) -> Key {
-    (lease.lane.deployment, lease.offset, lease.lease)
+/// Identifies one delivery of a message.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Delivery {
+    /// The queue of the message's subscription.
+    queue: DeploymentId,
+    offset: Offset,
+    /// The number of the lease, which distinguishes the deliveries of one message.
+    lease: u64,
 }
 
+impl From<&LeaseId> for Delivery {
+    fn from(id: &LeaseId) -> Self {
+        Self { queue: id.lane.deployment, offset: id.offset, lease: id.lease }
+    }
+}
+
+/// The outstanding messages of all streams of a listener.
 #[derive(Default)]
 pub(crate) struct Credits(Mutex<Table>);
 
+/// The outstanding messages, indexed both by delivery and by stream.
 #[derive(Default)]
 struct Table {
-    /// The stream and the deadline of each outstanding message.
-    holders: HashMap<Key, (u64, Timestamp)>,
-    streams: HashMap<u64, Outstanding>,
-    last_stream: u64,
+    /// The stream and the acknowledgment deadline of each outstanding message.
+    holders: HashMap<Delivery, (StreamId, Timestamp)>,
+    streams: HashMap<StreamId, Outstanding>,
+    /// The ID of the most recently opened stream.
+    last_stream: StreamId,
 }
 
+/// The outstanding messages of one stream.
 #[derive(Default)]
 struct Outstanding {
-    /// The size of each message, by deadline.
-    sizes: BTreeMap<(Timestamp, Key), usize>,
+    /// The size of each message in bytes, ordered by acknowledgment deadline.
+    sizes: BTreeMap<(Timestamp, Delivery), usize>,
+    /// The sum of `sizes`.
     bytes: usize,
+    /// Notified whenever a message is removed.
     freed: Arc<Notify>,
 }
 
 impl Table {
-    fn insert(&mut self, stream: u64, key: Key, until: Timestamp, bytes: usize) {
+    /// Counts a message of `bytes` against `stream`, until the deadline `until`.
+    fn insert(&mut self, stream: StreamId, delivery: Delivery, until: Timestamp, bytes: usize) {
         let outstanding = self.streams.entry(stream).or_default();
-        outstanding.sizes.insert((until, key), bytes);
+        outstanding.sizes.insert((until, delivery), bytes);
         outstanding.bytes += bytes;
-        self.holders.insert(key, (stream, until));
+        self.holders.insert(delivery, (stream, until));
     }
 
-    /// Returns the stream and the size of the message.
-    fn remove(&mut self, key: Key) -> Option<(u64, usize)> {
-        let (stream, until) = self.holders.remove(&key)?;
+    /// Stops counting a message, and wakes its stream. Returns that stream and the message's size in bytes, or `None` if
+    /// the message was not outstanding.
+    fn remove(&mut self, delivery: Delivery) -> Option<(StreamId, usize)> {
+        let (stream, until) = self.holders.remove(&delivery)?;
         let outstanding = self.streams.get_mut(&stream)?;
-        let bytes = outstanding.sizes.remove(&(until, key))?;
+        let bytes = outstanding.sizes.remove(&(until, delivery))?;
         outstanding.bytes -= bytes;
         outstanding.freed.notify_one();
         Some((stream, bytes))
@@ -59,39 +82,49 @@ impl Table {
 }
 
 impl Credits {
-    /// Gives a message a new deadline, or frees its credit for None.
+    /// Gives the outstanding message with this lease the new deadline `until`, or stops counting it for `None`. Does
+    /// nothing if the message is not outstanding.
     pub(crate) fn update(&self, lease: &LeaseId, until: Option<Timestamp>) {
         let mut table = self.0.lock();
-        if let Some(((stream, bytes), until)) = table.remove(key(lease)).zip(until) {
-            table.insert(stream, key(lease), until, bytes);
+        let Some((stream, bytes)) = table.remove(lease.into()) else { return };
+        if let Some(until) = until {
+            table.insert(stream, lease.into(), until, bytes);
         }
     }
 
-    /// Adds a stream with its limits. One that is not positive means none.
+    /// Registers a stream with its limits on outstanding messages and bytes. A limit of 0 or less means no limit.
     pub(crate) fn open(self: &Arc<Self>, messages_max: i64, bytes_max: i64) -> Credit {
-        let limit =
-            |max: i64| usize::try_from(max).ok().filter(|max| *max > 0).unwrap_or(usize::MAX);
+        let limit = |max: i64| match usize::try_from(max) {
+            Ok(max) if max > 0 => max,
+            _ => usize::MAX,
+        };
+        let messages_max = limit(messages_max);
+        let bytes_max = limit(bytes_max);
+
         let mut table = self.0.lock();
         table.last_stream += 1;
         let stream = table.last_stream;
         let freed = Arc::clone(&table.streams.entry(stream).or_default().freed);
-        let (messages_max, bytes_max) = (limit(messages_max), limit(bytes_max));
         Credit { credits: Arc::clone(self), stream, messages_max, bytes_max, freed }
     }
 }
 
-/// The credit of one stream.
+/// The flow control of one stream. Dropping it forgets the stream's outstanding messages.
 pub(crate) struct Credit {
     credits: Arc<Credits>,
-    stream: u64,
+    stream: StreamId,
+    /// The client's limit on outstanding messages; `usize::MAX` if it has set none.
     messages_max: usize,
+    /// The client's limit on the total size of outstanding messages, in bytes; `usize::MAX` if it has set none.
     bytes_max: usize,
-    /// Notified when [`available`](Self::available) may have another result.
+    /// Notified when the stream may have gained credit, so that [`available`](Self::available) is worth calling again.
     pub(crate) freed: Arc<Notify>,
 }
 
 impl Credit {
-    /// How many messages the stream may get; if none, the next deadline of those that it has.
+    /// Returns how many more messages the stream may get, after forgetting those whose deadline has passed by `now`.
+    ///
+    /// If it may get none, the error is the earliest deadline of its outstanding messages.
     pub(crate) fn available(&self, now: Timestamp) -> Result<usize, Timestamp> {
         let mut table = self.credits.0.lock();
         loop {
@@ -106,21 +139,24 @@ impl Credit {
         }
     }
 
-    /// Counts a message. Call it before the client can settle that.
+    /// Counts a leased message of `bytes` as outstanding until the deadline `until`. Call this before sending the
+    /// message, since the client may settle it at once. A stream without limits counts nothing.
     pub(crate) fn take(&self, lease: &LeaseId, until: Timestamp, bytes: usize) {
-        if (self.messages_max, self.bytes_max) != (usize::MAX, usize::MAX) {
-            let mut table = self.credits.0.lock();
-            table.remove(key(lease));
-            table.insert(self.stream, key(lease), until, bytes);
+        if self.messages_max == usize::MAX && self.bytes_max == usize::MAX {
+            return;
         }
+        let mut table = self.credits.0.lock();
+        table.remove(lease.into());
+        table.insert(self.stream, lease.into(), until, bytes);
     }
 }
 
 impl Drop for Credit {
     fn drop(&mut self) {
         let mut table = self.credits.0.lock();
-        for (_, key) in table.streams.remove(&self.stream).unwrap_or_default().sizes.into_keys() {
-            table.holders.remove(&key);
+        let outstanding = table.streams.remove(&self.stream).unwrap_or_default();
+        for (_, delivery) in outstanding.sizes.into_keys() {
+            table.holders.remove(&delivery);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The status of a call that fails.
+//! The errors of Pub/Sub calls, as gRPC statuses.
 
 use logmill_model::WebhookSettings;
 use logmill_service::{Fault, metrics};
@@ -9,6 +9,7 @@ pub(crate) const ALLOW_PRIVATE: &str = "x-logmill-allow-private";
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// The gRPC status of a call that has failed.
 #[derive(Debug)]
 pub(crate) struct Error(pub(crate) Status);
 
@@ -17,10 +18,12 @@ impl Error {
         Self(Status::new(code, text))
     }
 
+    /// Creates an `INVALID_ARGUMENT` error.
     pub(crate) fn invalid(text: impl Into<String>) -> Self {
         Self::new(Code::InvalidArgument, text)
     }
 
+    /// Creates a `FAILED_PRECONDITION` error.
     pub(crate) fn precondition(text: impl Into<String>) -> Self {
         Self::new(Code::FailedPrecondition, text)
     }
@@ -30,10 +33,15 @@ impl Error {
         Self::new(Code::Unimplemented, format!("Logmill does not support {feature}"))
     }
 
-    /// Fails for the first feature that is in use.
-    pub(crate) fn if_any<const N: usize>(features: [(bool, &str); N]) -> Result<()> {
-        let used = features.into_iter().find(|(is_used, _)| *is_used);
-        used.map_or(Ok(()), |(_, feature)| Err(Self::unsupported(feature)))
+    /// Rejects a request that uses an unsupported feature. Each element of `features` is whether
+    /// the request uses a feature, and that feature's name. The error names the first one in use.
+    pub(crate) fn reject_unsupported<const N: usize>(features: [(bool, &str); N]) -> Result<()> {
+        for (is_used, feature) in features {
+            if is_used {
+                return Err(Self::unsupported(feature));
+            }
+        }
+        Ok(())
     }
 }
 

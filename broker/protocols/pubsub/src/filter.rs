@@ -1,6 +1,10 @@
-//! Translates the [filter of a subscription](https://cloud.google.com/pubsub/docs/subscription-message-filter) to CEL.
+//! Translates the [filter of a
+//! subscription](https://cloud.google.com/pubsub/docs/subscription-message-filter) to the Common
+//! Expression Language (CEL), in which the broker evaluates conditions on records.
 //!
-//! A comparison with a missing attribute is false, and its negation true.
+//! Each parser here consumes a part of the filter, and returns the CEL source for it. A message's
+//! attributes are the record's `headers`. A comparison with a missing attribute is false, and its
+//! negation is true.
 
 use winnow::Parser as _;
 use winnow::ascii::{multispace0, take_escaped};
@@ -11,8 +15,11 @@ use winnow::token::{any, none_of, one_of, take_while};
 use crate::error::{Error, Result};
 use crate::limits::{FILTER_BYTES_MAX, FILTER_GROUPS_MAX};
 
+/// The CEL source for a parsed part of a filter.
 type Parsed = winnow::Result<String>;
 
+/// Translates a Pub/Sub filter to a CEL expression. Fails if the filter is malformed, too long or
+/// too deeply nested.
 pub(crate) fn to_cel(filter: &str) -> Result<String> {
     if filter.len() > FILTER_BYTES_MAX || filter.matches('(').count() > FILTER_GROUPS_MAX {
         return Err(Error::invalid(format!(
@@ -28,18 +35,22 @@ pub(crate) fn to_cel(filter: &str) -> Result<String> {
     })
 }
 
+/// Whether `character` may be part of an attribute name that is not in quotes.
 fn is_name(character: char) -> bool {
     character.is_ascii_alphanumeric() || matches!(character, '_' | '-')
 }
 
+/// Matches `text` after any whitespace.
 fn symbol<'a>(text: &'static str) -> impl winnow::Parser<&'a str, &'a str, ContextError> {
     preceded(multispace0, text)
 }
 
+/// Matches `text` after any whitespace, unless it is only the start of a longer name.
 fn keyword<'a>(text: &'static str) -> impl winnow::Parser<&'a str, &'a str, ContextError> {
     terminated(symbol(text), not(one_of(is_name)))
 }
 
+/// Parses one or more terms that are joined by only `AND` or by only `OR`.
 fn expression(input: &mut &str) -> Parsed {
     let first = term(input)?;
     for (word, operator) in [("AND", " && "), ("OR", " || ")] {
@@ -51,7 +62,8 @@ fn expression(input: &mut &str) -> Parsed {
     Ok(first)
 }
 
-/// The result is in parentheses.
+/// Parses an optionally negated condition on one attribute, or an expression in parentheses. The
+/// resulting CEL is in parentheses.
 fn term(input: &mut &str) -> Parsed {
     let is_negated = opt(alt((keyword("NOT"), symbol("-")))).parse_next(input)?.is_some();
     let attribute = || preceded((keyword("attributes"), symbol(".")), name);
@@ -71,13 +83,14 @@ fn term(input: &mut &str) -> Parsed {
     Ok(if is_negated { format!("(!{condition})") } else { condition })
 }
 
-/// The name of an attribute, as a string literal.
+/// Parses the name of an attribute, with or without quotes, and returns it as a CEL string literal.
 fn name(input: &mut &str) -> Parsed {
     let bare = preceded(multispace0, take_while(1.., is_name)).map(|name| format!("\"{name}\""));
     alt((bare, string)).parse_next(input)
 }
 
-/// A string literal. It has the escapes of JSON, which CEL includes.
+/// Parses a string literal with the escapes of JSON, and returns it as a CEL string literal. CEL
+/// has all those escapes.
 fn string(input: &mut &str) -> Parsed {
     let quoted = ('"', take_escaped(none_of(['"', '\\']), '\\', any), '"').take();
     preceded(multispace0, quoted)

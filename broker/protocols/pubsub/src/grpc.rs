@@ -1,7 +1,14 @@
-//! The messages of [gRPC over HTTP/2](https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md).
+//! Reads and writes the messages of [gRPC over
+//! HTTP/2](https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md) within the broker's
+//! memory budgets.
 //!
-//! This is not Tonic's codec, because that allocates the announced size of a request at once. Here, **a request is
-//! charged as its bytes arrive, and a response until they are sent.**
+//! This is not Tonic's codec, because that allocates the announced size of a request at once. Here,
+//! **a request is charged to a budget as its bytes arrive, and a response until its bytes are
+//! sent.**
+//!
+//! While a call waits, such as for memory, HTTP/2 may buffer up to the call's flow-control
+//! *window*. Those bytes are charged to a separate *waiting budget*. A call that cannot get them
+//! fails, and its client retries.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -28,21 +35,26 @@ use crate::limits::{
     FIELDS_MAX, FRAME_DEADLINE, READ_AHEAD_BYTES, REQUEST_BYTES_MAX, STREAM_WINDOW_BYTES,
 };
 
-/// Whether the message is compressed, and its length.
+/// The size of the prefix of each gRPC message: a byte for whether it is compressed, and four bytes
+/// for its length.
 const PREFIX_BYTES: usize = 5;
-/// A response is sent in chunks of this size, which show its progress.
+/// The size in bytes of the chunks that a large response is split into. Each sent chunk shows that
+/// the client is reading.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// A connection that takes no chunk for this long counts as stalled.
+/// A connection that sends no chunk of a pending response for this long counts as stalled.
 const STALL_TIME: Duration = Duration::from_secs(2);
 
+/// The HTTP response to a gRPC call, whose body has the messages and then the status.
 pub(crate) type Response = http::Response<UnsyncBoxBody<Bytes, Infallible>>;
 
-/// The requests of a call.
+/// Reads the request messages of one gRPC call from its HTTP body.
 pub(crate) struct Requests {
     body: Incoming,
+    /// The bytes that have been read from `body`, but not yet returned as a message.
     buffer: BytesMut,
+    /// The budget that each request message is charged to.
     budget: MemoryBudget,
-    /// Has a permit for each byte that the waiting calls of all connections may buffer.
+    /// The waiting budget of all connections, with one permit per byte.
     waiting: Arc<Semaphore>,
 }
 
@@ -51,21 +63,25 @@ impl Requests {
         Self { body, buffer: BytesMut::new(), budget, waiting }
     }
 
-    /// The first request of a stream. Its memory is not reserved, so use it for small ones.
+    /// Reads and decodes the first request of a streaming call. The result is not charged to a
+    /// budget, so use this only for small requests.
     pub(crate) async fn first<M: Message + Default>(&mut self) -> Result<M> {
-        decode(self.first_encoded(REQUEST_BYTES_MAX).await?.0)
+        let (encoded, _memory) = self.first_encoded(REQUEST_BYTES_MAX).await?;
+        decode(encoded)
     }
 
-    /// The request of a unary call, with its memory. Whatever follows it is discarded unbuffered.
+    /// Reads the encoded request of a unary call, of at most `max` bytes, and returns it with the
+    /// permit for its memory. Anything that follows it is discarded without being buffered.
     pub(crate) async fn into_only(mut self, max: usize) -> Result<(Bytes, MemoryPermit)> {
         self.first_encoded(max).await
     }
 
-    /// Awaits `work`, during which no request is handled. If the client sends much meanwhile, the
-    /// call's window is charged.
+    /// Awaits `work`, and meanwhile buffers what the client sends. Once that reaches
+    /// [`READ_AHEAD_BYTES`], this stops reading, and charges the call's whole window to the waiting
+    /// budget.
     ///
     /// # Errors
-    /// Unavailable, if too many calls wait already; canceled.
+    /// Unavailable, if the waiting budget is exhausted; canceled, if the client cancels the call.
     pub(crate) async fn pause_for<T>(&mut self, work: impl Future<Output = T>) -> Result<T> {
         let mut work = pin!(work);
         while self.buffer.len() < READ_AHEAD_BYTES as usize {
@@ -82,24 +98,31 @@ impl Requests {
         Ok(work.await)
     }
 
+    /// Takes `bytes` from the waiting budget, or fails at once if it lacks them.
     fn charge_waiting(&self, bytes: u32) -> Result<OwnedSemaphorePermit> {
         let charged = Arc::clone(&self.waiting).try_acquire_many_owned(bytes);
         charged.map_err(|_| Error::new(Code::Unavailable, "the broker has no memory for requests"))
     }
 
-    /// The only or first request, with its memory.
+    /// Reads the first encoded request like [`next`](Self::next), but fails if the call has none or
+    /// it does not start in time.
     async fn first_encoded(&mut self, max: usize) -> Result<(Bytes, MemoryPermit)> {
         timeout(FRAME_DEADLINE, self.read()).await.map_err(|_| too_slow())??;
         self.next(max).await?.ok_or_else(|| Error::invalid("the call has no request"))
     }
 
-    /// The next request with its memory; None once the client has sent all.
+    /// Reads the next encoded request, and returns it with the permit for its memory. Returns
+    /// `None` once the client has ended its stream.
+    ///
+    /// Fails if the request exceeds `max` bytes, is compressed or truncated, or arrives too slowly.
     pub(crate) async fn next(&mut self, max: usize) -> Result<Option<(Bytes, MemoryPermit)>> {
         if self.buffer.is_empty() && !self.read().await? {
             return Ok(None);
         }
+
         let mut memory = self.budget.permit();
         loop {
+            // Until the whole prefix has arrived, the length counts as 0.
             let length = match *self.buffer {
                 [0, a, b, c, d, ..] => u32::from_be_bytes([a, b, c, d]) as usize,
                 [1..=u8::MAX, ..] => return Err(Error::unsupported("compressed requests")),
@@ -110,6 +133,7 @@ impl Requests {
                     "Request payload size exceeds the limit: {max} bytes."
                 )));
             }
+
             let arrived = self.buffer.len().min(PREFIX_BYTES + length);
             let missing = PREFIX_BYTES + length - arrived;
             if !memory.try_grow(arrived, missing) {
@@ -118,14 +142,17 @@ impl Requests {
                 // More may have arrived meanwhile.
                 continue;
             }
+
             if missing == 0 {
                 let mut message = self.buffer.split_to(arrived).freeze();
                 message.advance(PREFIX_BYTES);
+                // An empty buffer would still keep the message's allocation alive.
                 if self.buffer.is_empty() {
                     self.buffer = BytesMut::new();
                 }
                 return Ok(Some((message, memory)));
             }
+
             let is_open = tokio::select! {
                 read = timeout(FRAME_DEADLINE, self.read()) => read.map_err(|_| too_slow())??,
                 () = memory.evicted() => return Err(too_slow()),
@@ -136,7 +163,8 @@ impl Requests {
         }
     }
 
-    /// Returns false at the end of the body.
+    /// Appends the next data from the HTTP body to the buffer. Returns `false` at the end of the
+    /// body.
     async fn read(&mut self) -> Result<bool> {
         while let Some(frame) = self.body.frame().await {
             let frame = frame.map_err(|error| Error::new(Code::Cancelled, error.to_string()))?;
@@ -157,10 +185,11 @@ fn malformed(error: impl std::fmt::Display) -> Error {
     Error::invalid(format!("the request is malformed: {error}"))
 }
 
-/// The number and the content of each length-delimited field of an encoded message.
+/// Splits an encoded Protocol Buffers message, and returns the field number and the content of each
+/// length-delimited field. This bounds the number of fields before a message is decoded.
 ///
 /// # Errors
-/// If it is malformed, or has more than `max` fields.
+/// If the message is malformed, or has more than `max` fields of any type.
 pub(crate) fn split_fields(mut bytes: &[u8], max: usize) -> Result<Vec<(u32, &[u8])>> {
     let mut fields = Vec::new();
     for _ in 0..=max {
@@ -183,25 +212,30 @@ pub(crate) fn split_fields(mut bytes: &[u8], max: usize) -> Result<Vec<(u32, &[u
     Err(Error::invalid(format!("a part of the request has more than {max} values")))
 }
 
+/// Decodes a Protocol Buffers message, unless it has more than [`FIELDS_MAX`] top-level fields.
 pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M> {
     split_fields(&bytes, FIELDS_MAX)?;
     M::decode(bytes).map_err(malformed)
 }
 
-/// Encodes the responses of a connection.
+/// Encodes the response messages of a connection, and detects a client that does not read them.
 #[derive(Clone)]
 pub(crate) struct Encoder {
+    /// The budget that each response is charged to until it is sent.
     pub(crate) budget: MemoryBudget,
-    /// Notified when the client does not read a response, while others wait for its memory.
+    /// Notified when the client does not read a response while other responses wait for memory. The
+    /// connection is then closed.
     pub(crate) stalled: Arc<Notify>,
     /// Notified whenever the connection has sent a full chunk of any response.
     pub(crate) progress: Arc<Notify>,
 }
 
-/// A response that HTTP/2 has not sent yet.
+/// The buffer of an encoded response, which holds its memory permit until HTTP/2 has sent all of it
+/// and drops it.
 struct Unsent {
     bytes: Vec<u8>,
     _memory: MemoryPermit,
+    /// The task that reports a stall if the response is not sent.
     watchdog: AbortHandle,
 }
 
@@ -217,7 +251,8 @@ impl Drop for Unsent {
     }
 }
 
-/// A part of a response. HTTP/2 drops it once it is sent.
+/// A part of an encoded response. HTTP/2 drops it once it is sent, which reports the connection's
+/// progress.
 struct Chunk {
     bytes: Bytes,
     progress: Arc<Notify>,
@@ -236,7 +271,7 @@ impl Drop for Chunk {
 }
 
 impl Encoder {
-    /// Waits for memory, and encodes a message with its prefix. Returns its chunks.
+    /// Waits for memory, encodes `message` with its gRPC prefix, and returns the chunks to send.
     pub(crate) async fn encode(&self, message: impl Message) -> Vec<Bytes> {
         let length = message.encoded_len();
         let mut memory = self.budget.permit();
@@ -257,7 +292,8 @@ impl Encoder {
         chunks
     }
 
-    /// Waits until the connection makes no progress while others need its memory, and reports that.
+    /// Notifies `stalled` once the connection has sent nothing for [`STALL_TIME`] while other
+    /// responses need memory.
     async fn report_stall(self) {
         loop {
             let progress = self.progress.notified();
@@ -273,11 +309,14 @@ impl Encoder {
 
 /// The next part of a call's response.
 pub(crate) enum Part {
-    /// From [`Encoder::encode`].
+    /// The chunks of one message, from [`Encoder::encode`].
     Message(Vec<Bytes>),
+    /// The call's final status, which is sent as HTTP trailers.
     End(Result<()>),
 }
 
+/// Builds the HTTP response that sends `parts` as they become available. The last part must be
+/// [`Part::End`].
 pub(crate) fn respond(parts: impl Stream<Item = Part> + Send + 'static) -> Response {
     let frames = parts.map(|part| match part {
         Part::Message(chunks) => chunks.into_iter().map(Frame::data).collect(),
@@ -294,7 +333,8 @@ pub(crate) fn respond(parts: impl Stream<Item = Part> + Send + 'static) -> Respo
     response
 }
 
-/// The value of `grpc-timeout`.
+/// Returns the time that the client allows for a call, from its header `grpc-timeout`. `None` if
+/// that is absent or invalid.
 pub(crate) fn parse_timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

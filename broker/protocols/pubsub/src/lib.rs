@@ -38,7 +38,8 @@ pub use connection::serve;
 pub use names::SUBSCRIPTION_NAMING;
 pub use push::PushFormatFactory;
 
-/// For fuzzing: whether bytes are a valid filter, `PublishRequest` or `Subscription`.
+/// Whether `bytes` are a valid filter, `PublishRequest` or `Subscription`. This is the entry point
+/// for fuzzing.
 #[doc(hidden)]
 pub fn decode_request(bytes: &[u8]) -> bool {
     let bytes = bytes::Bytes::copy_from_slice(bytes);

@@ -13,11 +13,12 @@ use crate::error::{Error, Result};
 use crate::limits::{ATTRIBUTE_NAME_BYTES_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX};
 use crate::names::Name;
 
-/// Only digits, as in Pub/Sub.
+/// Returns the ID of the message at `offset` of `topic`. It has only digits, as in Pub/Sub.
 pub(crate) fn message_id(topic: TopicId, offset: Offset) -> String {
     format!("{}{:012}", topic.0, offset.0)
 }
 
+/// Validates a published message, and converts it to a record.
 pub(crate) fn to_record(message: PubsubMessage, create_ts: Timestamp) -> Result<Record> {
     let PubsubMessage { data, attributes, ordering_key, .. } = message;
     if data.is_empty() && attributes.is_empty() {
@@ -36,16 +37,18 @@ pub(crate) fn to_record(message: PubsubMessage, create_ts: Timestamp) -> Result<
              bytes; their values and the ordering key have at most {ATTRIBUTE_VALUE_BYTES_MAX}"
         )));
     }
+
     let key = (!ordering_key.is_empty()).then(|| ordering_key.into());
     let headers = attributes.into_iter().map(|(name, value)| Header::data(name, value)).collect();
     Ok(Record { key, value: Some(data), headers, create_ts })
 }
 
-/// Bytes that are not UTF-8, which another protocol may have put in a header or the key, become U+FFFD.
+/// Converts a record of `topic` to a message. Another protocol may have put bytes that are not
+/// UTF-8 in a header or the key, and those become U+FFFD.
 pub(crate) fn from_record(topic: TopicId, queued: &QueuedRecord) -> PubsubMessage {
     let QueuedRecord { record, offset, append_ts, .. } = queued;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    // The first header of a name counts, as in a filter.
+    // Inserting in reverse makes the first header of each name win, as it does in a filter.
     let headers =
         record.headers.iter().rev().filter(|header| !header.role.is_metadata(&header.name));
     let mut attributes = BTreeMap::new();
@@ -63,7 +66,8 @@ pub(crate) fn from_record(topic: TopicId, queued: &QueuedRecord) -> PubsubMessag
     }
 }
 
-/// The attributes of a message that a subscription has forwarded to its dead-letter topic.
+/// Returns the attributes that Pub/Sub adds to a message that a subscription has forwarded to its
+/// dead-letter topic. `None` for any other record.
 fn dead_letter_attributes(record: &Record) -> Option<[(String, String); 4]> {
     let death = DeathHistory::from_record(record)?.deaths.into_iter().next()?;
     let Name { project, id, .. } = Name::subscription(&death.queue).ok()?;
@@ -76,6 +80,7 @@ fn dead_letter_attributes(record: &Record) -> Option<[(String, String); 4]> {
     Some(attributes.map(|(name, value)| (format!("CloudPubSubDeadLetterSource{name}"), value)))
 }
 
+/// Converts milliseconds to a Protocol Buffers duration.
 pub(crate) fn to_duration(ms: u64) -> prost_types::Duration {
     prost_types::Duration {
         seconds: (ms / 1000).cast_signed(),
@@ -83,18 +88,22 @@ pub(crate) fn to_duration(ms: u64) -> prost_types::Duration {
     }
 }
 
-/// The milliseconds of a field, rounded up.
+/// Converts `duration` to milliseconds, rounded up. Fails with an error that names `field` if it is
+/// negative or outside `range`.
 pub(crate) fn to_ms(
     field: &str,
     duration: prost_types::Duration,
     range: RangeInclusive<u64>,
 ) -> Result<u64> {
-    let parts = u64::try_from(duration.seconds).ok().zip(u64::try_from(duration.nanos).ok());
-    let ms = parts.map(|(seconds, nanos)| {
-        seconds.saturating_mul(1000).saturating_add(nanos.div_ceil(1_000_000))
-    });
-    ms.filter(|ms| range.contains(ms)).ok_or_else(|| {
-        let [min, max] = [*range.start(), *range.end()].map(format_duration);
-        Error::invalid(format!("{field} must be between {min} and {max}"))
-    })
+    if let Ok(seconds) = u64::try_from(duration.seconds)
+        && let Ok(nanos) = u64::try_from(duration.nanos)
+    {
+        let ms = seconds.saturating_mul(1000).saturating_add(nanos.div_ceil(1_000_000));
+        if range.contains(&ms) {
+            return Ok(ms);
+        }
+    }
+    let min = format_duration(*range.start());
+    let max = format_duration(*range.end());
+    Err(Error::invalid(format!("{field} must be between {min} and {max}")))
 }

@@ -1,6 +1,6 @@
-//! The names of topics and subscriptions, and the pages of their lists.
+//! Parses the names of Pub/Sub topics and subscriptions, maps them to Logmill names, and paginates their lists.
 //!
-//! | Resource | Name |
+//! | Resource | Logmill name |
 //! |---|---|
 //! | Topic | `pubsub..PROJECT..ID` |
 //! | Pull subscription | `pull..PROJECT..ID` |
@@ -14,20 +14,38 @@ use tonic::Code;
 use crate::error::{Error, Result};
 use crate::limits::PAGE_SIZE_MAX;
 
+/// The first part of the name of each Logmill topic that stores a Pub/Sub topic.
 pub(crate) const TOPIC_KIND: &str = "pubsub";
-/// How the deployments of subscriptions are named.
+/// How the deployments of Pub/Sub subscriptions are named. The engine uses this to keep other
+/// deployments from taking those names.
 pub const SUBSCRIPTION_NAMING: ReaderNaming =
     ReaderNaming { kinds: &["pull", "push"], topic_kind: TOPIC_KIND, scope: ReaderScope::Project };
+/// The valid lengths of the ID of a topic or subscription, in bytes.
 const ID_BYTES: std::ops::RangeInclusive<usize> = 3..=255;
 
-/// `projects/PROJECT/COLLECTION/ID`
+/// The name of a Pub/Sub topic or subscription: `projects/PROJECT/COLLECTION/ID`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Name {
     pub(crate) project: String,
+    /// `topics` or `subscriptions`.
     collection: &'static str,
     pub(crate) id: String,
 }
 
+/// How a subscription delivers its messages, which determines the type and the name of its deployment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DeliveryType {
+    /// Clients pull from a queue.
+    Pull,
+    /// A webhook pushes to a URL.
+    Push,
+}
+
+impl DeliveryType {
+    pub(crate) const ALL: [Self; 2] = [Self::Pull, Self::Push];
+}
+
+/// Returns the error for a malformed resource name.
 fn invalid(name: &str) -> Error {
     Error::invalid(format!(
         "Invalid resource name given (name={name:.400}). An ID has 3 to 255 letters, digits and `-_.~+%`, starts \
@@ -35,7 +53,7 @@ fn invalid(name: &str) -> Error {
     ))
 }
 
-/// The ID in `projects/PROJECT`.
+/// Parses the name `projects/PROJECT`, and returns `PROJECT`.
 pub(crate) fn parse_project(name: &str) -> Result<&str> {
     let is_valid = |id: &&str| {
         (1..=*ID_BYTES.end()).contains(&id.len())
@@ -45,10 +63,12 @@ pub(crate) fn parse_project(name: &str) -> Result<&str> {
 }
 
 impl Name {
+    /// Parses the name `projects/PROJECT/topics/ID`.
     pub(crate) fn topic(name: &str) -> Result<Self> {
         Self::parse(name, "topics")
     }
 
+    /// Parses the name `projects/PROJECT/subscriptions/ID`.
     pub(crate) fn subscription(name: &str) -> Result<Self> {
         Self::parse(name, "subscriptions")
     }
@@ -66,13 +86,20 @@ impl Name {
         Ok(Self { project: project.to_owned(), collection, id: id.to_owned() })
     }
 
+    /// Returns the name of the Logmill topic that stores the Pub/Sub topic with this project and
+    /// ID.
     pub(crate) fn to_topic(&self) -> TopicName {
         ForeignName::Prefixed(TOPIC_KIND, &self.id).topic(&self.project)
     }
 
-    pub(crate) fn to_deployment(&self, is_push: bool) -> DeploymentName {
-        ForeignName::Prefixed(if is_push { "push" } else { "pull" }, &self.id)
-            .deployment(&self.project)
+    /// Returns the name of the queue or webhook that implements the subscription with this project
+    /// and ID.
+    pub(crate) fn to_deployment(&self, delivery: DeliveryType) -> DeploymentName {
+        let kind = match delivery {
+            DeliveryType::Pull => "pull",
+            DeliveryType::Push => "push",
+        };
+        ForeignName::Prefixed(kind, &self.id).deployment(&self.project)
     }
 
     pub(crate) fn not_found(&self) -> Error {
@@ -91,7 +118,11 @@ impl fmt::Display for Name {
     }
 }
 
-/// A page of a list in the order of its names, and the token of the next page. A token is the last name before it.
+/// Sorts `all` by `name`, and returns the page of up to `size` items after `token`, and the token
+/// of the next page.
+///
+/// A token is the last name on the previous page. It is empty for the first page, and after the
+/// last one. A `size` of 0 means [`PAGE_SIZE_MAX`].
 pub(crate) fn page<T>(
     mut all: Vec<T>,
     name: impl Fn(&T) -> &str,
@@ -103,6 +134,7 @@ pub(crate) fn page<T>(
         Ok(size) => size.min(PAGE_SIZE_MAX),
         Err(_) => return Err(Error::invalid("page_size must not be negative")),
     };
+
     all.retain(|item| name(item) > token);
     all.sort_by(|a, b| name(a).cmp(name(b)));
     let next = if all.len() > size { name(&all[size - 1]).to_owned() } else { String::new() };

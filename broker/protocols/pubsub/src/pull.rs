@@ -1,6 +1,8 @@
-//! `Pull` and `StreamingPull`.
+//! Handles `Pull` and `StreamingPull`, which lease the messages of a subscription's queue. A
+//! lease's ID is the message's ack ID, and its duration is the acknowledgment deadline.
 //!
-//! Both wait without a lease, so a call that is canceled while it waits delays no message.
+//! Both methods wait for messages without holding a lease, so a call that is canceled while it
+//! waits delays no message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,7 +28,9 @@ use crate::settings::ack_deadline_ms;
 use crate::subscriptions::Subscription;
 use crate::{message, settle};
 
-/// Leases up to `max` of the messages that are available now.
+/// Leases up to `max` of the messages that are available now, without waiting. `lease_ms` replaces
+/// the subscription's acknowledgment deadline. If there is a `credit`, the messages count against
+/// that stream's flow control.
 async fn receive(
     subscription: &Subscription,
     queue: &Queue,
@@ -48,29 +52,35 @@ async fn receive(
     Ok(messages.collect())
 }
 
-/// Whether a message is so large that it is leased alone.
+/// Whether a message is so large that the queue leases it alone, and not together with others.
 fn is_large(message: &ReceivedMessage) -> bool {
     message.encoded_len() > QueuePoll::BYTES_MAX as usize
 }
 
-/// Responds before the client's `deadline`, with no messages if there are none.
+/// Handles `Pull`. Waits up to [`PULL_WAIT`] for a first message, but responds well before the
+/// client's `deadline`, with no messages if necessary.
 pub(crate) async fn pull(
     caller: &Caller,
     request: api::PullRequest,
     deadline: Option<Duration>,
 ) -> Result<api::PullResponse> {
-    let max = usize::try_from(request.max_messages).ok().filter(|max| *max > 0);
-    let max = max.ok_or_else(|| Error::invalid("max_messages must be positive"))?.min(MESSAGES_MAX);
+    let max = match usize::try_from(request.max_messages) {
+        Ok(max) if max > 0 => max.min(MESSAGES_MAX),
+        _ => return Err(Error::invalid("max_messages must be positive")),
+    };
     #[expect(deprecated, reason = "clients still send it")]
     let wait = if request.return_immediately { Duration::ZERO } else { PULL_WAIT };
     let until = Instant::now() + deadline.map_or(wait, |deadline| wait.min(deadline * 3 / 4));
+
     let name = Name::subscription(&request.subscription)?;
     let (subscription, queue) = Subscription::open_queue(caller, &name).await?;
+
     let mut response = api::PullResponse::default();
     while response.received_messages.len() < max && response.encoded_len() < PULL_BYTES {
         let messages = &mut response.received_messages;
         match receive(&subscription, &queue, max - messages.len(), None, None).await {
-            // The next call returns it alone, in a response that the client accepts.
+            // A large message could make the response exceed what the client accepts. The next call
+            // returns it alone.
             Ok(received) if !messages.is_empty() && received.first().is_some_and(is_large) => {
                 let leases = received.iter().filter_map(|large| large.ack_id.parse().ok());
                 // If this fails, the lease expires.
@@ -96,12 +106,18 @@ pub(crate) async fn pull(
 struct PullStream {
     caller: Caller,
     name: Name,
+    /// The flow control of all streams, since this call may settle messages that another has
+    /// delivered.
     credits: Arc<Credits>,
+    /// The flow control of this stream.
     credit: Credit,
+    /// The acknowledgment deadline of the messages that the stream delivers, in milliseconds. Any
+    /// request may change it.
     lease_ms: AtomicU64,
-    /// Whether the client expects a response to an empty request.
-    answers_pings: bool,
+    /// Whether the client expects a response to an empty request, which it sends as a heartbeat.
+    responds_to_pings: bool,
     encoder: Encoder,
+    /// Passes the responses and the final status to HTTP/2.
     parts: mpsc::Sender<Part>,
 }
 
@@ -117,6 +133,7 @@ pub(crate) async fn stream(
     let lease_ms =
         ack_deadline_ms("stream_ack_deadline_seconds", first.stream_ack_deadline_seconds)?;
     Subscription::open_queue(caller, &name).await?;
+
     let (parts, mut sent) = mpsc::channel(1);
     let stream = PullStream {
         caller: caller.clone(),
@@ -124,7 +141,7 @@ pub(crate) async fn stream(
         credits: Arc::clone(credits),
         credit: credits.open(first.max_outstanding_messages, first.max_outstanding_bytes),
         lease_ms: lease_ms.into(),
-        answers_pings: first.protocol_version >= 1,
+        responds_to_pings: first.protocol_version >= 1,
         encoder: encoder.clone(),
         parts,
     };
@@ -141,6 +158,7 @@ pub(crate) async fn stream(
 }
 
 impl PullStream {
+    /// Adds the properties of `subscription` to `response`, and queues that for the client.
     async fn send(&self, subscription: &Subscription, mut response: StreamingPullResponse) {
         response.subscription_properties = Some(SubscriptionProperties {
             exactly_once_delivery_enabled: subscription.settings.enable_exactly_once_delivery,
@@ -150,13 +168,15 @@ impl PullStream {
         let _ = self.parts.send(Part::Message(self.encoder.encode(response).await)).await;
     }
 
-    /// Returns only with an error.
+    /// Delivers messages to the client whenever the stream has credit. Runs until it fails.
     async fn deliver(&self) -> Result<()> {
         let shard = self.caller.identity().home();
         loop {
-            // A message that is leased while the client does not read would only expire.
+            // Wait until the client has taken the previous response. A message that is leased
+            // before that would only expire.
             drop(self.parts.reserve().await);
             let (subscription, queue) = Subscription::open_queue(&self.caller, &self.name).await?;
+
             let now = shard.now();
             let max = match self.credit.available(now) {
                 Ok(max) => max,
@@ -168,11 +188,15 @@ impl PullStream {
                     continue;
                 }
             };
+
             let lease_ms = Some(self.lease_ms.load(Ordering::Relaxed));
             let received_messages =
                 receive(&subscription, &queue, max, lease_ms, Some(&self.credit)).await?;
             if received_messages.is_empty() {
-                timeout(PULL_WAIT, queue.wait_for_records()).await.unwrap_or(Ok(()))?;
+                // After the timeout, the next receive counts as a use of the subscription.
+                if let Ok(woken) = timeout(PULL_WAIT, queue.wait_for_records()).await {
+                    woken?;
+                }
             } else {
                 let response = StreamingPullResponse { received_messages, ..Default::default() };
                 self.send(&subscription, response).await;
@@ -180,7 +204,8 @@ impl PullStream {
         }
     }
 
-    /// Returns when the client has sent its last request.
+    /// Handles the stream's `first` request and then all further `requests`. Returns when the
+    /// client has ended its stream.
     async fn handle_requests(
         &self,
         first: StreamingPullRequest,
@@ -200,6 +225,8 @@ impl PullStream {
         Ok(())
     }
 
+    /// Applies the acknowledgments and deadline changes in one request of the stream, and responds
+    /// if the client expects that.
     async fn handle(&self, request: StreamingPullRequest) -> Result<()> {
         let is_ping = request == StreamingPullRequest::default();
         let StreamingPullRequest {
@@ -219,6 +246,7 @@ impl PullStream {
         }
         let deadlines = modify_deadline_seconds.into_iter().map(settle::to_disposition);
         let deadlines: Vec<_> = deadlines.collect::<Result<_>>()?;
+
         let mut response = StreamingPullResponse::default();
         if let Some(acked) = self.settle(ack_ids, std::iter::repeat(Disposition::Ack)).await? {
             response.acknowledge_confirmation = Some(AcknowledgeConfirmation {
@@ -235,14 +263,16 @@ impl PullStream {
                 temporary_failed_ack_ids: modified.failed,
             });
         }
-        if (is_ping && self.answers_pings) || response != StreamingPullResponse::default() {
+
+        if (is_ping && self.responds_to_pings) || response != StreamingPullResponse::default() {
             let subscription = Subscription::open(&self.caller.topology()?, &self.name).await?;
             self.send(&subscription, response).await;
         }
         Ok(())
     }
 
-    /// Returns the outcomes if the client expects a confirmation.
+    /// Applies `dispositions` to the ack `ids`, pairwise. Returns the outcomes if the client
+    /// expects a confirmation, which it does only with exactly-once delivery.
     async fn settle(
         &self,
         ids: Vec<String>,
@@ -251,12 +281,12 @@ impl PullStream {
         if ids.is_empty() {
             return Ok(None);
         }
-        let answers = ids.into_iter().zip(dispositions);
-        let settled = settle::settle(&self.caller, &self.credits, &self.name, answers).await?;
+        let settlements = ids.into_iter().zip(dispositions);
+        let settled = settle::settle(&self.caller, &self.credits, &self.name, settlements).await?;
         if settled.is_exactly_once {
-            Ok(Some(settled))
-        } else {
-            settled.into_result().map(|()| None)
+            return Ok(Some(settled));
         }
+        settled.into_result()?;
+        Ok(None)
     }
 }

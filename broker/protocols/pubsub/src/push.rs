@@ -1,4 +1,5 @@
-//! The requests of a [push subscription](https://cloud.google.com/pubsub/docs/push), wrapped in JSON or
+//! Renders the HTTP requests of a [push subscription](https://cloud.google.com/pubsub/docs/push).
+//! The body is either a JSON object that wraps the message, or the message's data
 //! [unwrapped](https://cloud.google.com/pubsub/docs/payload-unwrapping).
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -34,8 +35,11 @@ impl WebhookFormatFactory for PushFormatFactory {
     }
 }
 
+/// Renders the requests of one push subscription.
 struct PushFormat {
+    /// The full Pub/Sub name of the subscription.
     subscription: String,
+    /// Whether the body is wrapped in JSON, which it is for `None`.
     wrapper: Option<Wrapper>,
 }
 
@@ -68,6 +72,7 @@ impl WebhookFormat for PushFormat {
 }
 
 impl PushFormat {
+    /// Returns the JSON body that wraps `message`, whose publish `time` is in RFC 3339 format.
     fn wrap(&self, message: &PubsubMessage, time: &str) -> String {
         let PubsubMessage { data, attributes, message_id: id, ordering_key, .. } = message;
         let mut wrapped =
@@ -84,7 +89,8 @@ impl PushFormat {
         json!({"message": wrapped, "subscription": self.subscription}).to_string()
     }
 
-    /// Omits an attribute that is no valid header, since the message could otherwise never be delivered.
+    /// Adds the attributes and the metadata of an unwrapped `message` to `headers`. Omits an
+    /// attribute that is not a valid header, since the message could otherwise never be delivered.
     fn add_metadata(&self, message: &PubsubMessage, time: &str, headers: &mut HeaderMap) {
         let attributes =
             message.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str()));
@@ -94,9 +100,8 @@ impl PushFormat {
             ("x-goog-pubsub-publish-time", time),
             ("x-goog-pubsub-ordering-key", &message.ordering_key),
         ];
-        for (name, value) in
-            attributes.chain(own.into_iter().filter(|(_, value)| !value.is_empty()))
-        {
+        let own = own.into_iter().filter(|(_, value)| !value.is_empty());
+        for (name, value) in attributes.chain(own) {
             if let (Ok(name), Ok(value)) =
                 (HeaderName::try_from(name), HeaderValue::try_from(value))
             {

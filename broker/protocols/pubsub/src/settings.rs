@@ -1,6 +1,8 @@
-//! Converts the settings of a subscription to those of its queue or webhook.
+//! Converts the settings of a Pub/Sub subscription to those of its deployment, which is a queue for
+//! pull and a webhook for push.
 //!
-//! An annotation of the deployment keeps the `Subscription` as it is described, in Base64.
+//! The conversion loses details. So the deployment also has an annotation with the whole
+//! `Subscription` message, as clients see it.
 
 use std::collections::BTreeSet;
 
@@ -15,25 +17,30 @@ use prost::Message as _;
 use crate::api::{self, Subscription};
 use crate::error::{ALLOW_PRIVATE, Error, Result};
 use crate::message::{to_duration, to_ms};
-use crate::names::Name;
+use crate::names::{DeliveryType, Name};
 use crate::{filter, limits};
 
+/// The name of the deployment's annotation with the encoded `Subscription` message, in Base64.
 const ANNOTATION: &str = "pubsub-subscription";
-/// The webhook format of push subscriptions.
+/// The name of the format in which the webhooks of push subscriptions render their requests.
 pub(crate) const PUSH_FORMAT_NAME: &str = "pubsub";
 
-/// The subscription that a deployment implements, if any.
+/// Returns the subscription in a deployment's annotation, or `None` if the deployment has no valid
+/// one.
 pub(crate) fn from_spec(spec: &DeploymentSpec) -> Option<Subscription> {
-    Subscription::decode(&BASE64_STANDARD.decode(spec.annotations.get(ANNOTATION)?).ok()?[..]).ok()
+    let encoded = BASE64_STANDARD.decode(spec.annotations.get(ANNOTATION)?).ok()?;
+    Subscription::decode(encoded.as_slice()).ok()
 }
 
+/// Returns the push configuration of a subscription, or `None` if it is a pull subscription.
 pub(crate) fn push_config(subscription: &Subscription) -> Option<&api::PushConfig> {
     subscription.push_config.as_ref().filter(|config| !config.push_endpoint.is_empty())
 }
 
-/// Checks a subscription and fills in its defaults. Returns the request that creates it, or gives it these settings.
+/// Validates `subscription` and fills in its defaults. Returns the request that creates its
+/// deployment, or replaces all settings of the existing one.
 pub(crate) fn to_deploy(subscription: &mut Subscription) -> Result<DeployRequest> {
-    Error::if_any([
+    Error::reject_unsupported([
         (subscription.bigquery_config.is_some(), "BigQuery subscriptions"),
         (subscription.cloud_storage_config.is_some(), "Cloud Storage subscriptions"),
         (subscription.bigtable_config.is_some(), "Bigtable subscriptions"),
@@ -41,6 +48,7 @@ pub(crate) fn to_deploy(subscription: &mut Subscription) -> Result<DeployRequest
         (!subscription.message_transforms.is_empty(), "message transforms; use a module"),
         (!subscription.tags.is_empty(), "tags; use labels"),
     ])?;
+
     fill_defaults(subscription);
     let name = Name::subscription(&subscription.name)?;
     let topic = Name::topic(&subscription.topic)?.to_topic();
@@ -49,9 +57,12 @@ pub(crate) fn to_deploy(subscription: &mut Subscription) -> Result<DeployRequest
     let ttl = subscription.expiration_policy.and_then(|policy| policy.ttl);
     let expires_ms =
         ttl.map(|ttl| to_ms("expiration_policy.ttl", ttl, limits::EXPIRATION_MS)).transpose()?;
-    let filter = Some(subscription.filter.as_str()).filter(|filter| !filter.is_empty());
-    let expression = filter.map(filter::to_cel).transpose()?;
+    let expression = match subscription.filter.as_str() {
+        "" => None,
+        text => Some(filter::to_cel(text)?),
+    };
     let backoff = subscription.retry_policy.map(to_backoff).transpose()?;
+
     let mut patch = DeploymentPatch {
         on: Some(vec![topic.clone()]),
         from: Some(StartPosition::Latest),
@@ -62,7 +73,7 @@ pub(crate) fn to_deploy(subscription: &mut Subscription) -> Result<DeployRequest
     patch.annotations.insert(ANNOTATION.to_owned(), Some(encoded));
 
     if let Some(config) = push_config(subscription) {
-        Error::if_any([
+        Error::reject_unsupported([
             (config.authentication_method.is_some(), "OIDC tokens"),
             (subscription.dead_letter_policy.is_some(), "a dead-letter policy with push"),
             (subscription.enable_exactly_once_delivery, "exactly-once delivery with push"),
@@ -77,9 +88,10 @@ pub(crate) fn to_deploy(subscription: &mut Subscription) -> Result<DeployRequest
         patch.max_attempts = Some(DeliverySpec::ATTEMPTS_MAX);
         patch.backoff = backoff.or(Some(Backoff::Exponential { first_ms: 100, max_ms: 60_000 }));
         let target = WebhookSettings { expression, ..to_target(config)? };
-        let request = DeployRequest::webhook(name.to_deployment(true), target, patch);
+        let request = DeployRequest::webhook(name.to_deployment(DeliveryType::Push), target, patch);
         return Ok(DeployRequest { complete: true, ..request });
     }
+
     if subscription.push_config != Some(api::PushConfig::default()) {
         return Err(Error::invalid("push_config must have a push_endpoint, or be empty"));
     }
@@ -103,10 +115,13 @@ pub(crate) fn to_deploy(subscription: &mut Subscription) -> Result<DeployRequest
         patch.on_failure = Some(FailureAction::Drop);
         patch.max_attempts = Some(DeliverySpec::UNLIMITED);
     }
-    let request = DeployRequest::queue(name.to_deployment(false), Some(lease_ms), patch);
+    let request =
+        DeployRequest::queue(name.to_deployment(DeliveryType::Pull), Some(lease_ms), patch);
     Ok(DeployRequest { complete: true, ..request })
 }
 
+/// Sets the absent fields of `subscription` to the defaults of Pub/Sub, and resets those that a
+/// client cannot set.
 fn fill_defaults(subscription: &mut Subscription) {
     if subscription.ack_deadline_seconds == 0 {
         subscription.ack_deadline_seconds =
@@ -119,35 +134,42 @@ fn fill_defaults(subscription: &mut Subscription) {
     subscription
         .message_retention_duration
         .get_or_insert_with(|| to_duration(limits::RETENTION_MS_DEFAULT));
+
     if let Some(policy) = &mut subscription.retry_policy {
         policy.minimum_backoff.get_or_insert_with(|| to_duration(10_000));
         policy.maximum_backoff.get_or_insert_with(|| to_duration(*limits::BACKOFF_MS.end()));
     }
     subscription.dead_letter_policy.take_if(|policy| *policy == api::DeadLetterPolicy::default());
-    if let Some(policy @ api::DeadLetterPolicy { max_delivery_attempts: 0, .. }) =
-        &mut subscription.dead_letter_policy
+    if let Some(policy) = &mut subscription.dead_letter_policy
+        && policy.max_delivery_attempts == 0
     {
         policy.max_delivery_attempts = *limits::DELIVERY_ATTEMPTS.start();
     }
+
     // Only the broker sets these.
     subscription.state = api::subscription::State::Active.into();
     subscription.topic_message_retention_duration = None;
     subscription.analytics_hub_subscription_info = None;
 }
 
+/// Validates a subscription's retry policy, and converts it to the delays between deliveries.
 fn to_backoff(policy: api::RetryPolicy) -> Result<Backoff> {
     let ms =
         |field, duration: Option<_>| to_ms(field, duration.unwrap_or_default(), limits::BACKOFF_MS);
-    match (
-        ms("minimum_backoff", policy.minimum_backoff)?,
-        ms("maximum_backoff", policy.maximum_backoff)?,
-    ) {
-        (min, max) if min > max => Err(Error::invalid("minimum_backoff exceeds maximum_backoff")),
-        (min, max) if min == max => Ok(Backoff::Fixed(min)),
-        (min, max_ms) => Ok(Backoff::Exponential { first_ms: min.max(100).min(max_ms), max_ms }),
+    let min_ms = ms("minimum_backoff", policy.minimum_backoff)?;
+    let max_ms = ms("maximum_backoff", policy.maximum_backoff)?;
+    if min_ms > max_ms {
+        return Err(Error::invalid("minimum_backoff exceeds maximum_backoff"));
     }
+    if min_ms == max_ms {
+        return Ok(Backoff::Fixed(min_ms));
+    }
+    // An exponential backoff would never grow from a first delay of 0.
+    Ok(Backoff::Exponential { first_ms: min_ms.max(100).min(max_ms), max_ms })
 }
 
+/// Converts a push configuration to the settings of a webhook. Fails for a push attribute that is
+/// not supported.
 fn to_target(config: &api::PushConfig) -> Result<WebhookSettings> {
     let mut target = WebhookSettings {
         url: config.push_endpoint.clone(),
@@ -168,19 +190,23 @@ fn to_target(config: &api::PushConfig) -> Result<WebhookSettings> {
     Ok(target)
 }
 
+/// Validates an acknowledgment deadline of `seconds`, and returns it in milliseconds. An error
+/// names `field`.
 pub(crate) fn ack_deadline_ms(field: &str, seconds: i32) -> Result<u64> {
-    match limits::ACK_DEADLINE_SECONDS.contains(&seconds) {
-        true => Ok(u64::from(seconds.unsigned_abs()) * 1000),
-        false => Err(Error::invalid(format!("{field} must be between 10 and 600, got {seconds}"))),
+    if !limits::ACK_DEADLINE_SECONDS.contains(&seconds) {
+        return Err(Error::invalid(format!("{field} must be between 10 and 600, got {seconds}")));
     }
+    Ok(u64::from(seconds.unsigned_abs()) * 1000)
 }
 
+/// Validates a subscription's `message_retention_duration`, and returns it in milliseconds.
 fn retention_ms(subscription: &Subscription) -> Result<u64> {
     let retention = subscription.message_retention_duration.unwrap_or_default();
     to_ms("message_retention_duration", retention, limits::RETENTION_MS)
 }
 
-/// Fails unless a topic with this retention keeps messages for as long as the subscription promises.
+/// Fails unless a topic that keeps messages for `topic_ms` milliseconds keeps them as long as
+/// `subscription` promises. `None` is an unlimited retention.
 pub(crate) fn check_retention(subscription: &Subscription, topic_ms: Option<u64>) -> Result<()> {
     let promised_ms = retention_ms(subscription)?;
     match topic_ms.filter(|ms| *ms < promised_ms) {
@@ -193,23 +219,20 @@ pub(crate) fn check_retention(subscription: &Subscription, topic_ms: Option<u64>
     }
 }
 
-/// The fields that an update changes.
+/// Returns the names of the fields in the `update_mask` of a request. Fails if it names none.
 pub(crate) fn paths(mask: Option<prost_types::FieldMask>) -> Result<BTreeSet<String>> {
     let paths = mask.map(|mask| BTreeSet::from_iter(mask.paths)).filter(|paths| !paths.is_empty());
     paths.ok_or_else(|| Error::invalid("update_mask must name at least one field"))
 }
 
+/// Returns the error for an `update_mask` that names the field `path`, which cannot be changed.
 pub(crate) fn immutable(path: &str) -> Error {
     Error::invalid(format!("Invalid update_mask: the field {path:.100} cannot be changed"))
 }
 
-/// Takes one field from `new`.
-pub(crate) fn change(
-    subscription: &mut Subscription,
-    path: &str,
-    new: &Subscription,
-) -> Result<()> {
-    let old = subscription;
+/// Copies the field that `path` names from the subscription `new` to `old`. Fails if that field
+/// cannot be changed.
+pub(crate) fn change(old: &mut Subscription, path: &str, new: &Subscription) -> Result<()> {
     match path {
         "ack_deadline_seconds" => old.ack_deadline_seconds = new.ack_deadline_seconds,
         "dead_letter_policy" => old.dead_letter_policy.clone_from(&new.dead_letter_policy),

@@ -7,31 +7,39 @@ use logmill_wire::{Mode, ResetRequest};
 use crate::api::seek_request::Target;
 use crate::error::{Error, Result};
 use crate::message::to_ms;
-use crate::names::{Name, page, parse_project};
+use crate::names::{DeliveryType, Name, page, parse_project};
 use crate::topic::Topic;
 use crate::{api, settings};
 
-/// A subscription on which the caller has a right. It cannot tell the others from missing ones.
+/// A Pub/Sub subscription on which the caller has a right. To the caller, any other subscription
+/// appears to be missing.
 pub(crate) struct Subscription {
     pub(crate) name: Name,
     pub(crate) topic: Name,
+    /// The queue or webhook that implements the subscription.
     deployment: DeploymentName,
     pub(crate) settings: api::Subscription,
 }
 
 impl Subscription {
+    /// Reads the subscription that a deployment implements, or returns `None` if it implements
+    /// none.
     fn new(deployment: DeploymentName, spec: &DeploymentSpec) -> Option<Self> {
         let settings = settings::from_spec(spec)?;
         let name = Name::subscription(&settings.name).ok()?;
         let topic = Name::topic(&settings.topic).ok()?;
-        // Anyone who may deploy can write the annotation.
-        let is_genuine = deployment == name.to_deployment(spec.webhook().is_some())
-            && spec.on == [topic.to_topic()];
+        let delivery =
+            if spec.webhook().is_some() { DeliveryType::Push } else { DeliveryType::Pull };
+        // Anyone who may deploy can write the annotation, so it counts only if it matches the name and the source.
+        let is_genuine =
+            deployment == name.to_deployment(delivery) && spec.on == [topic.to_topic()];
         is_genuine.then_some(Self { name, topic, deployment, settings })
     }
 
+    /// Looks up the pull or push subscription `name`. Fails with `NOT_FOUND` unless the caller may
+    /// see it.
     pub(crate) async fn open(topology: &Topology, name: &Name) -> Result<Self> {
-        for deployment in [false, true].map(|is_push| name.to_deployment(is_push)) {
+        for deployment in DeliveryType::ALL.map(|delivery| name.to_deployment(delivery)) {
             let spec = topology.subscriber(&deployment).await?;
             if let Some(found) = spec.and_then(|spec| Self::new(deployment, &spec)) {
                 return Ok(found);
@@ -40,7 +48,8 @@ impl Subscription {
         Err(name.not_found())
     }
 
-    /// Opens a subscription with its queue, in order to pull or settle messages.
+    /// Opens a pull subscription with its queue, in order to pull or settle messages. Fails for a
+    /// push subscription.
     pub(crate) async fn open_queue(caller: &Caller, name: &Name) -> Result<(Self, Queue)> {
         let subscription = Self::open(&caller.topology()?, name).await?;
         if settings::push_config(&subscription.settings).is_some() {
@@ -54,12 +63,16 @@ impl Subscription {
         Ok((subscription, queue))
     }
 
+    /// Returns the subscription as clients see it, including what it shows about its topic.
     async fn describe(self, topology: &Topology) -> Result<api::Subscription> {
         let topic = Topic::find(topology, &self.topic, Right::Consume).await?;
         Ok(with_topic(self.settings, topic.as_ref()))
     }
 }
 
+/// Adds the retention of `topic` to a subscription's `settings`, or names the topic `_deleted-topic_`, as Pub/Sub
+/// does, if
+/// that topic was deleted.
 fn with_topic(mut settings: api::Subscription, topic: Option<&Topic>) -> api::Subscription {
     match topic.filter(|topic| !topic.is_hidden()) {
         Some(topic) => {
@@ -70,7 +83,7 @@ fn with_topic(mut settings: api::Subscription, topic: Option<&Topic>) -> api::Su
     settings
 }
 
-/// The subscriptions of a topic, or of all.
+/// Returns the subscriptions of `topic` that the caller may see, or those of all topics for `None`.
 pub(crate) async fn of_topic(
     topology: &Topology,
     topic: Option<&Name>,
@@ -79,7 +92,8 @@ pub(crate) async fn of_topic(
     Ok(all.into_iter().filter_map(|(name, spec)| Subscription::new(name, &spec)).collect())
 }
 
-/// The change of an attempt that creates or updates a subscription.
+/// Validates the `settings` of a subscription to `topic`, and creates or updates its deployment.
+/// Returns the subscription with its defaults filled in.
 async fn deploy(
     caller: &Caller,
     topic: &Topic,
@@ -95,22 +109,26 @@ async fn deploy(
     Ok(with_topic(settings, Some(topic)))
 }
 
+/// Handles `CreateSubscription`.
 pub(crate) async fn create(
     caller: &Caller,
     requested: api::Subscription,
 ) -> Result<api::Subscription> {
-    let (name, requested) = (&Name::subscription(&requested.name)?, &requested);
+    let name = &Name::subscription(&requested.name)?;
+    let requested = &requested;
     let attempt = |caller: Caller| async move {
         let topology = caller.topology()?;
-        for is_push in [false, true] {
-            if topology.subscriber(&name.to_deployment(is_push)).await?.is_some() {
+        let deployments = DeliveryType::ALL.map(|delivery| name.to_deployment(delivery));
+        for deployment in &deployments {
+            if topology.subscriber(deployment).await?.is_some() {
                 return Err(name.already_exists());
             }
         }
         let topic = Topic::open(&topology, &Name::topic(&requested.topic)?, Right::Deploy).await?;
-        // A pull and a push subscription are different deployments, but cannot share a name.
-        if [false, true].into_iter().any(|is_push| topology.is_taken(&name.to_deployment(is_push)))
-        {
+
+        // A subscription that the caller cannot see may have the name. A pull and a push subscription are different
+        // deployments, but cannot share one either.
+        if deployments.iter().any(|deployment| topology.is_taken(deployment)) {
             if name.project != Name::topic(&requested.topic)?.project {
                 caller.authorize(
                     "module.deploy",
@@ -124,23 +142,28 @@ pub(crate) async fn create(
     caller.retry_on_conflict(attempt).await
 }
 
+/// Handles `GetSubscription`.
 pub(crate) async fn get(
     caller: &Caller,
     request: api::GetSubscriptionRequest,
 ) -> Result<api::Subscription> {
-    let (topology, name) = (caller.topology()?, Name::subscription(&request.subscription)?);
+    let topology = caller.topology()?;
+    let name = Name::subscription(&request.subscription)?;
     Subscription::open(&topology, &name).await?.describe(&topology).await
 }
 
+/// Handles `ListSubscriptions`.
 pub(crate) async fn list(
     caller: &Caller,
     request: api::ListSubscriptionsRequest,
 ) -> Result<api::ListSubscriptionsResponse> {
-    let (topology, project) = (caller.topology()?, parse_project(&request.project)?);
+    let topology = caller.topology()?;
+    let project = parse_project(&request.project)?;
     let mut all = of_topic(&topology, None).await?;
     all.retain(|subscription| subscription.name.project == project);
     let (found, next_page_token) =
         page(all, |found| &found.settings.name, request.page_size, &request.page_token)?;
+
     let mut subscriptions = Vec::with_capacity(found.len());
     for subscription in found {
         subscriptions.push(subscription.describe(&topology).await?);
@@ -148,11 +171,13 @@ pub(crate) async fn list(
     Ok(api::ListSubscriptionsResponse { subscriptions, next_page_token })
 }
 
+/// Handles `ListTopicSubscriptions`.
 pub(crate) async fn list_of_topic(
     caller: &Caller,
     request: api::ListTopicSubscriptionsRequest,
 ) -> Result<api::ListTopicSubscriptionsResponse> {
-    let (topology, topic) = (caller.topology()?, Name::topic(&request.topic)?);
+    let topology = caller.topology()?;
+    let topic = Name::topic(&request.topic)?;
     Topic::open(&topology, &topic, Right::Consume).await?;
     let all = of_topic(&topology, Some(&topic)).await?.into_iter().map(|found| found.settings.name);
     let (subscriptions, next_page_token) =
@@ -160,23 +185,27 @@ pub(crate) async fn list_of_topic(
     Ok(api::ListTopicSubscriptionsResponse { subscriptions, next_page_token })
 }
 
+/// Handles `UpdateSubscription`, which changes the fields in the request's `update_mask`.
 pub(crate) async fn update(
     caller: &Caller,
     request: api::UpdateSubscriptionRequest,
 ) -> Result<api::Subscription> {
     let requested = &request.subscription.unwrap_or_default();
-    let (name, paths) =
-        (&Name::subscription(&requested.name)?, &settings::paths(request.update_mask)?);
+    let name = &Name::subscription(&requested.name)?;
+    let paths = &settings::paths(request.update_mask)?;
     let attempt = |caller: Caller| async move {
         let topology = caller.topology()?;
         let Subscription { topic, mut settings, .. } = Subscription::open(&topology, name).await?;
-        paths.iter().try_for_each(|path| settings::change(&mut settings, path, requested))?;
+        for path in paths {
+            settings::change(&mut settings, path, requested)?;
+        }
         let found = Topic::find(&topology, &topic, Right::Deploy).await?;
         deploy(&caller, &found.ok_or_else(|| topic.not_found())?, settings).await
     };
     caller.retry_on_conflict(attempt).await
 }
 
+/// Handles `ModifyPushConfig`, as an update of the field `push_config`.
 pub(crate) async fn modify_push_config(
     caller: &Caller,
     request: api::ModifyPushConfigRequest,
@@ -188,13 +217,15 @@ pub(crate) async fn modify_push_config(
     update(caller, api::UpdateSubscriptionRequest { subscription, update_mask }).await.map(drop)
 }
 
+/// Handles `DeleteSubscription`.
 pub(crate) async fn delete(caller: &Caller, request: api::DeleteSubscriptionRequest) -> Result<()> {
     let name = Name::subscription(&request.subscription)?;
     let name = Subscription::open(&caller.topology()?, &name).await?.deployment;
     Ok(caller.call(ops::ModuleDelete { name, owner: None, discards_messages: false }).await?)
 }
 
-/// The messages before a time count as acknowledged, and all later ones are delivered again.
+/// Handles `Seek` to a time. The messages before that time count as acknowledged, and all later
+/// ones are delivered again.
 pub(crate) async fn seek(caller: &Caller, request: api::SeekRequest) -> Result<api::SeekResponse> {
     let name = Name::subscription(&request.subscription)?;
     let since_epoch = match request.target {
@@ -204,12 +235,14 @@ pub(crate) async fn seek(caller: &Caller, request: api::SeekRequest) -> Result<a
         Some(Target::Snapshot(_)) => return Err(Error::unsupported("snapshots; seek to a time")),
         None => return Err(Error::invalid("a seek needs a time")),
     };
+    let subscription = Subscription::open(&caller.topology()?, &name).await?;
+    let requested = Timestamp(to_ms("time", since_epoch, 0..=u64::MAX)?);
+
+    // A time in the future skips only the messages that exist now.
+    let time = requested.min(caller.identity().home().now().plus_ms(1));
     let reset = ResetRequest {
-        name: Subscription::open(&caller.topology()?, &name).await?.deployment,
-        to: StartPosition::Time(
-            Timestamp(to_ms("time", since_epoch, 0..=u64::MAX)?)
-                .min(caller.identity().home().now().plus_ms(1)),
-        ),
+        name: subscription.deployment,
+        to: StartPosition::Time(time),
         topic: None,
         partition: None,
         forget_claims: false,

@@ -1,4 +1,7 @@
-//! Finds the topic that a Pub/Sub name refers to.
+//! Finds the Logmill topic that a Pub/Sub name refers to.
+//!
+//! A deleted topic that still has subscriptions is *hidden*: it keeps its messages for them, but
+//! appears to be missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,14 +37,15 @@ impl TopicSettings {
     }
 }
 
-/// A topic that can act as one of Pub/Sub.
+/// A Logmill topic that Pub/Sub clients can use, since its records form a single sequence.
 pub(crate) struct Topic {
     name: Name,
     pub(crate) record: Arc<TopicRecord>,
 }
 
 impl Topic {
-    /// Also finds a hidden topic. A denial names the `needed` right, which the call requires next.
+    /// Looks up the topic `name`, even if it is hidden, and returns `None` if there is none. If the
+    /// caller has no right on it, the error names the `needed` right, which the call requires next.
     pub(crate) async fn find(
         topology: &Topology,
         name: &Name,
@@ -51,12 +55,14 @@ impl Topic {
         found.map(|record| Self::new(name.clone(), record)).transpose()
     }
 
-    /// Finds a topic that is not deleted.
+    /// Like [`find`](Self::find), but fails with `NOT_FOUND` if the topic is missing or hidden.
     pub(crate) async fn open(topology: &Topology, name: &Name, needed: Right) -> Result<Self> {
         let found = Self::find(topology, name, needed).await?;
         found.filter(|topic| !topic.is_hidden()).ok_or_else(|| name.not_found())
     }
 
+    /// Wraps the topic with this `record`. Fails if its records do not form a single sequence, such
+    /// as with several partitions.
     pub(crate) fn new(name: Name, record: Arc<TopicRecord>) -> Result<Self> {
         let Some(problem) = record.why_no_single_sequence() else {
             return Ok(Self { name, record });
@@ -67,10 +73,13 @@ impl Topic {
         )))
     }
 
+    /// Whether a client has deleted the topic, and it remains only for its subscriptions.
     pub(crate) fn is_hidden(&self) -> bool {
         self.record.lifetime == TopicLifetime::Draining
     }
 
+    /// Fails unless a Pub/Sub client has created the topic. Only such a topic can be changed or
+    /// deleted through this API.
     pub(crate) fn require_own(&self) -> Result<()> {
         if self.record.gateway.is_some() {
             return Ok(());
@@ -81,6 +90,7 @@ impl Topic {
         )))
     }
 
+    /// Returns the topic as Pub/Sub clients see it.
     pub(crate) fn describe(&self) -> api::Topic {
         let settings: TopicSettings =
             self.record.gateway.as_ref().map(GatewayTopic::decode_settings).unwrap_or_default();

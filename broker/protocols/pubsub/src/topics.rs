@@ -19,7 +19,7 @@ use crate::{api, settings, subscriptions};
 
 /// Validates the settings in a request, and returns those to store.
 fn to_settings(topic: &api::Topic) -> Result<TopicSettings> {
-    Error::if_any([
+    Error::reject_unsupported([
         (
             topic
                 .message_storage_policy
@@ -41,6 +41,7 @@ fn to_settings(topic: &api::Topic) -> Result<TopicSettings> {
     Ok(TopicSettings { requested_retention_ms: requested, labels })
 }
 
+/// Handles `CreateTopic`.
 pub(crate) async fn create(caller: &Caller, requested: api::Topic) -> Result<api::Topic> {
     let name = Name::topic(&requested.name)?;
     let settings = to_settings(&requested)?;
@@ -62,27 +63,32 @@ pub(crate) async fn create(caller: &Caller, requested: api::Topic) -> Result<api
     }
 }
 
+/// Handles `GetTopic`.
 pub(crate) async fn get(caller: &Caller, request: api::GetTopicRequest) -> Result<api::Topic> {
     let name = Name::topic(&request.topic)?;
     Ok(Topic::open(&caller.topology()?, &name, Right::Consume).await?.describe())
 }
 
+/// Handles `ListTopics`.
 pub(crate) async fn list(
     caller: &Caller,
     request: api::ListTopicsRequest,
 ) -> Result<api::ListTopicsResponse> {
     let project = parse_project(&request.project)?;
     let prefix = format!("{TOPIC_KIND}..");
-    let all =
-        caller.topology()?.topics(&prefix).await?.into_iter().filter_map(|(topic, record)| {
-            let name = name_of(&topic, &record).filter(|name| name.project == project)?;
-            Topic::new(name, record)
-                .ok()
-                .filter(|topic| !topic.is_hidden())
-                .map(|topic| topic.describe())
-        });
+    let mut all = Vec::new();
+    for (topic, record) in caller.topology()?.topics(&prefix).await? {
+        if let Some(name) = name_of(&topic, &record)
+            && name.project == project
+            && let Ok(topic) = Topic::new(name, record)
+            && !topic.is_hidden()
+        {
+            all.push(topic.describe());
+        }
+    }
+
     let (topics, next_page_token) =
-        page(all.collect(), |topic| &topic.name, request.page_size, &request.page_token)?;
+        page(all, |topic| &topic.name, request.page_size, &request.page_token)?;
     Ok(api::ListTopicsResponse { topics, next_page_token })
 }
 
@@ -96,16 +102,20 @@ fn name_of(topic: &TopicName, record: &TopicRecord) -> Option<Name> {
     Name::topic(&name?).ok().filter(|name| name.to_topic() == *topic)
 }
 
+/// Handles `UpdateTopic`, which can change the labels and the retention. The retention must still
+/// cover that of each subscription.
 pub(crate) async fn update(
     caller: &Caller,
     request: api::UpdateTopicRequest,
 ) -> Result<api::Topic> {
     let requested = &request.topic.unwrap_or_default();
-    let (name, paths) = (&Name::topic(&requested.name)?, &settings::paths(request.update_mask)?);
+    let name = &Name::topic(&requested.name)?;
+    let paths = &settings::paths(request.update_mask)?;
     let attempt = |caller: Caller| async move {
         let topology = caller.topology()?;
         let topic = Topic::open(&topology, name, Right::Admin).await?;
         topic.require_own()?;
+
         let mut changed = topic.describe();
         let mut change = PolicyChange::default();
         for path in paths {
@@ -122,6 +132,7 @@ pub(crate) async fn update(
                 _ => return Err(settings::immutable(path)),
             }
         }
+
         let gateway = Some(GatewayTopic::with_settings(&changed.name, &to_settings(&changed)?));
         let alter = ops::TopicAlter { change, gateway, ..ops::TopicAlter::new(name.to_topic()) };
         caller.metadata().change(alter.into(), Mode::Force).await?;
@@ -130,6 +141,7 @@ pub(crate) async fn update(
     caller.retry_on_conflict(attempt).await
 }
 
+/// Handles `DeleteTopic`. A topic with subscriptions is only hidden until the last one is deleted.
 pub(crate) async fn delete(caller: &Caller, request: api::DeleteTopicRequest) -> Result<()> {
     let name = &Name::topic(&request.topic)?;
     let attempt = |caller: Caller| async move {
