@@ -1,7 +1,10 @@
-//! Translates the arguments of queues, exchanges, bindings and consumers. Pure.
+//! Translates the arguments of AMQP queues, exchanges, bindings and consumers to Logmill's
+//! settings. This module performs no IO.
 //!
-//! An argument that RabbitMQ defines is either honored or rejected. Other arguments belong to the application, and
-//! have no effect. Those of a queue or exchange are kept with it if their names start with `x-`.
+//! An argument that RabbitMQ defines is either honored or rejected. Other arguments belong to the
+//! application, and have no effect. If their names start with `x-`, they are stored for display: as
+//! *annotations* of a queue's deployment, or as *labels* of an exchange's topic. Both are named
+//! texts that the engine does not read.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -23,14 +26,19 @@ use crate::limits::EXPIRY_MS_MAX;
 use crate::message::readable;
 use crate::properties::{as_bytes, as_integer};
 
-/// The prefix of the annotations that record a declaration.
+/// The prefix of the annotations that record what a client has declared for a queue or binding.
 pub(crate) const PREFIX: &str = "amqp.";
-/// The annotation with the client's name for a queue.
+/// The annotation with the client's name for a queue. Only a queue that was declared over AMQP has
+/// it.
 const NAME: &str = "amqp.name";
+/// The annotation with the `durable` flag of a queue's declaration, which a redeclaration must
+/// repeat.
 const DURABLE: &str = "amqp.durable";
-/// The annotation of a quorum queue. It lacks the prefix, since a redeclaration need not repeat it.
+/// The annotation that a queue has if it was declared with `x-queue-type=quorum`. It lacks
+/// [`PREFIX`], since a redeclaration need not repeat the argument.
 pub(crate) const QUORUM: &str = "amqp-quorum";
-/// The annotation with a queue's `x-consumer-timeout`. As in RabbitMQ 3.13, a redeclaration need not repeat it.
+/// The annotation with a queue's `x-consumer-timeout`, in milliseconds. As in RabbitMQ 3.13, a
+/// redeclaration need not repeat the argument.
 const CONSUMER_TIMEOUT: &str = "amqp-consumer-timeout-ms";
 /// The prefix of the annotations and labels with the arguments that RabbitMQ does not define.
 const UNKNOWN_PREFIX: &str = "amqp.argument.";
@@ -44,16 +52,18 @@ const UNSUPPORTED: [&str; 7] = [
     "x-priority",
     "x-stream-",
 ];
-/// The shortest idle time that a queue can have, in milliseconds. RabbitMQ also promises only a minimum.
+/// The shortest `x-expires` that takes effect, in milliseconds; a shorter one is raised to this.
+/// RabbitMQ also promises only that an unused queue lasts at least as long as requested.
 const EXPIRES_MS_MIN: u64 = 1000;
 /// The shortest consumer timeout, in milliseconds. RabbitMQ checks only once a minute, so consumers that
 /// work there may have a timeout that no client could meet.
 const CONSUMER_TIMEOUT_MS_MIN: u64 = 1000;
-/// The limit counts redeliveries, so it omits the first attempt.
+/// The highest `x-delivery-limit`. That argument counts redeliveries, so it is one less than the
+/// number of attempts.
 const DELIVERY_LIMIT_MAX: u32 = DeliverySpec::ATTEMPTS_MAX - 1;
 
-/// The type that a client declares. As in RabbitMQ, an invalid one closes the connection; that of a
-/// plugin closes only the channel.
+/// Parses the type of an exchange. As in RabbitMQ, an invalid type closes the connection, and a
+/// plugin's type, which starts with `x-`, closes only the channel.
 pub(crate) fn exchange_kind(name: &str) -> Result<ExchangeKind> {
     let unknown = || format!("unknown exchange type '{name}'");
     match name.parse().ok() {
@@ -64,7 +74,8 @@ pub(crate) fn exchange_kind(name: &str) -> Result<ExchangeKind> {
     }
 }
 
-/// The conditions of a binding from an exchange of this type.
+/// Converts the routing `key` and the `arguments` of a binding to the conditions that select its
+/// messages. `kind` is the type of its source exchange.
 pub(crate) fn conditions(
     kind: ExchangeKind,
     key: &str,
@@ -82,18 +93,20 @@ pub(crate) fn conditions(
     Ok(conditions)
 }
 
-/// The CEL expression of a headers binding; None if it matches every message. Plain header conditions cannot
-/// distinguish 1 from "1", or test for presence. Spaces are omitted, because the size of an expression is
-/// limited.
+/// Converts the arguments of a binding from a headers exchange to an expression in the Common
+/// Expression Language (CEL). Returns `None` if the binding matches every message.
+///
+/// Plain header conditions would not do, since they cannot distinguish 1 from "1", or test for
+/// presence. The expression has few spaces, because its size is limited.
 fn headers_expression(arguments: &FieldTable) -> Result<Option<String>> {
     let mode = arguments.inner().get("x-match").map(|value| text("x-match", value)).transpose()?;
-    let (is_any, with_x) = match mode.unwrap_or("all") {
-        "all" => (false, false),
-        "any" => (true, false),
-        "all-with-x" => (false, true),
-        "any-with-x" => (true, true),
-        _ => return Err(invalid("x-match", "all, any, all-with-x or any-with-x")),
-    };
+    let mode = mode.unwrap_or("all");
+    if !["all", "any", "all-with-x", "any-with-x"].contains(&mode) {
+        return Err(invalid("x-match", "all, any, all-with-x or any-with-x"));
+    }
+    let is_any = mode.starts_with("any");
+    let with_x = mode.ends_with("-with-x");
+
     let mut terms = Vec::new();
     for (name, value) in arguments.inner() {
         let name = name.as_str();
@@ -105,6 +118,7 @@ fn headers_expression(arguments: &FieldTable) -> Result<Option<String>> {
             terms.push(format!("{name} in fields"));
             continue;
         }
+
         let simple = readable(value)
             .and_then(|(bytes, data_type)| Some((String::from_utf8(bytes).ok()?, data_type)));
         let Some((value, data_type)) = simple else {
@@ -120,6 +134,7 @@ fn headers_expression(arguments: &FieldTable) -> Result<Option<String>> {
         };
         terms.push(format!("{name} in fields&&fields[{name}]=={literal}"));
     }
+
     Ok(match (terms.is_empty(), is_any) {
         (true, true) => Some("false".to_owned()),
         (true, false) => None,
@@ -128,7 +143,7 @@ fn headers_expression(arguments: &FieldTable) -> Result<Option<String>> {
     })
 }
 
-/// A string literal of CEL.
+/// Returns `text` as a CEL string literal.
 fn quote(text: &str) -> String {
     let mut quoted = String::from('"');
     for character in text.chars() {
@@ -141,6 +156,7 @@ fn quote(text: &str) -> String {
     quoted + "\""
 }
 
+/// Returns the error for the argument `name`, whose value is not what `expected` describes.
 fn invalid(name: &str, expected: &str) -> Error {
     Code::PreconditionFailed.error(format!("invalid arg '{name}': must be {expected}"))
 }
@@ -149,11 +165,14 @@ fn unsupported_argument(name: &str) -> Error {
     Code::PreconditionFailed.error(format!("Logmill does not support the argument {name}"))
 }
 
+/// Returns the `value` of the argument `name` as a string, or an error if it is none or not UTF-8.
 fn text<'a>(name: &str, value: &'a AMQPValue) -> Result<&'a str> {
     let text = as_bytes(value).and_then(|bytes| str::from_utf8(bytes).ok());
     text.ok_or_else(|| invalid(name, "a string"))
 }
 
+/// Returns the `value` of the argument `name` as an integer, or an error unless it is one within
+/// `range`.
 fn number<T>(name: &str, value: &AMQPValue, range: RangeInclusive<T>) -> Result<T>
 where
     T: TryFrom<i64> + PartialOrd + Display,
@@ -164,17 +183,23 @@ where
     number.filter(|number| range.contains(number)).ok_or_else(expected)
 }
 
+/// Whether RabbitMQ defines the queue or consumer argument `name`, and Logmill lacks its feature.
 fn is_unsupported(name: &str) -> bool {
     UNSUPPORTED.iter().any(|start| name.starts_with(start))
 }
 
-/// The annotation or label that keeps an argument without effect. A value without a text is empty.
-fn kept(name: &str, value: &AMQPValue) -> Option<(String, String)> {
+/// Returns the name and the value of the annotation or label that stores an application's own argument, or `None`
+/// unless its name starts with `x-`. A value that has no text form, such as a table, is stored as empty.
+fn stored_argument(name: &str, value: &AMQPValue) -> Option<(String, String)> {
+    if !name.starts_with("x-") {
+        return None;
+    }
     let text = readable(value).map(|(bytes, _)| String::from_utf8_lossy(&bytes).into_owned());
-    name.starts_with("x-").then(|| (format!("{UNKNOWN_PREFIX}{name}"), text.unwrap_or_default()))
+    Some((format!("{UNKNOWN_PREFIX}{name}"), text.unwrap_or_default()))
 }
 
-/// The name of an exchange's alternate exchange. RabbitMQ defines no other argument for these types.
+/// Returns the `alternate-exchange` among the arguments of an exchange, if any. RabbitMQ defines no
+/// other argument for the supported exchange types.
 pub(crate) fn alternate_exchange(arguments: &FieldTable) -> Result<Option<&str>> {
     const NAME: &str = "alternate-exchange";
     match arguments.inner().get(NAME).map(|value| text(NAME, value)).transpose()? {
@@ -183,22 +208,25 @@ pub(crate) fn alternate_exchange(arguments: &FieldTable) -> Result<Option<&str>>
     }
 }
 
-/// The labels that keep the other arguments of an exchange.
+/// Returns the labels that store the `x-` arguments of an exchange, which have no effect.
 pub(crate) fn exchange_labels(arguments: &FieldTable) -> TopicLabels {
     let all = arguments.inner().iter();
-    TopicLabels(all.filter_map(|(name, value)| kept(name.as_str(), value)).collect())
+    TopicLabels(all.filter_map(|(name, value)| stored_argument(name.as_str(), value)).collect())
 }
 
+/// Converts an `x-consumer-timeout` to a duration, limited to the range that the broker supports.
 fn consumer_timeout_from_ms(ms: u64) -> Duration {
     Duration::from_millis(ms.clamp(CONSUMER_TIMEOUT_MS_MIN, EXPIRY_MS_MAX))
 }
 
-/// How long a delivery of the queue with these annotations may be unacknowledged.
+/// Returns how long a delivery of the queue with these annotations may stay unacknowledged, or
+/// `None` for no limit.
 pub(crate) fn queue_consumer_timeout(annotations: &Annotations) -> Option<Duration> {
     annotations.get(CONSUMER_TIMEOUT)?.parse().ok().map(consumer_timeout_from_ms)
 }
 
-/// Checks the arguments of a consumer, and returns its timeout, which replaces that of its queue.
+/// Validates the arguments of `basic.consume`, and returns the consumer's `x-consumer-timeout`, if
+/// any. That replaces the timeout of its queue.
 pub(crate) fn consumer_timeout(arguments: &FieldTable) -> Result<Option<Duration>> {
     let mut timeout = None;
     for (name, value) in arguments.inner() {
@@ -214,7 +242,8 @@ pub(crate) fn consumer_timeout(arguments: &FieldTable) -> Result<Option<Duration
     Ok(timeout)
 }
 
-/// The queue that a client declares under `name`.
+/// Converts a `queue.declare` of the queue `name` to the declaration of a Logmill queue.
+/// `namespace` is that of the client's virtual host. Fails for an invalid or unsupported argument.
 pub(crate) fn queue_declaration(
     namespace: &str,
     name: &str,
@@ -225,6 +254,7 @@ pub(crate) fn queue_declaration(
     let is_durable = declare.durable && !declare.exclusive;
     queue.is_exclusive = declare.exclusive;
     queue.policy.max_record_bytes = Some(VALUE_BYTES_MAX as u64);
+
     let patch = &mut queue.patch;
     patch.auto_delete = Some(declare.auto_delete);
     // As in RabbitMQ, a durable queue forgets its consumers in a restart, and so keeps its records.
@@ -233,6 +263,7 @@ pub(crate) fn queue_declaration(
         |name: &str, value: String| patch.annotations.insert(name.to_owned(), Some(value));
     annotate(NAME, name.to_owned());
     annotate(DURABLE, is_durable.to_string());
+
     let mut max_attempts = DeliverySpec::UNLIMITED;
     let mut exchange = None;
     let mut key = None;
@@ -274,12 +305,13 @@ pub(crate) fn queue_declaration(
             }
             _ if is_always_met(argument, value)? => {}
             _ => {
-                if let Some((name, text)) = kept(argument, value) {
+                if let Some((name, text)) = stored_argument(argument, value) {
                     annotate(&name, text);
                 }
             }
         }
     }
+
     match (exchange, key) {
         (Some(exchange), key) => {
             check_name("the name of an exchange", exchange)?;
@@ -297,7 +329,9 @@ pub(crate) fn queue_declaration(
     Ok(queue)
 }
 
-/// Whether a queue argument requests behavior which every queue already has. False if RabbitMQ does not define it.
+/// Whether the queue argument `name` is one of RabbitMQ's that needs no setting, since every queue
+/// already behaves as requested. False for an argument that RabbitMQ does not define for queues.
+/// Fails for an invalid or unsupported one.
 fn is_always_met(name: &str, value: &AMQPValue) -> Result<bool> {
     let allowed: &[&str] = match name {
         "x-queue-type" if text(name, value)? == "stream" => {
@@ -317,7 +351,7 @@ fn is_always_met(name: &str, value: &AMQPValue) -> Result<bool> {
         "x-queue-master-locator" | "x-queue-leader-locator" => {
             return text(name, value).map(|_| true);
         }
-        // It belongs to a consumer.
+        // This is an argument of consumers, so on a queue it is the application's own.
         "x-priority" => return Ok(false),
         _ if is_unsupported(name) => return Err(unsupported_argument(name)),
         _ => return Ok(false),
@@ -328,7 +362,7 @@ fn is_always_met(name: &str, value: &AMQPValue) -> Result<bool> {
     Err(invalid(name, &allowed.join(" or ")))
 }
 
-/// The settings of a new queue with this declaration.
+/// Returns the settings that a new queue with this declaration would have.
 pub(crate) fn declared_settings(queue: &QueueDeclaration) -> DeploymentSpec {
     let mut settings = DeploymentSpec::new(&queue.name, World::Queue);
     let applied = queue.patch.apply(&queue.name, &mut settings, &mut ModuleLimits::default());
@@ -336,13 +370,17 @@ pub(crate) fn declared_settings(queue: &QueueDeclaration) -> DeploymentSpec {
     settings
 }
 
-/// Lets clients redeclare a queue without its arguments, as they can one that was not created over AMQP.
+/// Removes from a queue's settings the annotations that record its declaration. Clients can then
+/// redeclare it without its arguments, like a queue that was not created over AMQP.
 pub(crate) fn forget_declaration(settings: &mut DeploymentSpec) {
     settings.annotations.retain(|name, _| name != NAME && name != DURABLE);
 }
 
-/// Compares the redeclaration of a queue with its settings, which other interfaces can change. If the queue was not
-/// created over AMQP, the declaration may omit arguments, and have either value of `durable`.
+/// Fails unless the settings that a client has `received` in a redeclaration match the `current`
+/// ones of the queue, which `resource` names in the error.
+///
+/// If the queue was not created over AMQP, the declaration may omit arguments, and have either
+/// value of `durable`.
 pub(crate) fn check_queue(
     resource: &str,
     namespace: &str,
@@ -360,8 +398,9 @@ pub(crate) fn check_queue(
         let priority = queue.map(|queue| queue.max_priority).filter(|max| *max > 0);
         let overflow = queue.map(|queue| queue.overflow).filter(|mode| *mode != Overflow::DropHead);
         let is_single = queue.is_some_and(|queue| queue.single_active_consumer);
+        let durable = if is_foreign { None } else { settings.annotations.get(DURABLE).cloned() };
         [
-            ("durable", settings.annotations.get(DURABLE).filter(|_| !is_foreign).cloned()),
+            ("durable", durable),
             ("auto_delete", lifetime.auto_delete.then(|| "true".to_owned())),
             ("x-message-ttl", settings.queue_ttl_ms().map(|ms| ms.to_string())),
             ("x-expires", lifetime.expires_ms.map(|ms| ms.to_string())),
@@ -377,11 +416,14 @@ pub(crate) fn check_queue(
             ("x-dead-letter-routing-key", route.and_then(|route| route.key.clone())),
         ]
     };
+
     let pairs = arguments(received).into_iter().zip(arguments(current));
     check_equivalent(resource, pairs.filter(|((_, received), _)| !is_foreign || received.is_some()))
 }
 
-/// Compares the redeclaration of an exchange with its settings. A topic that lacks them matches none.
+/// Fails unless the settings that a client has `received` in a redeclaration match the `current`
+/// ones of the exchange, which `resource` names in the error. `current` is `None` for a topic that
+/// is no declared exchange, and then never matches.
 pub(crate) fn check_exchange(
     resource: &str,
     received: &Exchange,
@@ -399,13 +441,19 @@ pub(crate) fn check_exchange(
     check_equivalent(resource, arguments(Some(received)).into_iter().zip(arguments(current)))
 }
 
-/// The name of the exchange in this namespace that a route leads to, or else a description of its target. A topic
-/// counts as the `expected` exchange if it can be that.
+/// Returns the `x-dead-letter-exchange` that corresponds to `route` in `namespace`, or else a
+/// description of the route's target. A route to a topic counts as the `expected` exchange if that
+/// topic can be this exchange.
 fn exchange_name(namespace: &str, route: &DeadLetterRoute, expected: Option<&str>) -> String {
     match &route.target {
-        RouteTarget::Topic(topic) => expected
-            .filter(|name| ExchangeRef::new(namespace, name).candidates().any(|own| own == *topic))
-            .map_or_else(|| format!("topic {topic}"), str::to_owned),
+        RouteTarget::Topic(topic) => match expected {
+            Some(name)
+                if ExchangeRef::new(namespace, name).candidates().any(|own| own == *topic) =>
+            {
+                name.to_owned()
+            }
+            _ => format!("topic {topic}"),
+        },
         RouteTarget::Exchange(ExchangeRef { namespace: other, .. })
         | RouteTarget::QueueByKey { namespace: other }
             if other != namespace =>
@@ -416,10 +464,12 @@ fn exchange_name(namespace: &str, route: &DeadLetterRoute, expected: Option<&str
     }
 }
 
-/// The name and the value of an argument.
+/// The name of an argument or flag in a declaration, and its value as text; `None` if it is absent
+/// or has its default.
 type Argument = (&'static str, Option<String>);
 
-/// Rejects the first received argument that differs from the current one.
+/// Fails with RabbitMQ's "inequivalent arg" error for the first of the `pairs` whose received
+/// argument differs from the current one.
 fn check_equivalent(
     resource: &str,
     mut pairs: impl Iterator<Item = (Argument, Argument)>,

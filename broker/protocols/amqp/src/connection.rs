@@ -1,9 +1,12 @@
-//! An open connection.
+//! An open AMQP connection, and the loop that handles its frames in order.
 //!
-//! One loop handles its frames in order. Messages and settlements are buffered until no further frame has
-//! arrived, and then committed in batches while the loop reads on. **Any other method first waits until they
-//! are durable**, so it observes them, and no close loses them. Consumers run on their own tasks, and the
-//! [`SendBuffer`] sends heartbeats, so both continue while the loop waits.
+//! A commit for each message would be slow. So the loop buffers published messages and
+//! *settlements* (acks, nacks and rejects) until no further frame has arrived, and then commits
+//! them in batches while it reads on. **Any other method first waits until they are durable**, so
+//! it observes them, and no close loses them.
+//!
+//! Consumers run on their own tasks, and the [`SendBuffer`] sends heartbeats, so both continue
+//! while the loop waits.
 
 mod consuming;
 mod methods;
@@ -27,7 +30,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
 
-use crate::consumer::{ChannelSender, DeadlineTimer, Lease};
+use crate::consumer::{ChannelSender, DeadlineTimer};
 use crate::error::{Code, Error, Result};
 use crate::frame::{Frames, Payload};
 use crate::handshake::Negotiated;
@@ -35,8 +38,9 @@ use crate::limits;
 use crate::send_buffer::SendBuffer;
 use crate::topology::VirtualHost;
 use crate::unacked::UnackedDeliveries;
-use consuming::Subscription;
+use consuming::{ConsumerExit, Subscription};
 use publishing::{Batch, Incoming, PendingBatch};
+use settling::Settlement;
 
 /// The state of a connection after its handshake.
 pub(crate) struct Connection {
@@ -44,62 +48,74 @@ pub(crate) struct Connection {
     host: VirtualHost,
     negotiated: Negotiated,
     send_buffer: SendBuffer,
+    /// The open channels, by number.
     channels: BTreeMap<u16, Channel>,
     /// The channels that the broker has closed, until the client confirms that.
     closing: BTreeSet<u16>,
     /// Errors that have not closed their channel or the connection yet, with their channel numbers.
     failures: Vec<(u16, Error)>,
-    /// The messages that are not produced yet.
+    /// The published messages that are buffered, and not yet submitted.
     batch: Batch,
-    /// The batches that are not confirmed yet, the oldest first.
+    /// The submitted batches of messages that are not confirmed yet, oldest first.
     pending_batches: FuturesOrdered<PendingBatch>,
-    /// The size of the messages whose frames are still arriving, and their memory.
+    /// The total size of the messages whose frames are still arriving, in bytes.
     incomplete_bytes: usize,
+    /// The memory that is reserved for `incomplete_bytes`; `None` while none is.
     incomplete_memory: Option<MemoryPermit>,
-    /// The settlements that are not submitted yet, with their channels.
-    settlements: Vec<(u16, Lease, Disposition)>,
+    /// The settlements that are buffered, and not yet submitted.
+    settlements: Vec<Settlement>,
+    /// The submitted settlements. Each task returns its channel number and its result.
     settling: JoinSet<(u16, Result<()>)>,
     /// For each queue with nacks in flight, a receiver that closes when the latest of them has completed.
     pending_nacks: BTreeMap<DeploymentName, oneshot::Receiver<()>>,
     deadline_timer: DeadlineTimer,
-    /// The consumer tasks. Each returns its channel number, its tag and its result.
-    consumers: JoinSet<(u16, ShortString, Result<()>)>,
+    /// The tasks of the running consumers.
+    consumers: JoinSet<ConsumerExit>,
 }
 
+/// The state of an open channel.
 struct Channel {
     sender: ChannelSender,
-    /// The message whose frames are arriving.
+    /// The published message whose frames are still arriving, if any.
     incoming: Option<Incoming>,
-    /// In confirm mode, the number of messages since `confirm.select`.
+    /// The number of messages published since `confirm.select`; `None` unless the channel is in
+    /// confirm mode.
     published: Option<u64>,
-    /// The prefetch count for consumers that start later; 0 for none.
+    /// The prefetch count of each consumer that starts from now on; 0 for no limit.
     prefetch: u16,
+    /// The channel's running consumers, by consumer tag.
     subscriptions: BTreeMap<ShortString, Subscription>,
-    /// The queue and the session of the last `basic.get`. The session stays open only while it has
-    /// unacknowledged messages.
+    /// The queue name and the session of the last `basic.get`, for reuse by the next one. The
+    /// session stays open only while it has unacknowledged messages.
     fetching: Option<(String, Weak<QueueSession>)>,
-    /// The queue that an empty name stands for.
+    /// The queue that was declared last on the channel, which an empty queue name stands for.
     last_queue: Option<String>,
-    /// The tag and the queue of the channel's direct reply-to consumer.
+    /// The consumer tag and the queue name of the channel's direct reply-to consumer, if it has
+    /// one.
     replies: Option<(ShortString, String)>,
 }
 
 /// How a client has closed its connection.
 enum CloseKind {
+    /// The client has sent `connection.close`, and expects `close-ok`.
     Closed,
+    /// The stream has ended without `connection.close`.
     Disconnected,
 }
 
+/// Converts the failure of one of the connection's tasks to the error that closes the connection.
 fn panicked(error: &JoinError) -> Error {
     Code::Internal.error(format!("a task of the connection failed: {error}"))
 }
 
+/// Returns the channel `number`, or a connection error if that is not open. This does not open it.
 fn open_channel(channels: &mut BTreeMap<u16, Channel>, number: u16) -> Result<&mut Channel> {
     let closed = || Code::BadChannel.error(format!("channel {number} is not open"));
     channels.get_mut(&number).ok_or_else(closed)
 }
 
-/// Waits until the broker must close a caller's connection.
+/// Waits until the caller's rights are revoked or its shard stops, and returns the error that then
+/// closes its connection.
 async fn forced(caller: Caller) -> Error {
     tokio::select! {
         fault = caller.identity().revoked() => Code::ConnectionForced.error(fault.text),
@@ -107,6 +123,7 @@ async fn forced(caller: Caller) -> Error {
     }
 }
 
+/// Waits until the budget evicts the `memory` permit. Never returns for `None`.
 async fn evicted(memory: Option<&MemoryPermit>) {
     match memory {
         Some(memory) => memory.evicted().await,
@@ -141,16 +158,18 @@ impl Connection {
         }
     }
 
-    /// Handles frames until the connection closes, and then completes the work that the client has sent. On
-    /// an error, the caller must send `connection.close`.
+    /// Handles frames until the connection closes, and then completes the work that the client has
+    /// sent. After an error, the calling function must send `connection.close`.
     pub(crate) async fn serve(mut self, frames: &mut Frames<impl AsyncRead + Unpin>) -> Result<()> {
         let result = Box::pin(self.run(frames)).await;
         let numbers: Vec<u16> = self.channels.keys().copied().collect();
         Box::pin(self.remove_channels(&numbers)).await;
+
         let send_buffer = self.send_buffer.clone();
         let failure = self.failures.pop();
         // Releases the exclusive queues before the client receives `close-ok`.
         drop(self);
+
         let result = result?;
         // A `close-ok` would imply that all of the client's messages are stored.
         if let Some((_, error)) = failure {
@@ -163,6 +182,9 @@ impl Connection {
         Ok(())
     }
 
+    /// Runs the connection's loop: handles all buffered frames, submits the resulting work, and
+    /// waits for more bytes or for any of that work to complete. Returns when the client closes the
+    /// connection, or with a connection error.
     async fn run(&mut self, frames: &mut Frames<impl AsyncRead + Unpin>) -> Result<CloseKind> {
         let mut forced = Box::pin(forced(self.caller.clone()));
         // Only the time in which the loop waits for bytes counts, so backpressure never looks like silence.
@@ -177,15 +199,18 @@ impl Connection {
                 // One read can hold thousands of frames, none of which has to wait.
                 tokio::task::coop::consume_budget().await;
             }
+
             self.flush().await;
             self.close_failed().await?;
             self.charge_incomplete().await?;
             self.close_failed().await?;
+
             let unread = |_| Code::OutOfResources.error("the client does not read its responses");
             timeout(limits::REPLY_DEADLINE, self.send_buffer.wait_for_reply_capacity())
                 .await
                 .map_err(unread)?;
             self.postpone_deadlines(busy_since);
+
             tokio::select! {
                 biased;
                 error = &mut forced => return Err(error),
@@ -197,8 +222,8 @@ impl Connection {
                 }
                 Some(joined) = self.settling.join_next() => self.handle_settled(joined),
                 Some(joined) = self.consumers.join_next() => {
-                    let (number, tag, result) = joined.map_err(|error| panicked(&error))?;
-                    self.handle_consumer_exit(number, &tag, result);
+                    let exit = joined.map_err(|error| panicked(&error))?;
+                    self.handle_consumer_exit(exit);
                 }
                 () = self.deadline_timer.expired() => self.fail_overdue(),
                 () = evicted(self.incomplete_memory.as_ref()) => {
@@ -215,7 +240,9 @@ impl Connection {
         }
     }
 
-    /// Breaks when the client closes the connection.
+    /// Handles one frame of the channel `number`. Returns `Break` if the client closes the
+    /// connection. An error of a channel is only recorded, for
+    /// [`close_failed`](Self::close_failed).
     async fn handle(&mut self, number: u16, payload: Payload) -> Result<ControlFlow<()>> {
         let (cause, handled) = match payload {
             Payload::Heartbeat => return Ok(ControlFlow::Continue(())),
@@ -238,6 +265,7 @@ impl Connection {
         Ok(ControlFlow::Continue(()))
     }
 
+    /// Handles a method on channel 0. Returns `Break` for `connection.close`.
     fn handle_connection(&self, method: &AMQPClass) -> Result<ControlFlow<()>> {
         use connection::AMQPMethod as M;
         match method {
@@ -254,6 +282,8 @@ impl Connection {
         Ok(ControlFlow::Continue(()))
     }
 
+    /// Handles a method on the channel `number`. A publish or a settlement is only buffered, and
+    /// any other method runs at once.
     async fn handle_method(&mut self, number: u16, method: AMQPClass) -> Result<()> {
         use basic::AMQPMethod as B;
         if let Some(channel) = self.channels.get(&number) {
@@ -281,10 +311,14 @@ impl Connection {
         Box::pin(self.handle_synchronous(number, method)).await
     }
 
+    /// Waits until all earlier messages and settlements are durable, and then runs `method` and
+    /// sends its response. A channel that the broker is closing ignores all methods except those
+    /// that close or open it.
     async fn handle_synchronous(&mut self, number: u16, method: AMQPClass) -> Result<()> {
         use channel::AMQPMethod as M;
         self.drain().await;
         self.close_failed().await?;
+
         let is_closing = self.closing.contains(&number);
         let reply = match method {
             AMQPClass::Channel(M::Close(_)) => {
@@ -313,6 +347,8 @@ impl Connection {
         Ok(())
     }
 
+    /// Opens the channel `number`. Fails if it is already open, or the connection has its maximum
+    /// of channels.
     fn add_channel(&mut self, number: u16) -> Result<()> {
         if self.channels.contains_key(&number) {
             return Err(Code::BadChannel.error("second 'channel.open' seen"));
@@ -322,6 +358,7 @@ impl Connection {
         if self.channels.len() >= usize::from(max) {
             return Err(Code::NotAllowed.error(format!("a connection may have {max} channels")));
         }
+
         let sender = ChannelSender {
             channel: number,
             unacked: watch::Sender::new(UnackedDeliveries::new()),
@@ -344,7 +381,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Finishes the work of channels, and returns their unacknowledged messages to the queues.
+    /// Removes the channels with these `numbers`: cancels their consumers, completes their buffered
+    /// work, and returns their unacknowledged messages to the queues.
     async fn remove_channels(&mut self, numbers: &[u16]) {
         // Consumers are canceled first, or the settlements would free prefetch capacity for more deliveries.
         for number in numbers {
@@ -358,8 +396,8 @@ impl Connection {
         }
     }
 
-    /// Records an error for [`close_failed`](Self::close_failed). Only a channel's first error is kept,
-    /// unless a later one is fatal.
+    /// Records an error of the channel `number` for [`close_failed`](Self::close_failed). Only a
+    /// channel's first error is kept, unless a later one closes the whole connection.
     fn fail(&mut self, number: u16, error: Error) {
         let is_known = |(failed, known): &(u16, Error)| {
             *failed == number && (known.is_fatal || !error.is_fatal)
@@ -369,7 +407,8 @@ impl Connection {
         }
     }
 
-    /// Closes the channels that have failed. Returns the error if the connection has.
+    /// Closes each channel that has a recorded error. If any of those errors closes the whole
+    /// connection, returns that error instead.
     async fn close_failed(&mut self) -> Result<()> {
         while let Some((number, error)) = self.failures.first().cloned() {
             if let Some((_, fatal)) = self.failures.iter().find(|(_, error)| error.is_fatal) {
@@ -394,7 +433,8 @@ impl Connection {
             Box::pin(self.produce()).await;
             // An acknowledgment may depend on a message that its channel has just lost.
             let lost = &self.failures[known..];
-            self.settlements.retain(|(number, ..)| lost.iter().all(|(failed, _)| failed != number));
+            self.settlements
+                .retain(|settlement| lost.iter().all(|(failed, _)| *failed != settlement.channel));
         }
         self.submit_settlements().await;
     }

@@ -1,4 +1,7 @@
-//! Delivers the records of a session, and settles their leases.
+//! Delivers the records of a queue to an AMQP client, and settles their leases.
+//!
+//! A consumer reads its queue through a *session*, which leases records to it. The session's
+//! *credit* is how many unsettled leases it may hold.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +20,8 @@ use crate::send_buffer::SendBuffer;
 use crate::unacked::UnackedDeliveries;
 use crate::{frame, limits};
 
-/// An unacknowledged delivery. It keeps its session open, also after its consumer is canceled.
+/// The lease of an unacknowledged delivery. It keeps its session open, even after the consumer is
+/// canceled.
 #[derive(Clone)]
 pub(crate) struct Lease {
     pub(crate) session: Arc<QueueSession>,
@@ -30,7 +34,7 @@ pub(crate) struct Lease {
 pub(crate) struct DeadlineTimer(watch::Sender<Option<Instant>>);
 
 impl DeadlineTimer {
-    /// Makes it expire at `deadline`, unless it expires earlier.
+    /// Makes the timer expire at `deadline`, unless it already expires earlier.
     pub(crate) fn schedule(&self, deadline: Instant) {
         self.0.send_if_modified(|earliest| {
             let is_earlier = earliest.is_none_or(|earliest| deadline < earliest);
@@ -41,7 +45,7 @@ impl DeadlineTimer {
         });
     }
 
-    /// Waits until it expires, and clears it. Cancellation safe.
+    /// Waits until the timer expires, and clears it. This is cancellation safe.
     pub(crate) async fn expired(&self) {
         let mut changes = self.0.subscribe();
         loop {
@@ -59,10 +63,23 @@ impl DeadlineTimer {
     }
 }
 
+/// How the messages of a consumer or a `basic.get` are delivered.
+#[derive(Clone, Copy)]
+pub(crate) struct DeliveryOptions {
+    /// Whether the broker acknowledges each message itself, once it is in the send buffer.
+    pub(crate) no_ack: bool,
+    /// Whether the queue was declared as a quorum queue, whose redeliveries have the header `x-delivery-count`.
+    pub(crate) is_quorum: bool,
+    /// How long each delivery may stay unacknowledged; `None` is no limit.
+    pub(crate) timeout: Option<Duration>,
+}
+
 /// Sends the deliveries of one channel, and tracks those that are not acknowledged.
 #[derive(Clone)]
 pub(crate) struct ChannelSender {
     pub(crate) channel: u16,
+    /// The channel's unacknowledged deliveries. Consumers watch it for room under the global
+    /// prefetch count.
     pub(crate) unacked: watch::Sender<UnackedDeliveries<Lease>>,
     pub(crate) deadline_timer: DeadlineTimer,
     pub(crate) send_buffer: SendBuffer,
@@ -71,14 +88,19 @@ pub(crate) struct ChannelSender {
 }
 
 impl ChannelSender {
-    /// The credit of a consumer of this channel that has its own `prefetch`, or 0 for none.
+    /// Returns the credit for a consumer of this channel: the lower of its own `prefetch` count and
+    /// the channel's global one, where 0 is no limit. With `no_ack`, neither applies.
     pub(crate) fn credit(&self, prefetch: u16, no_ack: bool) -> Credit {
+        if no_ack {
+            return Credit { records: u32::MAX };
+        }
         let both = [prefetch, self.unacked.borrow().prefetch];
-        let limit = both.into_iter().filter(|max| *max > 0 && !no_ack).min();
+        let limit = both.into_iter().filter(|max| *max > 0).min();
         Credit { records: limit.map_or(u32::MAX, u32::from) }
     }
 
-    /// Reserves the memory that these records occupy until they are sent. Also returns their size in bytes.
+    /// Waits for the memory that `records` occupy until they are sent. Returns their size in bytes,
+    /// and the permit.
     async fn reserve_memory(&self, records: &[(LeaseId, QueuedRecord)]) -> (usize, MemoryPermit) {
         let bytes: usize =
             records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
@@ -87,7 +109,8 @@ impl ChannelSender {
         (bytes, permit)
     }
 
-    /// Assigns a tag to a delivery that must be settled, within `timeout` if it has one.
+    /// Adds `lease` to `unacked`, and returns its delivery tag. With a `timeout`, also schedules
+    /// the check of its deadline.
     fn track(
         &self,
         unacked: &mut UnackedDeliveries<Lease>,
@@ -104,16 +127,16 @@ impl ChannelSender {
         tag
     }
 
-    /// Responds to `basic.get` with a record.
+    /// Responds to `basic.get` with the `fetched` record. `message_count` is the number of messages
+    /// that remain in the queue.
     pub(crate) async fn send_fetched(
         &self,
         session: Arc<QueueSession>,
         fetched: &(LeaseId, QueuedRecord),
-        no_ack: bool,
-        is_quorum: bool,
-        timeout: Option<Duration>,
+        options: DeliveryOptions,
         message_count: u32,
     ) -> Result<()> {
+        let DeliveryOptions { no_ack, is_quorum, timeout } = options;
         let (id, queued) = fetched;
         let (bytes, permit) = self.reserve_memory(std::slice::from_ref(fetched)).await;
         self.unacked.send_modify(|unacked| {
@@ -139,11 +162,14 @@ impl ChannelSender {
             });
             self.send_buffer.push(out, Some(permit));
         });
+
         let dispositions = if no_ack { vec![(*id, Disposition::Ack)] } else { Vec::new() };
         settle(&self.caller, &session, dispositions).await
     }
 
-    /// Appends the frames of a message. `method` gets its exchange and routing key.
+    /// Renders `record` as a message, and appends its frames to `out`. `method` builds the first
+    /// frame from the message's exchange and routing key. `delivery_count` is the value of the
+    /// header `x-delivery-count`, if the message should have one.
     pub(crate) fn put_message(
         &self,
         out: &mut Vec<u8>,
@@ -175,10 +201,7 @@ pub(crate) struct Control {
 /// A running consumer.
 pub(crate) struct Consumer {
     pub(crate) tag: ShortString,
-    pub(crate) no_ack: bool,
-    pub(crate) is_quorum: bool,
-    /// How long each delivery may be unacknowledged.
-    pub(crate) timeout: Option<Duration>,
+    pub(crate) options: DeliveryOptions,
     pub(crate) session: Arc<QueueSession>,
     pub(crate) sender: ChannelSender,
     /// Dropping this receiver signals to the connection that the consumer has stopped delivering.
@@ -186,16 +209,17 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    /// Delivers records until it is canceled or its queue is deleted.
+    /// Delivers records until the consumer is canceled or its queue is deleted.
     pub(crate) async fn run(&mut self) -> Result<()> {
         loop {
             let Control { prefetch, is_canceled } = *self.control.borrow_and_update();
             if is_canceled {
                 return Ok(());
             }
+
             let sender = &self.sender;
             let session = &self.session;
-            let no_ack = self.no_ack;
+            let no_ack = self.options.no_ack;
             let receive = async {
                 let writable = || sender.send_buffer.wait_for_delivery_capacity();
                 if timeout(limits::UNSENT_DELIVERY_WAIT, writable()).await.is_err() {
@@ -203,7 +227,8 @@ impl Consumer {
                     writable().await;
                 }
                 if !no_ack && !sender.unacked.borrow().has_capacity() {
-                    // It keeps only the credit that its own acknowledgments will free.
+                    // The channel's global prefetch count is used up. The consumer keeps only the credit that its own
+                    // acknowledgments will free.
                     let credit = sender.credit(prefetch, no_ack);
                     let held = u32::try_from(session.unsettled_count()).unwrap_or(u32::MAX);
                     session.set_credit(Credit { records: credit.records.min(held) });
@@ -213,6 +238,7 @@ impl Consumer {
                 }
                 session.receive(sender.credit(prefetch, no_ack), QueuePoll::WAIT_MS_MAX).await
             };
+
             let received = tokio::select! {
                 biased;
                 changed = self.control.changed() => match changed {
@@ -222,6 +248,7 @@ impl Consumer {
                 received = receive => received,
                 deleted = session.deleted() => return deleted.map_err(Error::from),
             };
+
             match received {
                 Ok(polled) if polled.records.is_empty() => {}
                 Ok(polled) => self.deliver(&polled.records).await?,
@@ -236,11 +263,15 @@ impl Consumer {
         }
     }
 
+    /// Adds a `basic.deliver` for each of the leased `records` to the send buffer. Releases those that cannot be
+    /// delivered after all.
     async fn deliver(&self, records: &[(LeaseId, QueuedRecord)]) -> Result<()> {
-        let Self { tag, no_ack, is_quorum, timeout, session, sender, .. } = self;
+        let Self { tag, options, session, sender, .. } = self;
+        let DeliveryOptions { no_ack, is_quorum, timeout } = options;
         let (bytes, permit) = sender.reserve_memory(records).await;
         let is_connected = !sender.send_buffer.is_closed();
         let mut dispositions = Vec::new();
+
         // The frames are added while `unacked` is locked, so that a channel's tags arrive in order.
         sender.unacked.send_modify(|unacked| {
             let mut out = Vec::with_capacity(bytes + 64 * records.len());
@@ -256,6 +287,7 @@ impl Consumer {
                     dispositions.push((*id, Disposition::Release));
                     continue;
                 };
+
                 let count = (*is_quorum && queued.attempt > 1).then(|| queued.attempt - 1);
                 sender.put_message(&mut out, &queued.record, count, |exchange, routing_key| {
                     basic::AMQPMethod::Deliver(basic::Deliver {
@@ -287,6 +319,7 @@ pub(crate) async fn settle(
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => return Ok(()),
             outcomes => outcomes?,
         };
+
         let mut reason = None;
         let mut outcomes = outcomes.into_iter();
         dispositions.retain(|_| {

@@ -1,17 +1,23 @@
-//! Renders the history of a dead-lettered message as RabbitMQ's headers `x-death` and `x-first-death-*`. Pure.
+//! Renders the history of a dead-lettered message as RabbitMQ's headers `x-death` and
+//! `x-first-death-*`.
+//!
+//! A *death* is the dead-lettering of a message from one queue for one reason, which may happen
+//! repeatedly.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use logmill_model::{Death, DeathHistory};
 
 use crate::properties::{Field, as_integer, encode_field, text};
 
-/// The header with further routing keys.
+/// The name of the AMQP header with a message's additional routing keys.
 pub(crate) const CC: &[u8] = b"CC";
 
-/// Encodes a message's headers with its history. `exchange` is the one that it was published to. Unless it
-/// `keeps_keys`, a dead-letter routing key has replaced those in its `CC`.
+/// Encodes the AMQP headers `fields` of a message as a field table, together with the headers for
+/// its `history`.
 ///
-/// If a client has published it again with its `x-death`, the counts continue.
+/// `exchange` is the one that the message was first published to. `keeps_keys` is false if a
+/// dead-letter routing key has replaced the keys in its `CC`, which is then omitted. If a client
+/// has published the message again with its `x-death`, the counts continue from those.
 pub(crate) fn with_history(
     fields: &[Field<'_>],
     history: &DeathHistory,
@@ -28,6 +34,7 @@ pub(crate) fn with_history(
             earlier = entries.as_slice().to_vec();
         }
     }
+
     let mut entries = Vec::new();
     for death in &history.deaths {
         let same = earlier.iter().position(|entry| {
@@ -39,6 +46,7 @@ pub(crate) fn with_history(
         entries.push(entry(death, before.unwrap_or(0), exchange, cc.unwrap_or_default()));
     }
     entries.extend(earlier);
+
     table.extend(
         encode_field(DeathHistory::X_DEATH, &AMQPValue::FieldArray(entries.into()))
             .unwrap_or_default(),
@@ -51,10 +59,15 @@ pub(crate) fn with_history(
     table
 }
 
+/// Returns the field `name` of an entry of `x-death`, or `None` if that is missing or the entry is
+/// not a table.
 fn get<'a>(entry: &'a AMQPValue, name: &str) -> Option<&'a AMQPValue> {
     if let AMQPValue::FieldTable(table) = entry { table.inner().get(name) } else { None }
 }
 
+/// Builds the entry of `x-death` for `death`. `count_before` is the count that the message was
+/// published with, `exchange` applies if the death names none, and `cc` has any further routing
+/// keys.
 fn entry(death: &Death, count_before: i64, exchange: &str, cc: &[AMQPValue]) -> AMQPValue {
     let mut table = FieldTable::default();
     let count = count_before.saturating_add_unsigned(death.count);

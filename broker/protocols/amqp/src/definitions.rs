@@ -1,5 +1,9 @@
-//! Converts RabbitMQ's [definitions](https://www.rabbitmq.com/docs/definitions) to the resources that a client would
-//! create by declaring them. Pure.
+//! Converts RabbitMQ's [definitions](https://www.rabbitmq.com/docs/definitions) file to the topics
+//! and deployments that a client would create by declaring its exchanges, queues and bindings. This
+//! module performs no IO.
+//!
+//! A *policy* here is RabbitMQ's: it gives arguments to the queues or exchanges whose names match a
+//! pattern.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +24,7 @@ use crate::properties::text;
 use crate::short_string::short;
 use crate::topology::{Route, Target, namespace};
 
+/// The arguments of an exchange, queue or binding, or the definition of a policy, by name.
 type Arguments = BTreeMap<String, Value>;
 
 /// The keys of policies that have the effect of the queue argument `x-KEY`.
@@ -37,30 +42,31 @@ const QUEUE_KEYS: [&str; 9] = [
 /// The key of policies for exchanges, which is also the name of the argument.
 const EXCHANGE_KEY: &str = "alternate-exchange";
 
-/// The resources for a definitions file.
+/// The Logmill resources that correspond to a RabbitMQ definitions file.
 #[derive(Debug, Default)]
 pub struct Topology {
     /// The topics of the exchanges and queues. Each has one partition.
     pub topics: Vec<ConvertedTopic>,
     /// The queues, followed by the bindings.
     pub deployments: Vec<(DeploymentName, DeploymentSpec)>,
-    /// Each part of the file that has no equivalent, with the reason.
+    /// A description of each part of the file that was not converted, with the reason.
     pub omitted: Vec<String>,
 }
 
 /// The topic of an exchange or queue.
 #[derive(Debug)]
 pub struct ConvertedTopic {
-    /// Its name.
+    /// The topic's name.
     pub name: TopicName,
-    /// Its policy.
+    /// The topic's retention and other storage settings.
     pub policy: TopicPolicy,
-    /// Its settings, if it is an exchange.
+    /// The settings of the exchange; `None` for the topic of a queue.
     pub exchange: Option<Exchange>,
-    /// The arguments of an exchange that have no effect.
+    /// The topic's labels, which store the arguments of an exchange that have no effect.
     pub labels: BTreeMap<String, String>,
 }
 
+/// A definitions file. It must have `exchanges` or `queues`.
 #[derive(Deserialize)]
 struct Definitions {
     exchanges: Option<Vec<Resource>>,
@@ -69,11 +75,12 @@ struct Definitions {
     bindings: Vec<BindingDefinition>,
     #[serde(default)]
     policies: Vec<Policy>,
+    /// All other sections, such as `users`, which are only reported as omitted.
     #[serde(flatten)]
     others: BTreeMap<String, Value>,
 }
 
-/// An exchange or a queue.
+/// An exchange or a queue in a definitions file.
 #[derive(Deserialize)]
 struct Resource {
     name: String,
@@ -91,12 +98,14 @@ struct Resource {
     arguments: Arguments,
 }
 
+/// A binding in a definitions file.
 #[derive(Deserialize)]
 struct BindingDefinition {
     #[serde(default = "default_host")]
     vhost: String,
     source: String,
     destination: String,
+    /// `queue` or `exchange`.
     destination_type: String,
     #[serde(default)]
     routing_key: String,
@@ -104,6 +113,8 @@ struct BindingDefinition {
     arguments: Arguments,
 }
 
+/// A policy in a definitions file. Only the matching policy with the highest priority applies to a
+/// resource.
 #[derive(Deserialize)]
 struct Policy {
     name: String,
@@ -115,27 +126,30 @@ struct Policy {
     #[serde(default)]
     priority: i64,
     definition: Arguments,
-    /// None if the pattern uses syntax that only PCRE has.
+    /// The compiled `pattern`; `None` if it uses syntax that only RabbitMQ's PCRE supports.
     #[serde(skip)]
     regex: Option<Regex>,
 }
 
-/// The export of one virtual host does not name it.
+/// Returns the virtual host of a resource that names none, as in the export of a single virtual
+/// host.
 fn default_host() -> String {
     "/".to_owned()
 }
 
-/// Converts the JSON that `rabbitmqctl export_definitions` writes. Policies become settings of the resources that they
-/// match now.
+/// Converts the JSON that `rabbitmqctl export_definitions` writes. Policies become settings of the
+/// resources that they match now.
 ///
 /// # Errors
-/// If it is no definitions file.
+/// If `json` is not a definitions file. A resource that cannot be converted is no error, but is
+/// listed in [`Topology::omitted`].
 pub fn convert_definitions(json: &str) -> Result<Topology, serde_json::Error> {
     let Definitions { exchanges, queues, bindings, mut policies, others } =
         serde_json::from_str(json)?;
     if exchanges.is_none() && queues.is_none() {
         return Err(serde::de::Error::missing_field("queues"));
     }
+
     policies.sort_by_key(|policy| std::cmp::Reverse(policy.priority));
     let mut converter = Converter::default();
     for policy in policies {
@@ -154,6 +168,7 @@ pub fn convert_definitions(json: &str) -> Result<Topology, serde_json::Error> {
         let what = format!("the binding from '{}' to '{}'", binding.source, binding.destination);
         converter.report(added, &binding.vhost, &what);
     }
+
     let mut topology = converter.topology;
     // Virtual hosts need not be created.
     for (section, entries) in others.iter().filter(|(section, _)| *section != "vhosts") {
@@ -165,27 +180,35 @@ pub fn convert_definitions(json: &str) -> Result<Topology, serde_json::Error> {
     Ok(topology)
 }
 
+/// The state of a conversion: its result so far, and the resources that later ones may refer to.
 #[derive(Default)]
 struct Converter {
     topology: Topology,
-    /// By descending priority.
+    /// The policies, by descending priority.
     policies: Vec<Policy>,
+    /// The type of each converted exchange, by its topic.
     exchanges: BTreeMap<TopicName, ExchangeKind>,
+    /// The topics of the converted queues.
     queues: BTreeSet<TopicName>,
+    /// The names of the converted bindings, in order to skip duplicates.
     bindings: BTreeSet<DeploymentName>,
 }
 
 impl Converter {
+    /// Records that `what` in `vhost` is not converted, for the reason `why`.
     fn omit(&mut self, vhost: &str, what: &str, why: &str) {
         self.topology.omitted.push(format!("{what} in vhost '{vhost}': {why}"));
     }
 
+    /// Records `what` in `vhost` as omitted if `added` is an error.
     fn report(&mut self, added: Result<()>, vhost: &str, what: &str) {
         if let Err(error) = added {
             self.omit(vhost, what, &error.text);
         }
     }
 
+    /// Adds a policy, and reports each of its keys that is not supported. Must be called in the
+    /// order of descending priority.
     fn add_policy(&mut self, mut policy: Policy) {
         let what = format!("policy '{}'", policy.name);
         policy.regex = Regex::new(&policy.pattern).ok();
@@ -200,7 +223,9 @@ impl Converter {
         self.policies.push(policy);
     }
 
-    /// The definition of the policy for a resource of one of these `kinds`.
+    /// Returns the arguments that a policy gives to `resource`, to which the `apply-to` values in
+    /// `kinds` apply. Empty if no policy matches, or if one whose pattern cannot be evaluated
+    /// might.
     fn policy(&self, resource: &Resource, kinds: &[&str]) -> Arguments {
         let found = self.policies.iter().find(|policy| {
             let kind = policy.apply_to.as_deref().unwrap_or("all");
@@ -212,11 +237,14 @@ impl Converter {
         found.map(|policy| policy.definition.clone()).unwrap_or_default()
     }
 
+    /// Converts an exchange to a topic. Skips the default and the predeclared exchanges, which
+    /// always exist.
     fn add_exchange(&mut self, exchange: &Resource) -> Result<()> {
-        let Resource { name, durable, auto_delete, internal, .. } = exchange;
+        let Resource { ref name, durable, auto_delete, internal, .. } = *exchange;
         if name.is_empty() || ForeignName::predeclared_type(name).is_some() {
             return Ok(());
         }
+
         check_name("the name of an exchange", name)?;
         let namespace = namespace(&exchange.vhost);
         let kind = arguments::exchange_kind(exchange.kind.as_deref().unwrap_or_default())?;
@@ -226,7 +254,7 @@ impl Converter {
         let table = to_table(&all);
         let alternate =
             arguments::alternate_exchange(&table)?.map(|name| ExchangeRef::new(namespace, name));
-        let (durable, auto_delete, internal) = (*durable, *auto_delete, *internal);
+
         let name = ForeignName::Exchange(name).topic(namespace);
         self.exchanges.insert(name.clone(), kind);
         self.topology.topics.push(ConvertedTopic {
@@ -238,11 +266,14 @@ impl Converter {
         Ok(())
     }
 
+    /// Converts a queue to a topic and a queue deployment. Its own arguments take precedence over
+    /// those of its policy. Fails for a temporary queue.
     fn add_queue(&mut self, queue: &Resource) -> Result<()> {
         let Resource { name, vhost, durable, .. } = queue;
         if queue.auto_delete || name.starts_with("amq.") {
             return Err(Code::PreconditionFailed.error("it is temporary; its clients declare it"));
         }
+
         let mut all = queue.arguments.clone();
         let kind = queue.kind.as_deref().unwrap_or("classic");
         let kind = all.entry("x-queue-type".to_owned()).or_insert_with(|| kind.into());
@@ -263,6 +294,7 @@ impl Converter {
                 }
             }
         }
+
         let declare =
             queue::Declare { durable: *durable, arguments: to_table(&all), ..Default::default() };
         let declaration = arguments::queue_declaration(namespace(vhost), name, &declare)?;
@@ -271,6 +303,7 @@ impl Converter {
             // Its clients do not know the settings of its policy.
             arguments::forget_declaration(&mut settings);
         }
+
         let topic = ForeignName::Queue(name).topic(namespace(vhost));
         settings.on.push(topic.clone());
         self.queues.insert(topic.clone());
@@ -284,6 +317,8 @@ impl Converter {
         Ok(())
     }
 
+    /// Converts a binding to a deployment. Fails if its source or destination was not converted.
+    /// Skips one that has no effect or is a duplicate.
     fn add_binding(&mut self, binding: &BindingDefinition) -> Result<()> {
         let BindingDefinition { source, destination, routing_key, .. } = binding;
         let namespace = namespace(&binding.vhost);
@@ -294,13 +329,15 @@ impl Converter {
             let kind = kind.or_else(|| self.exchanges.get(&topic).copied());
             kind.map(|kind| (topic, kind)).ok_or_else(|| omitted(name))
         };
+
         // Each queue is bound to the default exchange.
         if source.is_empty() {
             return Ok(());
         }
         let (from, kind) = exchange(source)?;
         let (target, to) = if binding.destination_type == "exchange" {
-            (Target::Exchange(destination), exchange(destination)?.0)
+            let (topic, _kind) = exchange(destination)?;
+            (Target::Exchange(destination), topic)
         } else {
             let topic = self.queues.get(&ForeignName::Queue(destination).topic(namespace));
             (Target::Queue(destination), topic.ok_or_else(|| omitted(destination))?.clone())
@@ -311,6 +348,7 @@ impl Converter {
         if binding.source == binding.destination || !self.bindings.insert(binding.name.clone()) {
             return Ok(());
         }
+
         let patch = DeploymentPatch {
             on: Some(vec![binding.source]),
             out: Some(vec![OutputGrant { alias: None, topic: binding.destination }]),
@@ -326,6 +364,7 @@ impl Converter {
     }
 }
 
+/// Converts JSON arguments to an AMQP field table.
 fn to_table<'a>(entries: impl IntoIterator<Item = (&'a String, &'a Value)>) -> FieldTable {
     let mut table = FieldTable::default();
     for (name, value) in entries {
@@ -334,6 +373,7 @@ fn to_table<'a>(entries: impl IntoIterator<Item = (&'a String, &'a Value)>) -> F
     table
 }
 
+/// Converts a JSON value to the AMQP value that a client would send for it.
 fn to_value(value: &Value) -> AMQPValue {
     match value {
         Value::Null => AMQPValue::Void,

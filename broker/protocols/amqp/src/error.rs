@@ -1,4 +1,4 @@
-//! The errors that close a channel or a connection.
+//! The errors that close an AMQP channel or connection.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use crate::short_string::short;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// A reply code.
+/// The AMQP reply code of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Code {
     ConnectionForced,
@@ -28,30 +28,42 @@ pub(crate) enum Code {
     Internal,
 }
 
+/// What the protocol defines for a reply [`Code`].
+struct Description {
+    number: u16,
+    /// The name with which the reply text starts.
+    name: &'static str,
+    /// Whether an error with this code closes the connection, and not only its channel.
+    is_fatal: bool,
+}
+
 impl Code {
-    /// Returns the number and the name of the code, and whether it closes the connection.
-    fn describe(self) -> (u16, &'static str, bool) {
+    fn describe(self) -> Description {
+        let channel = |number, name| Description { number, name, is_fatal: false };
+        let connection = |number, name| Description { number, name, is_fatal: true };
         match self {
-            Self::ConnectionForced => (320, "CONNECTION_FORCED", true),
-            Self::AccessRefused => (403, "ACCESS_REFUSED", false),
-            Self::NotFound => (404, "NOT_FOUND", false),
-            Self::ResourceLocked => (405, "RESOURCE_LOCKED", false),
-            Self::PreconditionFailed => (406, "PRECONDITION_FAILED", false),
-            Self::BadFrame => (501, "FRAME_ERROR", true),
-            Self::CommandInvalid => (503, "COMMAND_INVALID", true),
-            Self::BadChannel => (504, "CHANNEL_ERROR", true),
-            Self::UnexpectedFrame => (505, "UNEXPECTED_FRAME", true),
-            Self::OutOfResources => (506, "RESOURCE_ERROR", true),
-            Self::NotAllowed => (530, "NOT_ALLOWED", true),
-            Self::NotImplemented => (540, "NOT_IMPLEMENTED", false),
-            Self::Internal => (541, "INTERNAL_ERROR", true),
+            Self::ConnectionForced => connection(320, "CONNECTION_FORCED"),
+            Self::AccessRefused => channel(403, "ACCESS_REFUSED"),
+            Self::NotFound => channel(404, "NOT_FOUND"),
+            Self::ResourceLocked => channel(405, "RESOURCE_LOCKED"),
+            Self::PreconditionFailed => channel(406, "PRECONDITION_FAILED"),
+            Self::BadFrame => connection(501, "FRAME_ERROR"),
+            Self::CommandInvalid => connection(503, "COMMAND_INVALID"),
+            Self::BadChannel => connection(504, "CHANNEL_ERROR"),
+            Self::UnexpectedFrame => connection(505, "UNEXPECTED_FRAME"),
+            Self::OutOfResources => connection(506, "RESOURCE_ERROR"),
+            Self::NotAllowed => connection(530, "NOT_ALLOWED"),
+            Self::NotImplemented => channel(540, "NOT_IMPLEMENTED"),
+            Self::Internal => connection(541, "INTERNAL_ERROR"),
         }
     }
 
+    /// Creates an error with this code. The code determines whether it closes the channel or the connection.
     pub(crate) fn error(self, text: impl Into<String>) -> Error {
-        Error { code: self, text: text.into(), method: (0, 0), is_fatal: self.describe().2 }
+        Error { code: self, text: text.into(), method: (0, 0), is_fatal: self.describe().is_fatal }
     }
 
+    /// Returns the reply code for an error of the service layer.
     pub(crate) fn from_fault(fault: &Fault) -> Self {
         use logmill_service::ErrorCode as E;
         match fault.code {
@@ -122,20 +134,24 @@ impl Error {
         Code::NotImplemented.error(format!("Logmill does not support {feature}"))
     }
 
-    /// The broker no longer serves the controller shard, or no longer reaches its owner.
+    /// The error that closes a connection because the broker no longer serves the controller shard,
+    /// or no longer reaches its owner.
     pub(crate) fn moved() -> Self {
         let text = "the broker is shutting down, or a failover is in progress; reconnect";
         Code::ConnectionForced.error(text)
     }
 
+    /// Makes the error close the connection, whatever its code.
     pub(crate) fn fatal(self) -> Self {
         Self { is_fatal: true, ..self }
     }
 
+    /// Records the class ID and method ID of the `method` that has caused the error.
     pub(crate) fn caused_by(self, method: (u16, u16)) -> Self {
         Self { method, ..self }
     }
 
+    /// Returns the `channel.close` that reports the error.
     pub(crate) fn close_channel(&self) -> AMQPClass {
         let (reply_code, reply_text) = self.reply();
         let (class_id, method_id) = self.method;
@@ -143,6 +159,7 @@ impl Error {
         AMQPClass::Channel(channel::AMQPMethod::Close(close))
     }
 
+    /// Returns the `connection.close` that reports the error.
     pub(crate) fn close_connection(&self) -> AMQPClass {
         let (reply_code, reply_text) = self.reply();
         let (class_id, method_id) = self.method;
@@ -150,15 +167,16 @@ impl Error {
         AMQPClass::Connection(connection::AMQPMethod::Close(close))
     }
 
+    /// Returns the reply code and the reply text for a `close` method.
     fn reply(&self) -> (u16, ShortString) {
-        (self.code.describe().0, short(&self.to_string()))
+        (self.code.describe().number, short(&self.to_string()))
     }
 }
 
-/// RabbitMQ's form, which some clients parse.
+/// Formats the error as RabbitMQ does, `CODE_NAME - text`, which some clients parse.
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} - {}", self.code.describe().1, self.text)
+        write!(f, "{} - {}", self.code.describe().name, self.text)
     }
 }
 

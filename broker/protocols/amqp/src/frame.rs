@@ -1,6 +1,7 @@
-//! Frames, as in section 4.2 of the AMQP 0-9-1 specification.
+//! Reads and writes frames, as in section 4.2 of the AMQP 0-9-1 specification.
 //!
-//! `amq-protocol` encodes and decodes methods. Content passes through as bytes: see `logmill_headers`.
+//! The crate `amq-protocol` encodes and decodes methods. The properties and the body of a message
+//! pass through as bytes; `logmill_headers` parses the properties.
 
 use amq_protocol::frame::{AMQPFrame, WriteContext, gen_frame};
 use amq_protocol::protocol::constants::{
@@ -13,17 +14,23 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::error::{Code, Error, Result};
 
-/// The first bytes of a connection.
+/// The bytes with which a client starts a connection: `AMQP` and the version 0-9-1.
 pub(crate) const PROTOCOL_HEADER: [u8; 8] = *b"AMQP\0\0\x09\x01";
+/// A complete heartbeat frame.
 pub(crate) const HEARTBEAT: [u8; 8] = [FRAME_HEARTBEAT, 0, 0, 0, 0, 0, 0, FRAME_END];
-/// The type, the channel and the size.
+/// The size of a frame's header, which has its type (1 byte), its channel (2) and the size of its
+/// payload (4).
 const HEADER_BYTES: usize = 7;
+/// The size of a frame without its payload: the header and the end marker.
 const OVERHEAD_BYTES: usize = HEADER_BYTES + 1;
+/// The ID of the class `basic`, which is the only one whose methods have content.
 const BASIC_CLASS: u16 = 60;
-/// The class ID and method ID of `basic.qos`.
+/// The encoded class ID and method ID of `basic.qos`, with which its payload starts.
 const QOS: [u8; 4] = [0, 60, 0, 10];
-/// The read buffer grows by this much once reads fill it.
+/// The free space in the read buffer before each read, in bytes, once the connection has shown that
+/// it sends much.
 const READ_BYTES: usize = 64 * 1024;
+/// The free space in the read buffer before each read, in bytes, until a read has filled it.
 const READ_BYTES_MIN: usize = 4 * 1024;
 
 /// The content of a frame.
@@ -35,12 +42,14 @@ pub(crate) enum Payload {
     Heartbeat,
 }
 
-/// The incoming frames of a stream.
+/// Reads a stream, and splits it into frames.
 pub(crate) struct Frames<R> {
     reader: R,
+    /// The bytes that were read and not yet taken as a frame.
     buffer: BytesMut,
+    /// How much free space to reserve in `buffer` before the next read.
     read_bytes: usize,
-    /// The size limit of a frame.
+    /// The size limit of a frame, in bytes.
     pub(crate) bytes_max: usize,
 }
 
@@ -59,7 +68,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         read > 0
     }
 
-    /// Removes the next frame from the buffer, if it is complete.
+    /// Removes the next encoded frame from the buffer, or returns `None` if it is incomplete. Fails
+    /// if it exceeds the size limit.
     pub(crate) fn take_encoded(&mut self) -> Result<Option<Bytes>> {
         let Some(mut header) = self.buffer.get(..HEADER_BYTES) else { return Ok(None) };
         header.advance(3);
@@ -73,12 +83,14 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Ok((self.buffer.len() >= bytes).then(|| self.buffer.split_to(bytes).freeze()))
     }
 
-    /// Decodes the next frame in the buffer, if it is complete. Its bytes keep the whole buffer alive.
+    /// Removes and decodes the next frame in the buffer, and returns its channel and payload.
+    /// `None` if it is incomplete. The payload's bytes keep the whole buffer alive.
     pub(crate) fn take(&mut self) -> Result<Option<(u16, Payload)>> {
         self.take_encoded()?.map(decode).transpose()
     }
 
-    /// Reads the next frame; None if the stream ends first.
+    /// Reads until a frame is complete, and returns its channel and payload. `None` if the stream
+    /// ends first.
     pub(crate) async fn next(&mut self) -> Result<Option<(u16, Payload)>> {
         loop {
             if let Some(frame) = self.take()? {
@@ -101,12 +113,16 @@ pub(crate) fn decode(mut frame: Bytes) -> Result<(u16, Payload)> {
     if frame.last() != Some(&FRAME_END) {
         return Err(Code::BadFrame.error("a frame has no end marker"));
     }
+
     let kind = frame.get_u8();
     let channel = frame.get_u16();
     let size = frame.get_u32();
     frame.truncate(size as usize);
+
     let payload = match kind {
         FRAME_METHOD => Payload::Method(decode_method(&frame)?),
+        // A content header starts with its class (2 bytes), an unused weight (2) and the size of
+        // the body (8).
         FRAME_HEADER if frame.len() >= 12 && frame.starts_with(&BASIC_CLASS.to_be_bytes()) => {
             frame.advance(4);
             let body_bytes = frame.get_u64();
@@ -125,19 +141,21 @@ pub(crate) fn decode(mut frame: Bytes) -> Result<(u16, Payload)> {
     Ok((channel, payload))
 }
 
+/// Decodes the payload of a method frame. Rejects a `basic.qos` that limits the prefetch by size.
 fn decode_method(payload: &[u8]) -> Result<AMQPClass> {
     let Ok(([], method)) = parse_class(payload) else {
         let text = "a method is unknown or malformed, or has a name that is not UTF-8";
         return Err(Code::BadFrame.error(text));
     };
-    // The library skips this field.
+    // The library skips the field `prefetch_size`, so this reads it from the bytes.
     if payload.strip_prefix(&QOS).is_some_and(|fields| !fields.starts_with(&[0; 4])) {
         return Err(Error::unsupported("a prefetch_size other than 0").fatal());
     }
     Ok(method)
 }
 
-/// Rejects a name that [`short`] would alter when it is sent back to a client.
+/// Rejects a `name` with a NUL character, which could not be sent back to a client unchanged.
+/// `what` describes the name in the error.
 pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
     if name.contains('\0') {
         return Err(Code::PreconditionFailed.error(format!("{what} must not contain NUL")));
@@ -145,14 +163,16 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Appends a method frame. Its short strings must come from [`short`].
+/// Appends the frame of a `method` to `out`. Its short strings must come from
+/// [`short`](crate::short_string::short).
 pub(crate) fn put_method(out: &mut Vec<u8>, channel: u16, method: AMQPClass) {
     let frame = AMQPFrame::Method(channel, method);
     let written = gen_frame(&frame)(WriteContext::from(Vec::<u8>::with_capacity(128)));
     out.extend_from_slice(&written.expect("the broker sends only valid methods").write);
 }
 
-/// Appends the frames of a message that follow its method.
+/// Appends the content header and the body frames of a message to `out`. They must follow the frame
+/// of its method.
 pub(crate) fn put_content(
     out: &mut Vec<u8>,
     channel: u16,
@@ -169,14 +189,19 @@ pub(crate) fn put_content(
     }
 }
 
-/// Encodes the frame that precedes `open-ok` in a tunnel, and names the client's account to the relaying
-/// broker. It is a body on channel 0, which AMQP does not use, and never reaches the client.
+/// Encodes the frame by which the broker that has authenticated a client names the client's
+/// `account` to a broker that relays the connection. That broker needs it to count the connection
+/// against the account's limit.
+///
+/// The frame precedes `open-ok`. It is a body frame on channel 0, which AMQP does not use, and
+/// never reaches the client.
 pub(crate) fn encode_account(account: &Account) -> Vec<u8> {
     let mut out = Vec::new();
     put_frame(&mut out, FRAME_BODY, 0, &[account.encode().as_bytes()]);
     out
 }
 
+/// Appends a frame of the type `kind` to `out`, whose payload is the concatenation of `parts`.
 fn put_frame(out: &mut Vec<u8>, kind: u8, channel: u16, parts: &[&[u8]]) {
     let size: usize = parts.iter().map(|part| part.len()).sum();
     out.put_u8(kind);

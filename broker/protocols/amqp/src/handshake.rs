@@ -16,6 +16,7 @@ use crate::properties::{HEADERS, Properties, as_bytes, text};
 use crate::send_buffer::SendBuffer;
 use crate::topology::VirtualHost;
 
+/// The extensions of RabbitMQ that the broker announces in `connection.start`.
 const CAPABILITIES: [&str; 8] = [
     "authentication_failure_close",
     "basic.nack",
@@ -29,7 +30,7 @@ const CAPABILITIES: [&str; 8] = [
 /// The default user and password of RabbitMQ's clients.
 const GUEST: &str = "guest";
 
-/// The result of a handshake.
+/// The result of a successful handshake.
 pub(crate) struct Opened {
     pub(crate) caller: Caller,
     pub(crate) host: VirtualHost,
@@ -38,9 +39,12 @@ pub(crate) struct Opened {
 
 /// The parameters and client capabilities that the handshake has negotiated.
 pub(crate) struct Negotiated {
+    /// The user name that the client has sent, which the property `user_id` of its messages must
+    /// match.
     pub(crate) user: String,
     pub(crate) channels_max: u16,
     pub(crate) frame_bytes_max: usize,
+    /// The heartbeat interval; `None` if the client has disabled heartbeats.
     pub(crate) heartbeat: Option<Duration>,
     /// Whether the client accepts `basic.cancel`.
     pub(crate) accepts_cancel: bool,
@@ -51,7 +55,8 @@ pub(crate) struct Negotiated {
     pub(crate) adjusts_consumers: bool,
 }
 
-/// Runs the handshake up to the client's `connection.open`. Returns None if the client leaves.
+/// Runs the handshake up to the client's `connection.open`, but does not send `open-ok`. Returns
+/// `None` if the client leaves or closes the connection first.
 pub(crate) async fn run(
     frames: &mut Frames<impl AsyncRead + Unpin>,
     send_buffer: &SendBuffer,
@@ -60,15 +65,21 @@ pub(crate) async fn run(
 ) -> Result<Option<Opened>> {
     let send = |method| send_buffer.method(0, AMQPClass::Connection(method));
     let unexpected = |name: &str| Code::CommandInvalid.error(format!("expected connection.{name}"));
+
     send(AMQPMethod::Start(start()));
     let Some(method) = next_method(frames, send_buffer).await? else { return Ok(None) };
     let AMQPMethod::StartOk(client) = method else { return Err(unexpected("start-ok")) };
+
     let mechanism = client.mechanism.as_str();
     let Some((user, password)) = credentials(mechanism, client.response.as_bytes()) else {
         peer.authentication_failed(shard);
         return Err(Code::AccessRefused.error("invalid credentials; use the mechanism PLAIN"));
     };
-    let caller = match peer.anonymous(shard).filter(|_| user == GUEST && password == GUEST) {
+
+    // A client that sends the default credentials is anonymous, if the broker allows that.
+    let is_guest = user == GUEST && password == GUEST;
+    let anonymous = if is_guest { peer.anonymous(shard) } else { None };
+    let caller = match anonymous {
         Some(anonymous) => anonymous,
         None => peer.authenticate(shard, Some(user.as_str()), &password).await.map_err(|_| {
             Code::AccessRefused.error(format!(
@@ -76,6 +87,7 @@ pub(crate) async fn run(
             ))
         })?,
     };
+
     send(AMQPMethod::Tune(connection::Tune {
         channel_max: limits::CHANNELS_MAX,
         frame_max: limits::FRAME_BYTES_MAX,
@@ -84,12 +96,15 @@ pub(crate) async fn run(
     let Some(method) = next_method(frames, send_buffer).await? else { return Ok(None) };
     let AMQPMethod::TuneOk(tuned) = method else { return Err(unexpected("tune-ok")) };
     let negotiated = Negotiated::new(user, &client.client_properties, &tuned)?;
+
     let Some(method) = next_method(frames, send_buffer).await? else { return Ok(None) };
     let AMQPMethod::Open(open) = method else { return Err(unexpected("open")) };
     let host = VirtualHost::open(caller.clone(), open.virtual_host.into())?;
     Ok(Some(Opened { caller, host, negotiated }))
 }
 
+/// Reads the next method of the handshake, and skips heartbeats. Returns `None` if the client
+/// leaves, or sends `connection.close`, which this confirms.
 async fn next_method(
     frames: &mut Frames<impl AsyncRead + Unpin>,
     send_buffer: &SendBuffer,
@@ -109,6 +124,7 @@ async fn next_method(
     }
 }
 
+/// Builds `connection.start`, which describes the broker and its authentication mechanisms.
 fn start() -> connection::Start {
     let mut capabilities = FieldTable::default();
     for name in CAPABILITIES {
@@ -128,7 +144,9 @@ fn start() -> connection::Start {
     }
 }
 
-/// The user and the password. PLAIN is RFC 4616; AMQPLAIN is a field table without its length.
+/// Extracts the user name and the password from a client's SASL `response`. `None` if that is
+/// malformed or the `mechanism` is unknown. PLAIN is specified in RFC 4616, and AMQPLAIN is a field
+/// table without its length.
 fn credentials(mechanism: &str, response: &[u8]) -> Option<(String, String)> {
     let owned = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
     match mechanism {
@@ -137,7 +155,10 @@ fn credentials(mechanism: &str, response: &[u8]) -> Option<(String, String)> {
             let identity = parts.next()?;
             let user = parts.next()?;
             let password = parts.next()?;
-            owned(user).zip(owned(password)).filter(|_| identity.is_empty() || identity == user)
+            if !identity.is_empty() && identity != user {
+                return None;
+            }
+            Some((owned(user)?, owned(password)?))
         }
         "AMQPLAIN" => {
             let mut properties = Properties::default();
@@ -153,6 +174,8 @@ fn credentials(mechanism: &str, response: &[u8]) -> Option<(String, String)> {
 }
 
 impl Negotiated {
+    /// Validates the limits in the client's `tune-ok`, where 0 selects the broker's maximum, and
+    /// reads the capabilities in its `client` properties.
     fn new(user: String, client: &FieldTable, tuned: &connection::TuneOk) -> Result<Self> {
         let min = limits::FRAME_BYTES_MIN;
         let max = limits::FRAME_BYTES_MAX;
@@ -160,10 +183,12 @@ impl Negotiated {
         if !(min..=max).contains(&frame_max) {
             return Err(Code::NotAllowed.error(format!("frame_max must be {min} to {max}")));
         }
+
         let max = limits::CHANNELS_MAX;
         if tuned.channel_max > max {
             return Err(Code::NotAllowed.error(format!("channel_max must be at most {max}")));
         }
+
         let has = |name: &str| match client.inner().get("capabilities") {
             Some(AMQPValue::FieldTable(all)) => {
                 matches!(all.inner().get(name), Some(AMQPValue::Boolean(true)))

@@ -1,4 +1,4 @@
-//! The limits of AMQP connections.
+//! The limits of AMQP connections. Sizes are in bytes.
 
 use std::time::Duration;
 
@@ -16,31 +16,37 @@ pub(crate) const HEARTBEAT_SECONDS: u16 = 60;
 pub(crate) const LINGER: Duration = Duration::from_secs(3);
 /// Maximum consumers of a connection.
 pub(crate) const CONSUMERS_MAX: usize = 16_384;
-/// Maximum bytes of a connection's incomplete messages: those of three channels at the largest size.
+/// The maximum size of the messages whose frames are still arriving on a connection: enough for
+/// three channels with messages of the largest size.
 pub(crate) const INCOMPLETE_BYTES_MAX: usize = 3 * logmill_model::limits::RECORD_BYTES_MAX;
-/// Buffered messages are submitted without waiting for more once they have this many bytes.
+/// A connection submits its buffered messages without waiting for more once they have this many
+/// bytes.
 pub(crate) const BUFFERED_BYTES_MAX: usize = 512 * 1024;
-/// Buffered messages are submitted without waiting for more once they have this many destinations.
+/// A connection submits its buffered messages without waiting for more once they have this many
+/// destinations, or need this many commits.
 pub(crate) const BUFFERED_DESTINATIONS_MAX: usize = 64;
-/// Maximum batches of a connection's messages, and of its settlements, that are not durable yet.
+/// The maximum number of a connection's message batches that are not durable yet. The same limit
+/// applies to its batches of acknowledgments.
 pub(crate) const IN_FLIGHT_MAX: usize = 16;
 /// The longest TTL of a message, and idle time of a queue, in milliseconds: ten years, as in RabbitMQ.
 pub(crate) const EXPIRY_MS_MAX: u64 = 315_360_000_000;
-/// Maximum native exchanges whose declaration a connection remembers, in order to reject queues with their
-/// names.
+/// How many *native exchanges* a connection remembers having declared, in order to reject queues
+/// with their names. A native exchange is an ordinary topic that acts as an exchange.
 pub(crate) const NATIVE_EXCHANGES_MAX: usize = 1024;
 /// A connection's consumers pause while its send buffer has this many bytes.
 pub(crate) const UNSENT_DELIVERY_BYTES_MAX: usize = 256 * 1024;
-/// A consumer that pauses for this long has no credit until it continues, so its queue's messages can expire.
+/// A consumer that waits this long for room in the send buffer gives up its credit until it
+/// continues, so that its queue's messages can expire.
 pub(crate) const UNSENT_DELIVERY_WAIT: Duration = Duration::from_millis(500);
 /// A connection is not read while its send buffer has this many bytes, not counting deliveries.
 pub(crate) const UNSENT_REPLY_BYTES_MAX: usize = 1024 * 1024;
 /// How long a publish or settlement is retried after a transient error. A blocked connection retries without
 /// a limit.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The delay between retries.
+/// The delay between the retries of a receive or a settlement, and the shortest one for a publish.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The delay between the retries of a publish grows to this.
+/// The longest delay between the retries of a publish.
 pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// The shortest pause in reading a connection that postpones its consumer timeouts. No block is shorter.
+/// The shortest time without reading a connection that postpones its consumer timeouts. A blocked
+/// connection pauses at least this long.
 pub(crate) const STALL_MIN: Duration = RETRY_INTERVAL;

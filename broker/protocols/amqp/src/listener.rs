@@ -1,4 +1,7 @@
-//! Accepts AMQP connections, and serves them or relays them to the owner of the controller shard.
+//! Accepts AMQP connections.
+//!
+//! Only the broker that owns the controller shard serves AMQP. Any other broker of a cluster
+//! *relays* the connection to that *owner* through a tunnel.
 
 use std::io::{self, ErrorKind};
 use std::pin::pin;
@@ -31,7 +34,7 @@ pub enum Closed {
     /// The stream failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The client was not admitted.
+    /// The client did not authenticate in time, or a limit on connections is reached.
     #[error(transparent)]
     NotAdmitted(#[from] AdmissionError),
     /// The client sent another protocol header.
@@ -45,7 +48,8 @@ pub enum Closed {
     Reason(String),
 }
 
-/// Accepts connections until the process stops.
+/// Serves AMQP on `listener` until the process stops. `tls` has the broker's current TLS
+/// configuration.
 pub fn serve(
     service: Arc<Service>,
     listener: TcpListener,
@@ -63,16 +67,18 @@ pub fn serve(
 /// Serves one connection until it closes, or relays it to the owner of the controller shard.
 ///
 /// # Errors
-/// If the broker has closed it.
+/// The reason that the broker has closed the connection, unless the client did.
 pub async fn serve_client(client: TcpClient) -> Result<(), Closed> {
     let TcpClient { service, mut stream, origin, visitor, .. } = client;
     let mut header = [0; PROTOCOL_HEADER.len()];
     visitor.step(stream.read_exact(&mut header)).await??;
     if header != PROTOCOL_HEADER {
+        // The specification requires a server to respond with the version that it supports.
         visitor.step(stream.write_all(&PROTOCOL_HEADER)).await??;
         visitor.step(stream.shutdown()).await??;
         return Err(Closed::OtherProtocol);
     }
+
     let route = visitor
         .step(Box::pin(service.locate(&Resource::Controller, Protocol::Amqp, origin)))
         .await?;
@@ -89,6 +95,8 @@ pub async fn serve_client(client: TcpClient) -> Result<(), Closed> {
     }
 }
 
+/// Serves a connection on this broker, whose protocol header has been read. Handles its frames and
+/// writes its send buffer concurrently.
 async fn serve_here(
     peer: &Peer,
     shard: &Arc<Shard>,
@@ -120,7 +128,7 @@ async fn serve_here(
     }
 }
 
-/// Handles all frames of a connection.
+/// Runs the handshake, admits the client, and handles its frames until the connection closes.
 async fn handle_frames(
     mut frames: Frames<impl AsyncRead + Unpin + Send>,
     send_buffer: &SendBuffer,
@@ -136,12 +144,14 @@ async fn handle_frames(
         Ok(None) => return Ok(()),
         Err(error) => return Err(close(&mut frames, send_buffer, &error).await),
     };
+
     if let Err(error) = admit(&visitor, &peer.service, caller.identity().account()) {
         return Err(close(&mut frames, send_buffer, &error).await);
     }
     if origin.hops > 0 {
         send_buffer.push(frame::encode_account(caller.identity().account()), None);
     }
+
     frames.bytes_max = negotiated.frame_bytes_max;
     send_buffer.set_heartbeat(negotiated.heartbeat.map(|interval| interval / 2));
     send_buffer.method(0, AMQPClass::Connection(AMQPMethod::OpenOk(OpenOk {})));
@@ -173,8 +183,8 @@ async fn linger(frames: &mut Frames<impl AsyncRead + Unpin>) {
     let _ = timeout(limits::LINGER, closed).await;
 }
 
-/// Sends `connection.close`, and briefly waits for the response. Closing a socket with unread bytes would
-/// reset it, and the client could miss the reason.
+/// Sends `connection.close` for `error`, and briefly waits for the response. Closing a socket with
+/// unread bytes would reset it, and the client could miss the reason.
 async fn close(
     frames: &mut Frames<impl AsyncRead + Unpin>,
     send_buffer: &SendBuffer,
@@ -195,6 +205,7 @@ async fn close(
     Closed::Reason(error.to_string())
 }
 
+/// Whether `payload` is `connection.close` or `connection.close-ok`.
 fn is_connection_close(payload: &Payload) -> bool {
     matches!(
         payload,
@@ -202,8 +213,9 @@ fn is_connection_close(payload: &Payload) -> bool {
     )
 }
 
-/// Relays a connection to the owner, which authenticates it. The owner's frames are forwarded whole, so that
-/// this broker can add a `connection.close` when the tunnel closes, or when it has no slot for the client.
+/// Relays a connection between a `client` and the `owner` of the controller shard, which
+/// authenticates it. The owner's frames are forwarded whole, so that this broker can add a
+/// `connection.close` when the tunnel closes, or when it has no connection slot for the client.
 async fn relay(
     service: &Service,
     client: Box<dyn LinkStream>,
@@ -218,12 +230,14 @@ async fn relay(
     let mut unsent = BytesMut::new();
     // Whether the owner has sent `connection.close` or `close-ok`.
     let mut is_closed = false;
+
     let requests = async {
         // The owner sees the end of the stream either way, and finishes what it has received.
         let _ = tokio::io::copy(&mut from_client, &mut to_owner).await;
         let _ = to_owner.shutdown().await;
         std::future::pending::<()>().await;
     };
+
     // Returns the error for a client that is not admitted.
     let responses = async {
         loop {
@@ -258,12 +272,14 @@ async fn relay(
             to_client.flush().await?;
         }
     };
+
     let rejection = tokio::select! {
         () = requests => None,
         result = responses => result?,
         () = service.owner_changes(Resource::Controller) => None,
         () = service.ending() => None,
     };
+
     let mut last = unsent.to_vec();
     if !is_closed {
         let error = rejection.clone().unwrap_or_else(Error::moved);

@@ -1,4 +1,4 @@
-//! Converts between messages and records. Pure.
+//! Converts between AMQP messages and records. This module performs no IO.
 //!
 //! | A message | Its record |
 //! |---|---|
@@ -29,18 +29,25 @@ use crate::properties::{
 use crate::short_string::short;
 use crate::{deaths, limits};
 
-/// The pseudo-queue of direct reply-to.
+/// The name of the pseudo-queue for RabbitMQ's direct reply-to, from which a requester consumes its
+/// replies.
 pub(crate) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
+/// The record header with a message's encoded AMQP properties.
 const PROPERTIES: &str = Header::AMQP_PROPERTIES;
-/// Like [`CC`], but consumers do not see it.
+/// The name of the AMQP header with additional routing keys that, unlike those in [`CC`], consumers
+/// do not see.
 const BCC: &[u8] = b"BCC";
+/// The AMQP header with the number of earlier deliveries of a message from a quorum queue.
 const DELIVERY_COUNT: &str = "x-delivery-count";
-/// The header with a record's key, if that is not a valid routing key.
+/// The AMQP header that has a record's key if that is not a valid routing key.
 const FULL_KEY: &str = "x-logmill-key";
-/// The header with the number of headers that a delivery lacks.
+/// The AMQP header with the number of record headers that a delivery lacks, such as because they
+/// did not fit.
 const OMITTED_HEADERS: &str = "x-logmill-omitted-headers";
+/// The encoded `delivery_mode` of a persistent message, which a record from another protocol gets.
 const PERSISTENT: &[u8] = &[2];
-/// Headers that did not come over AMQP are omitted beyond this size, since all must fit into one frame.
+/// The size of a delivery's header table beyond which headers that did not come over AMQP are
+/// omitted, in bytes. All properties must fit into one frame.
 const TABLE_BYTES_MAX: usize = limits::FRAME_BYTES_MAX as usize - 4096;
 
 /// A message as a client has published it.
@@ -53,13 +60,17 @@ pub(crate) struct Message<'a> {
 
 /// The state of the publishing channel that is needed to validate and convert a message.
 pub(crate) struct Publisher<'a> {
+    /// The connection's user name, which the property `user_id` must match.
     pub(crate) user: &'a str,
-    /// The queue for the direct replies of its channel.
+    /// The queue for the channel's direct replies; `None` if the channel has no direct reply-to
+    /// consumer.
     pub(crate) reply_queue: Option<&'a str>,
     pub(crate) now: Timestamp,
 }
 
 impl Message<'_> {
+    /// Validates the message, and converts it to a record as the table in this module's header
+    /// shows.
     pub(crate) fn into_record(self, publisher: &Publisher<'_>) -> Result<Record> {
         check_name("a routing key", self.routing_key)?;
         let malformed = || Code::BadFrame.error("the properties of a message are malformed");
@@ -70,7 +81,9 @@ impl Message<'_> {
             add_routing_keys(&mut headers, field)?;
             add_readable(&mut headers, field);
         }
-        if let Some(user) = properties.0[USER_ID].filter(|user| *user != publisher.user.as_bytes())
+
+        if let Some(user) = properties.0[USER_ID]
+            && user != publisher.user.as_bytes()
         {
             return Err(Code::PreconditionFailed.error(format!(
                 "user_id property set to '{}' but authenticated user was '{}'",
@@ -79,15 +92,18 @@ impl Message<'_> {
             )));
         }
         if let Some(expiration) = properties.0[EXPIRATION] {
-            let ms = str::from_utf8(expiration).ok().and_then(|ms| ms.parse::<u64>().ok());
-            let ms = ms.filter(|ms| *ms <= limits::EXPIRY_MS_MAX);
-            let text = || format!("invalid expiration '{}'", expiration.escape_ascii());
-            let ms = ms.ok_or_else(|| Code::PreconditionFailed.error(text()))?;
+            let parsed = str::from_utf8(expiration).ok().and_then(|text| text.parse::<u64>().ok());
+            let Some(ms @ ..=limits::EXPIRY_MS_MAX) = parsed else {
+                let text = format!("invalid expiration '{}'", expiration.escape_ascii());
+                return Err(Code::PreconditionFailed.error(text));
+            };
             headers.push(Header::new(TTL_HEADER, ms.to_string()));
         }
         if let Some(&[priority @ 1..=u8::MAX]) = properties.0[PRIORITY] {
             headers.push(Header::new(Header::AMQP_PRIORITY, priority.to_string()));
         }
+
+        // Consumers get the properties as published, except for the real name of a reply queue, and without `BCC`.
         let published = properties;
         if properties.0[REPLY_TO] == Some(DIRECT_REPLY_TO.as_bytes()) {
             let missing = || Code::PreconditionFailed.error("fast reply consumer does not exist");
@@ -99,11 +115,13 @@ impl Message<'_> {
             visible = others.flat_map(|field| field.encoded).copied().collect();
             properties.0[HEADERS] = Some(&visible);
         }
-        let stored = match properties == published {
-            true => self.properties.clone(),
-            false => properties.encode().into(),
+        let stored = if properties == published {
+            self.properties.clone()
+        } else {
+            properties.encode().into()
         };
         headers.push(Header::new(PROPERTIES, stored));
+
         if !self.exchange.is_empty() {
             headers.push(Header::new(Header::AMQP_EXCHANGE, self.exchange.to_owned()));
         }
@@ -112,7 +130,8 @@ impl Message<'_> {
     }
 }
 
-/// Rejects a body that no topic accepts, before it arrives.
+/// Rejects a message whose announced body of this many `bytes` no topic would accept, before the
+/// body arrives.
 pub(crate) fn check_size(bytes: u64) -> Result<()> {
     if bytes <= VALUE_BYTES_MAX as u64 {
         return Ok(());
@@ -121,7 +140,8 @@ pub(crate) fn check_size(bytes: u64) -> Result<()> {
         .error(format!("message size {bytes} is larger than max size {VALUE_BYTES_MAX}")))
 }
 
-/// Adds the keys in `CC` or `BCC`. As in RabbitMQ, only the strings of the array count.
+/// If `field` is `CC` or `BCC`, adds a record header for each of its routing keys. As in RabbitMQ,
+/// only the strings in its array count.
 fn add_routing_keys(headers: &mut Vec<Header>, field: &Field<'_>) -> Result<()> {
     if ![CC, BCC].contains(&field.name) {
         return Ok(());
@@ -141,15 +161,19 @@ fn add_routing_keys(headers: &mut Vec<Header>, field: &Field<'_>) -> Result<()> 
     Ok(())
 }
 
-/// The keys of a message besides its routing key.
+/// Returns the additional routing keys of a message, which came from its `CC` and `BCC`.
 pub(crate) fn further_keys(record: &Record) -> impl Iterator<Item = &[u8]> {
     let keys = record.headers.iter().filter(|header| header.is_control(Header::AMQP_ROUTING_KEY));
     keys.map(|header| &header.value[..])
 }
 
-/// Adds the form of a header that modules, bindings and other protocols can read, or else its name.
+/// Adds the record headers through which modules, bindings and other protocols can read the AMQP
+/// header `field`. For a value without a text form, only the name is recorded.
 fn add_readable(headers: &mut Vec<Header>, field: &Field<'_>) {
-    let Some(name) = str::from_utf8(field.name).ok().filter(|_| field.name != BCC) else { return };
+    if field.name == BCC {
+        return;
+    }
+    let Ok(name) = str::from_utf8(field.name) else { return };
     if matches!(field.value, AMQPValue::Void) {
         headers.push(Header::null(name));
     } else if let Some((value, data_type)) = readable(&field.value) {
@@ -160,7 +184,8 @@ fn add_readable(headers: &mut Vec<Header>, field: &Field<'_>) {
     }
 }
 
-/// The text of a simple value, and its type unless it is a string.
+/// Returns the text of a string, number, Boolean or timestamp, and its data type as SQS names it,
+/// which is `None` for a string. Returns `None` for any other value.
 pub(crate) fn readable(value: &AMQPValue) -> Option<(Vec<u8>, Option<&'static str>)> {
     let number = match value {
         AMQPValue::Boolean(flag) => return Some((flag.to_string().into(), Some("String.boolean"))),
@@ -175,7 +200,7 @@ pub(crate) fn readable(value: &AMQPValue) -> Option<(Vec<u8>, Option<&'static st
     Some((number.into(), Some("Number")))
 }
 
-/// The name of the header that has the type of another.
+/// Returns the name of the record header that stores the data type of the header `name`.
 fn type_header(name: &str) -> String {
     [Header::ATTRIBUTE_TYPE_PREFIX, name].concat()
 }
@@ -185,6 +210,7 @@ fn type_header(name: &str) -> String {
 pub(crate) struct Rendered<'a> {
     pub(crate) exchange: ShortString,
     pub(crate) routing_key: ShortString,
+    /// The encoded properties for the content header.
     pub(crate) properties: Cow<'a, [u8]>,
     pub(crate) body: &'a [u8],
 }
@@ -214,6 +240,9 @@ pub(crate) fn render(record: &Record, delivery_count: Option<u32>) -> Rendered<'
     }
 }
 
+/// Encodes the properties of a delivery. `exchange` is the one that `record` was published to.
+/// `full_key` is the record's key if that is not a valid routing key. The other arguments are as in
+/// [`render`].
 fn render_properties<'a>(
     record: &'a Record,
     history: Option<&DeathHistory>,
@@ -234,12 +263,16 @@ fn render_properties<'a>(
             (None, properties, Vec::new())
         }
     };
+
     let mut names: HashSet<&[u8]> = fields.iter().map(|field| field.name).collect();
     let replaced = [delivery_count.map(|_| DELIVERY_COUNT), full_key.map(|_| FULL_KEY)];
     for name in replaced.into_iter().flatten() {
         names.insert(name.as_bytes());
         fields.retain(|field| field.name != name.as_bytes());
     }
+
+    // Headers that the published properties lack, such as those that a binding or another protocol
+    // has set.
     let gained = record
         .headers
         .iter()
@@ -253,9 +286,13 @@ fn render_properties<'a>(
     let key = full_key.map(|key| (FULL_KEY, properties::text(key)));
     let added: Vec<(&str, AMQPValue)> = key.into_iter().chain(gained).collect();
     let is_unchanged = added.is_empty() && history.is_none() && delivery_count.is_none();
-    if let Some(bytes) = bytes.filter(|_| is_unchanged) {
+    if let Some(bytes) = bytes
+        && is_unchanged
+    {
         return Cow::Borrowed(bytes);
     }
+
+    // As in RabbitMQ, a dead letter loses its expiration.
     if history.is_some() {
         properties.0[EXPIRATION] = None;
     }
@@ -269,13 +306,15 @@ fn render_properties<'a>(
         let count = AMQPValue::LongLongInt(omitted);
         table.extend(properties::encode_field(OMITTED_HEADERS, &count).unwrap_or_default());
     }
+
     table.extend(fitting.into_iter().flat_map(|(_, field)| field));
     let mut changed = Properties(properties.0);
     changed.0[HEADERS] = Some(table.as_slice()).filter(|table| !table.is_empty());
     Cow::Owned(changed.encode())
 }
 
-/// Encodes the published headers of a message, with those that RabbitMQ adds.
+/// Encodes the published AMQP headers `fields` of a message as a field table, together with those
+/// that RabbitMQ adds for its `history` and `delivery_count`.
 fn encode_published(
     record: &Record,
     fields: &[Field<'_>],
@@ -297,8 +336,8 @@ fn encode_published(
     table
 }
 
-/// Encodes the headers that fit into `space` bytes, each with its name. Also returns the number of the
-/// others, which includes those whose name is too long or repeated.
+/// Encodes as many of `headers` as fit into `space` bytes, and returns each with its name. Also
+/// returns how many it has omitted, which includes those whose name is too long or repeated.
 fn encode_added<'a>(
     headers: &[(&'a str, AMQPValue)],
     mut space: usize,
@@ -319,6 +358,8 @@ fn encode_added<'a>(
     (fitting, omitted)
 }
 
+/// Whether AMQP clients see a record header, which they do unless it is metadata of the broker or
+/// of a protocol.
 fn is_visible(header: &Header) -> bool {
     !header.is_protocol_metadata() && !header.is_reserved() && !header.is_control(TTL_HEADER)
 }

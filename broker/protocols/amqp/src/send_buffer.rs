@@ -19,26 +19,30 @@ use crate::{frame, limits};
 #[derive(Clone, Default)]
 pub(crate) struct SendBuffer(watch::Sender<Unsent>);
 
+/// The frames that wait for the next write, and the settings of the writer.
 #[derive(Default)]
 struct Unsent {
     bytes: Vec<u8>,
     /// The number of `bytes` that belong to deliveries, which `permits` account for.
     delivery_bytes: usize,
+    /// The memory permits of the deliveries in `bytes`, which are released once those are written.
     permits: Vec<MemoryPermit>,
-    /// The idle time after which a heartbeat is sent.
+    /// The idle time after which a heartbeat is sent; `None` sends none.
     heartbeat: Option<Duration>,
-    /// Whether no further frame will be sent.
+    /// Whether the buffer accepts no further frames.
     is_closed: bool,
 }
 
 impl SendBuffer {
+    /// Adds the frame of a `method` on `channel`.
     pub(crate) fn method(&self, channel: u16, method: AMQPClass) {
         let mut frames = Vec::new();
         frame::put_method(&mut frames, channel, method);
         self.push(frames, None);
     }
 
-    /// Adds whole frames. Deliveries come with a permit, which is held until they are sent.
+    /// Adds whole encoded `frames`, unless the buffer is closed. Deliveries come with a memory
+    /// `permit`, which is held until they are sent.
     pub(crate) fn push(&self, frames: Vec<u8>, permit: Option<MemoryPermit>) {
         if frames.is_empty() {
             return;
@@ -87,12 +91,15 @@ impl SendBuffer {
             .await;
     }
 
+    /// Waits until `is_ready` returns true for the buffer's state.
     async fn wait(&self, is_ready: impl FnMut(&Unsent) -> bool) {
         // This cannot fail, because `self` is a sender of the watch channel.
         let _ = self.0.subscribe().wait_for(is_ready).await;
     }
 
-    /// Writes frames and heartbeats until the buffer is closed. A write error closes the buffer.
+    /// Writes the buffered frames and heartbeats to `writer` until the buffer is closed and empty.
+    /// A write error closes the buffer. The write also fails if the client stops reading while
+    /// others wait for `memory`.
     pub(crate) async fn write_to(
         &self,
         mut writer: impl AsyncWrite + Unpin,
@@ -104,12 +111,14 @@ impl SendBuffer {
             if timeout(heartbeat.unwrap_or(Duration::MAX), ready).await.is_err() {
                 self.push(frame::HEARTBEAT.to_vec(), None);
             }
+
             let mut taken = Unsent::default();
             self.0.send_modify(|unsent| {
                 taken.heartbeat = unsent.heartbeat;
                 taken.is_closed = unsent.is_closed;
                 std::mem::swap(unsent, &mut taken);
             });
+
             tcp::send(&mut writer, &taken.bytes, memory, || !self.is_closed())
                 .await
                 .inspect_err(|_| self.close())?;

@@ -2,7 +2,8 @@
 
 use amq_protocol::types::ShortString;
 
-/// The closest short string that can be sent: at most 255 bytes, without NUL.
+/// Converts `text` to a short string that can be sent: replaces each NUL with a space, and
+/// truncates the result to 255 bytes.
 pub(crate) fn short(text: &str) -> ShortString {
     ShortString::truncated(text.replace('\0', " "))
 }

@@ -1,4 +1,5 @@
-//! The delivery tags of a channel, their deadlines, and its global prefetch. Pure.
+//! Tracks the unacknowledged deliveries of a channel: their delivery tags, their deadlines under
+//! `x-consumer-timeout`, and the channel's global prefetch count. This module performs no IO.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,16 +9,28 @@ use tokio::time::Instant;
 
 use crate::error::{Code, Result};
 
-/// The unacknowledged deliveries of a channel.
+/// An unacknowledged delivery.
+#[derive(Clone)]
+struct Entry<T> {
+    delivery: T,
+    /// Whether the delivery counts toward the global prefetch count. One from `basic.get` does not.
+    is_counted: bool,
+    /// When the delivery must be settled; `None` without a consumer timeout.
+    deadline: Option<Instant>,
+}
+
+/// The unacknowledged deliveries of a channel. `T` is what is needed to settle one.
 pub(crate) struct UnackedDeliveries<T> {
+    /// The most recently assigned delivery tag, or 0 before the first.
     last_tag: u64,
-    /// The deliveries by tag, each with whether it counts toward `prefetch`, and its deadline.
-    deliveries: ChunkMap<u64, (T, bool, Option<Instant>)>,
+    /// The deliveries by tag.
+    deliveries: ChunkMap<u64, Entry<T>>,
     /// The timeouts of the deliveries that have one, by deadline and tag.
     timeouts: BTreeMap<(Instant, u64), Duration>,
     /// The number of deliveries that count toward `prefetch`.
     counted: usize,
-    /// The limit for all consumers together; 0 for none.
+    /// The channel's global prefetch count, which limits the deliveries of all its consumers
+    /// together; 0 for no limit.
     pub(crate) prefetch: u16,
 }
 
@@ -43,23 +56,26 @@ impl<T: Clone> UnackedDeliveries<T> {
         self.last_tag
     }
 
-    /// Assigns a tag to a delivery, and keeps it until it is settled.
+    /// Assigns a tag to `delivery`, and keeps it until it is settled. `is_counted` is whether it
+    /// counts toward the global prefetch count.
     pub(crate) fn add(&mut self, delivery: T, is_counted: bool) -> u64 {
         let tag = self.next_tag();
         self.counted += usize::from(is_counted);
-        self.deliveries.insert(tag, (delivery, is_counted, None));
+        self.deliveries.insert(tag, Entry { delivery, is_counted, deadline: None });
         tag
     }
 
-    /// Gives a new delivery a deadline, which is `timeout` after it was sent.
+    /// Sets the `deadline` of the delivery `tag`, which must not have one in `timeouts`. `timeout`
+    /// is the consumer timeout that the deadline derives from.
     pub(crate) fn set_deadline(&mut self, tag: u64, deadline: Instant, timeout: Duration) {
-        if let Some((_, (_, _, own))) = self.deliveries.get_mut(&tag) {
-            *own = Some(deadline);
+        if let Some((_, entry)) = self.deliveries.get_mut(&tag) {
+            entry.deadline = Some(deadline);
             self.timeouts.insert((deadline, tag), timeout);
         }
     }
 
-    /// Postpones each deadline by the part of a stall that followed its delivery. The stall has ended at `now`.
+    /// Postpones each deadline by the part of a `stall` that followed its delivery. A stall is a
+    /// time in which the broker has not read the connection, and this one has ended at `now`.
     pub(crate) fn postpone_deadlines(&mut self, stall: Duration, now: Instant) {
         for ((deadline, tag), timeout) in std::mem::take(&mut self.timeouts) {
             let postponed = (deadline + stall).min(now + timeout);
@@ -67,18 +83,20 @@ impl<T: Clone> UnackedDeliveries<T> {
         }
     }
 
-    /// The earliest deadline, and its timeout.
+    /// Returns the earliest deadline of any delivery, and the consumer timeout that it derives
+    /// from.
     pub(crate) fn next_deadline(&self) -> Option<(Instant, Duration)> {
         self.timeouts.first_key_value().map(|((deadline, _), timeout)| (*deadline, *timeout))
     }
 
-    /// Removes the oldest deliveries, at most `max`.
+    /// Removes and returns up to `max` deliveries, oldest first.
     pub(crate) fn take_oldest(&mut self, max: usize) -> Vec<T> {
         std::iter::from_fn(|| self.take(*self.deliveries.first_key()?)).take(max).collect()
     }
 
+    /// Removes and returns the delivery `tag`, if it is unacknowledged.
     fn take(&mut self, tag: u64) -> Option<T> {
-        let (delivery, is_counted, deadline) = self.deliveries.remove(&tag)?;
+        let Entry { delivery, is_counted, deadline } = self.deliveries.remove(&tag)?;
         self.counted -= usize::from(is_counted);
         if let Some(deadline) = deadline {
             self.timeouts.remove(&(deadline, tag));
@@ -86,13 +104,14 @@ impl<T: Clone> UnackedDeliveries<T> {
         Some(delivery)
     }
 
-    /// Passes the delivery with this tag to `settle`, and with `multiple` all earlier ones before it. Tag 0
-    /// with `multiple` means all.
+    /// Removes the delivery `tag` and passes it to `settle`. With `multiple`, first does so for all
+    /// earlier ones, and tag 0 means all deliveries. Fails if the tag is unknown.
     pub(crate) fn remove(&mut self, tag: u64, multiple: bool, settle: impl FnMut(T)) -> Result<()> {
         let is_all = multiple && tag == 0;
         if !is_all && self.deliveries.get(&tag).is_none() {
             return Err(Code::PreconditionFailed.error(format!("unknown delivery tag {tag}")));
         }
+
         let range = if is_all {
             0..=u64::MAX
         } else if multiple {

@@ -9,7 +9,7 @@ use logmill_wire::ErrorCode;
 use tokio::sync::watch;
 
 use super::{Channel, Connection, open_channel};
-use crate::consumer::{Consumer, Control};
+use crate::consumer::{Consumer, Control, DeliveryOptions};
 use crate::error::{Code, Result};
 use crate::frame::check_name;
 use crate::message::DIRECT_REPLY_TO;
@@ -19,12 +19,22 @@ use crate::{arguments, limits};
 
 /// A connection's handle on a running consumer.
 pub(super) struct Subscription {
+    /// Changes the consumer's prefetch count or cancels it. Closes once the consumer has stopped.
     control: watch::Sender<Control>,
     session: Arc<QueueSession>,
 }
 
+/// How the task of a consumer has ended.
+pub(super) struct ConsumerExit {
+    channel: u16,
+    tag: ShortString,
+    /// `Ok` if the consumer was canceled, or its queue was deleted.
+    result: Result<()>,
+}
+
 impl Channel {
-    /// Returns once the consumer delivers nothing more. Its deliveries can still be settled.
+    /// Cancels the consumer `tag`, if there is one, and returns once it delivers nothing more. Its deliveries can still be
+    /// settled.
     pub(super) async fn cancel(&mut self, tag: &ShortString) {
         if let Some(subscription) = self.unsubscribe(tag) {
             subscription.control.send_modify(|control| control.is_canceled = true);
@@ -33,13 +43,15 @@ impl Channel {
         }
     }
 
+    /// Removes the consumer `tag` from the channel's tables, without stopping it.
     fn unsubscribe(&mut self, tag: &ShortString) -> Option<Subscription> {
         self.replies.take_if(|(consumer, _)| *consumer == *tag);
         self.subscriptions.remove(tag)
     }
 
-    /// As in RabbitMQ, a global prefetch count is shared by the channel's consumers, and a per-consumer count
-    /// applies to consumers that start later. With `adjusts_consumers`, it also applies to running consumers.
+    /// Applies `basic.qos`. As in RabbitMQ, a global prefetch count is shared by the channel's
+    /// consumers, and a per-consumer count applies to consumers that start later. With
+    /// `adjusts_consumers`, the latter also applies to running consumers.
     pub(super) fn set_prefetch(&mut self, qos: &basic::Qos, adjusts_consumers: bool) {
         if qos.global {
             self.sender.unacked.send_modify(|unacked| unacked.prefetch = qos.prefetch_count);
@@ -59,7 +71,8 @@ impl Channel {
 }
 
 impl Connection {
-    /// Starts a consumer. This sends `consume-ok` itself, because that must precede the first delivery.
+    /// Handles `basic.consume`, which starts a consumer. This sends `consume-ok` itself, because
+    /// that must precede the first delivery.
     pub(super) async fn consume(&mut self, number: u16, consume: &basic::Consume) -> Result<()> {
         check_name("a consumer tag", consume.consumer_tag.as_str())?;
         let timeout = arguments::consumer_timeout(&consume.arguments)?;
@@ -67,6 +80,7 @@ impl Connection {
         if self.channels.values().map(|channel| channel.subscriptions.len()).sum::<usize>() >= max {
             return Err(Code::NotAllowed.error(format!("a connection may have {max} consumers")));
         }
+
         let channel = open_channel(&mut self.channels, number)?;
         let tag = match consume.consumer_tag.as_str() {
             "" => short(&unique_name("amq.ctag-")?),
@@ -75,6 +89,7 @@ impl Connection {
         if channel.subscriptions.contains_key(&tag) {
             return Err(Code::NotAllowed.error(format!("attempt to reuse consumer tag '{tag}'")));
         }
+
         let mut queue = channel.queue_name(&consume.queue)?;
         if queue == DIRECT_REPLY_TO {
             if !consume.no_ack {
@@ -86,12 +101,17 @@ impl Connection {
             queue = self.host.create_reply_queue().await?;
             channel.replies = Some((tag.clone(), queue.clone()));
         }
-        let (is_quorum, position, timeout) = {
-            let state = self.host.queue(&queue).await?;
-            let annotations = &state.settings.annotations;
-            let timeout = timeout.or_else(|| arguments::queue_consumer_timeout(annotations));
-            (is_quorum(&state), requeue_position(&state), timeout)
+
+        let state = self.host.queue(&queue).await?;
+        let options = DeliveryOptions {
+            no_ack: consume.no_ack,
+            is_quorum: is_quorum(&state),
+            timeout: timeout
+                .or_else(|| arguments::queue_consumer_timeout(&state.settings.annotations)),
         };
+        let position = requeue_position(&state);
+        drop(state);
+
         let role = if consume.exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
         let session = Arc::new(self.host.open_session(&queue, role).await?);
         session.set_retry_position(position);
@@ -101,14 +121,13 @@ impl Connection {
             let ok = basic::AMQPMethod::ConsumeOk(basic::ConsumeOk { consumer_tag: tag.clone() });
             self.send_buffer.method(number, AMQPClass::Basic(ok));
         }
+
         let (control_sender, control) =
             watch::channel(Control { prefetch: channel.prefetch, is_canceled: false });
         let subscription = Subscription { control: control_sender, session: Arc::clone(&session) };
         channel.subscriptions.insert(tag.clone(), subscription);
-        let no_ack = consume.no_ack;
         let sender = channel.sender.clone();
-        let mut consumer =
-            Consumer { tag: tag.clone(), no_ack, is_quorum, timeout, session, sender, control };
+        let mut consumer = Consumer { tag: tag.clone(), options, session, sender, control };
         self.consumers.spawn(async move {
             let result = Box::pin(consumer.run()).await;
             // Logged here, because the connection ignores the result of a canceled consumer. A forced close
@@ -120,11 +139,12 @@ impl Connection {
                 tracing::warn!(%queue, %error, "an AMQP consumer failed");
             }
             drop(consumer);
-            (number, tag, result)
+            ConsumerExit { channel: number, tag, result }
         });
         Ok(())
     }
 
+    /// Cancels all consumers of the channel `number`, and waits until they have stopped.
     pub(super) async fn cancel_all(&mut self, number: u16) {
         let Some(channel) = self.channels.get_mut(&number) else { return };
         let tags: Vec<ShortString> = channel.subscriptions.keys().cloned().collect();
@@ -133,22 +153,20 @@ impl Connection {
         }
     }
 
-    /// Notifies the client of a consumer that has exited without being canceled.
-    pub(super) fn handle_consumer_exit(
-        &mut self,
-        number: u16,
-        tag: &ShortString,
-        result: Result<()>,
-    ) {
+    /// Handles the end of a consumer's task. Unless the client has canceled the consumer, this reports its end to the
+    /// client, with `basic.cancel` or by closing its channel.
+    pub(super) fn handle_consumer_exit(&mut self, exit: ConsumerExit) {
+        let ConsumerExit { channel: number, tag, result } = exit;
         let Some(channel) = self.channels.get_mut(&number) else { return };
         // The tag may belong to a later consumer by now.
-        if !channel.subscriptions.get(tag).is_some_and(|found| found.control.is_closed()) {
+        if !channel.subscriptions.get(&tag).is_some_and(|found| found.control.is_closed()) {
             return;
         }
-        channel.unsubscribe(tag);
+
+        channel.unsubscribe(&tag);
         match result {
             Ok(()) if self.negotiated.accepts_cancel => {
-                let cancel = basic::Cancel { consumer_tag: tag.clone(), nowait: true };
+                let cancel = basic::Cancel { consumer_tag: tag, nowait: true };
                 self.send_buffer
                     .method(number, AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel)));
             }
@@ -157,10 +175,12 @@ impl Connection {
         }
     }
 
-    /// Sends the next message of a queue, and returns false if there is none.
+    /// Handles `basic.get`: sends the queue's next message with `get-ok`. Returns `false`, and
+    /// sends nothing, if the queue has none.
     pub(super) async fn get(&mut self, number: u16, get: &basic::Get) -> Result<bool> {
         let channel = open_channel(&mut self.channels, number)?;
         let queue = channel.queue_name(&get.queue)?;
+
         // Messages that share a session can be settled in one commit.
         let last = channel.fetching.take().filter(|(name, _)| *name == queue);
         let mut reused = None;
@@ -171,6 +191,7 @@ impl Connection {
                 polled => reused = Some((polled?, session)),
             }
         }
+
         let (polled, session) = if let Some(reused) = reused {
             reused
         } else {
@@ -179,15 +200,16 @@ impl Connection {
         };
         channel.fetching = Some((queue.clone(), Arc::downgrade(&session)));
         let Some(fetched) = polled.records.first() else { return Ok(false) };
+
         let state = self.host.queue(&queue).await?;
         session.set_retry_position(requeue_position(&state));
-        let is_quorum = is_quorum(&state);
-        let timeout = arguments::queue_consumer_timeout(&state.settings.annotations);
+        let options = DeliveryOptions {
+            no_ack: get.no_ack,
+            is_quorum: is_quorum(&state),
+            timeout: arguments::queue_consumer_timeout(&state.settings.annotations),
+        };
         let remaining = saturate(state.ready);
-        channel
-            .sender
-            .send_fetched(session, fetched, get.no_ack, is_quorum, timeout, remaining)
-            .await?;
+        channel.sender.send_fetched(session, fetched, options, remaining).await?;
         Ok(true)
     }
 }

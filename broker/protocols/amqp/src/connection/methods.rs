@@ -1,4 +1,4 @@
-//! The synchronous methods of an open channel.
+//! The synchronous methods of an open channel: all except publishing and settling messages.
 
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, exchange, queue};
 use amq_protocol::types::ShortString;
@@ -10,6 +10,7 @@ use crate::error::{Code, Error, Result};
 use crate::short_string::short;
 use crate::topology::{Route, Target, saturate};
 
+/// Returns the error for a method that a client must not send on a channel.
 fn unexpected() -> Error {
     Code::CommandInvalid.error("a client cannot send this method on a channel")
 }
@@ -36,7 +37,8 @@ fn strip_line_breaks(method: &mut AMQPClass) {
 }
 
 impl Channel {
-    /// Resolves the empty name to the queue that was declared last.
+    /// Returns the queue `name`, or for the empty name the queue that was declared last on this
+    /// channel.
     pub(super) fn queue_name(&self, name: &ShortString) -> Result<String> {
         match name.as_str() {
             "" => {
@@ -49,7 +51,8 @@ impl Channel {
 }
 
 impl Connection {
-    /// Runs a method, and returns its response unless it has none or was sent.
+    /// Runs a synchronous `method` on the channel `number`. Returns the response to send, or `None`
+    /// if the method has none or has sent it itself.
     pub(super) async fn call(
         &mut self,
         number: u16,
@@ -90,6 +93,7 @@ impl Connection {
         })
     }
 
+    /// Runs a method of the class `basic`, like [`call`](Self::call).
     async fn call_basic(
         &mut self,
         number: u16,
@@ -114,7 +118,8 @@ impl Connection {
             // Some clients respond to the broker's `basic.cancel`.
             M::CancelOk(_) => None,
             M::Get(get) => {
-                (!self.get(number, &get).await?).then_some(M::GetEmpty(basic::GetEmpty {}))
+                let has_sent = self.get(number, &get).await?;
+                if has_sent { None } else { Some(M::GetEmpty(basic::GetEmpty {})) }
             }
             M::Recover(recover) => {
                 self.recover(number, recover.requeue)?;
@@ -128,6 +133,7 @@ impl Connection {
         })
     }
 
+    /// Handles `basic.recover`, which requeues all unacknowledged messages of the channel `number`.
     fn recover(&mut self, number: u16, requeue: bool) -> Result<()> {
         if !requeue {
             return Err(Error::unsupported("basic.recover with requeue=false"));
@@ -135,6 +141,8 @@ impl Connection {
         self.settle(number, 0, true, &nack_disposition(true))
     }
 
+    /// Runs a method of the class `queue`, and returns its response unless the client has set
+    /// `nowait`.
     async fn call_queue(
         &mut self,
         number: u16,
@@ -150,9 +158,9 @@ impl Connection {
                 } else {
                     channel.queue_name(&declare.queue)?
                 };
-                let (ready, consumers) = host.declare_queue(&name, &declare).await?;
-                let message_count = saturate(ready);
-                let consumer_count = saturate(consumers);
+                let counts = host.declare_queue(&name, &declare).await?;
+                let message_count = saturate(counts.ready);
+                let consumer_count = saturate(counts.consumers);
                 let ok = queue::DeclareOk { queue: short(&name), message_count, consumer_count };
                 channel.last_queue = Some(name);
                 (declare.nowait, M::DeclareOk(ok))
@@ -195,6 +203,8 @@ impl Connection {
         Ok((!nowait).then_some(reply))
     }
 
+    /// Runs a method of the class `exchange`, and returns its response unless the client has set
+    /// `nowait`.
     async fn call_exchange(
         &mut self,
         method: exchange::AMQPMethod,
@@ -230,7 +240,8 @@ impl Connection {
     }
 }
 
-/// If both the queue and the key of a binding are empty, the key is the queue's `resolved` name.
+/// Returns the routing key of a queue binding. That is `key`, unless both it and `queue` are empty,
+/// in which case it is the queue's `resolved` name.
 fn binding_key<'a>(queue: &ShortString, key: &'a ShortString, resolved: &'a str) -> &'a str {
     if queue.is_empty() && key.is_empty() { resolved } else { key.as_str() }
 }

@@ -1,16 +1,25 @@
-//! Assembles messages, produces them in batches, and confirms or returns them.
+//! Assembles published messages from their frames, produces them in batches, and confirms or
+//! returns them.
 //!
-//! Batches are confirmed in publishing order, after each of their messages has an [`Outcome`]. So a confirm
-//! with `multiple` covers only messages that are durable, or for which a `basic.nack` was already sent.
+//! A *batch* is all messages that have arrived together. Its messages are divided into *groups*,
+//! each of which is one commit to one *address*: an exchange, or one queue behind the default
+//! exchange. An address is *direct* if its messages reach exactly one topic.
+//!
+//! Batches are confirmed in publishing order, after each of their messages has an [`Outcome`]. So a
+//! confirm with `multiple` covers only messages that are durable, or for which a `basic.nack` was
+//! already sent.
 //!
 //! Two rules keep the order of messages in each queue:
 //!
-//! - [`Batch::push`] adds a message to an earlier commit only if it then overtakes no message with which it may
-//!   share a queue. Both are then direct, so a binding or router that is created while they wait does not change that.
-//! - The service rejects a commit only when it is submitted, never while it is in flight. A rejected commit is
-//!   retried or bisected before the next one is submitted, so no later message overtakes it.
+//! - [`Batch::push`] adds a message to an earlier group only if it then overtakes no message with
+//!   which it may share a queue. Both are then direct, so a binding or router that is created while
+//!   they wait does not change that.
+//! - The service rejects a commit only when it is submitted, never while it is in flight. A
+//!   rejected commit is retried or bisected before the next one is submitted, so no later message
+//!   overtakes it.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -32,19 +41,23 @@ use crate::topology::Destination;
 
 /// The class ID and method ID of `basic.publish`.
 pub(super) const PUBLISH: (u16, u16) = (60, 40);
+/// The reply code of a `basic.return` for a mandatory message that no queue has received.
 const NO_ROUTE: u16 = 312;
-/// The memory of a buffered message besides its bytes.
+/// The estimated memory of a buffered message in addition to its encoded size, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 
 /// A message whose frames are arriving.
 pub(super) struct Incoming {
     publish: basic::Publish,
-    /// The size of its body and its properties, once its header has arrived.
+    /// The announced size of the body in bytes, and the encoded properties. `None` until the
+    /// content header has arrived.
     header: Option<(usize, Bytes)>,
+    /// The part of the body that has arrived.
     body: Vec<u8>,
 }
 
 impl Incoming {
+    /// The size of the properties and of the body that have arrived so far, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.header.as_ref().map_or(0, |(_, properties)| properties.len()) + self.body.len()
     }
@@ -54,43 +67,58 @@ impl Incoming {
 #[derive(Default)]
 pub(super) struct Batch {
     messages: Vec<Publication>,
+    /// The commits to make, in order.
     groups: Vec<Group>,
-    /// Each address is resolved and authorized once per batch.
+    /// The distinct addresses of the messages, so that each is resolved and authorized once per
+    /// batch.
     addresses: Vec<Address>,
+    /// The estimated memory of all records, in bytes.
     bytes: usize,
 }
 
+/// Where messages are published to: an exchange, or one queue behind the default exchange.
 struct Address {
+    /// The name of the exchange, which is empty for the default one.
     exchange: String,
-    /// The routing key if the exchange is the default one, or else empty.
+    /// For the default exchange, the routing key, which names a queue. Empty for any other
+    /// exchange.
     queue: String,
+    /// The topic to produce to; `None` if messages to this address are unroutable.
     destination: Option<Destination>,
-    /// The only topic that messages to this address reach; None for an exchange, or if there may be others. It is
-    /// determined after all messages of the batch have arrived, since the socket is not read while they are buffered.
+    /// The only topic that messages to this address reach; `None` for a named exchange, or if they
+    /// may reach others too. It is determined after all messages of the batch have arrived, since
+    /// the socket is not read while they are buffered.
     sole_topic: Option<TopicName>,
 }
 
+/// What is needed to confirm or return one published message.
 struct Publication {
     channel: u16,
     /// The publish sequence number, if the channel is in confirm mode.
     tag: Option<u64>,
-    /// A copy for `basic.return`, if the message is mandatory.
+    /// A copy of the message for `basic.return`; `None` unless it is mandatory.
     returnable: Option<Record>,
-    /// Whether it was rejected for its size. As in RabbitMQ, that closes its channel in any mode.
+    /// Whether the message was rejected for its size. As in RabbitMQ, that closes its channel even
+    /// in confirm mode.
     is_too_large: bool,
     outcome: Outcome,
 }
 
+/// What has become of a published message.
 enum Outcome {
+    /// At least one topic has stored the message.
     Stored,
+    /// No queue has received the message. Each message starts with this outcome.
     Unroutable,
-    /// A full queue has rejected it. As in RabbitMQ, only a `basic.nack` reports that.
+    /// A full queue has rejected the message. As in RabbitMQ, only a `basic.nack` reports that.
     Overflowed,
+    /// The message's commit has failed with this error.
     Rejected(Error),
 }
 
 impl Outcome {
-    /// Adds the result for one of a message's addresses. A failure of any counts.
+    /// Merges in the result for one of a message's addresses, where it was record number `index` of
+    /// the commit that was `stored`. A failure for any address takes precedence.
     fn add(&mut self, stored: &Stored, index: usize) {
         match self {
             Self::Stored | Self::Unroutable if stored.has_overflowed(index) => {
@@ -102,24 +130,25 @@ impl Outcome {
     }
 }
 
-/// The records of one commit.
+/// The records of a batch that go to one address in one commit.
 struct Group {
-    /// The index of its address.
+    /// The index of the group's address in [`Batch::addresses`].
     address: usize,
     destination: Destination,
-    /// Whether its address has a sole topic.
+    /// Whether the group's records reach only one topic, as in [`Address::sole_topic`].
     is_direct: bool,
     records: Vec<Record>,
-    /// The index of each record's message.
+    /// For each record, the index of its message in [`Batch::messages`].
     messages: Vec<usize>,
 }
 
-/// A batch that is being made durable.
+/// A future that completes when all commits of a submitted batch have.
 pub(super) type PendingBatch = Pin<Box<dyn Future<Output = CompletedBatch> + Send>>;
 
-/// A batch whose commits have completed.
+/// A batch whose commits have completed, and whose messages can now be confirmed.
 pub(super) struct CompletedBatch {
     messages: Vec<Publication>,
+    /// Each submitted group, with the result of its commit.
     results: Vec<(Group, Result<Stored, Fault>)>,
     _memory: MemoryPermit,
 }
@@ -129,16 +158,20 @@ impl Batch {
         self.messages.is_empty()
     }
 
+    /// Whether the batch should be submitted without waiting for more messages.
     pub(super) fn is_full(&self) -> bool {
         self.bytes >= limits::BUFFERED_BYTES_MAX
             || self.addresses.len() >= limits::BUFFERED_DESTINATIONS_MAX
             || self.groups.len() >= limits::BUFFERED_DESTINATIONS_MAX
     }
 
-    /// Adds the record of the message at `index` for one of its addresses.
+    /// Adds the `record` of the message at `index` to the latest group for its `address` that it
+    /// may join, or else to a new group. Does nothing more than count its size if the address is
+    /// unroutable.
     fn push(&mut self, address: usize, record: Record, index: usize) {
         self.bytes += BatchBuilder::encoded_bytes(&record) + MESSAGE_OVERHEAD_BYTES;
         let Some(destination) = &self.addresses[address].destination else { return };
+
         // A message may overtake only those with which it cannot share a queue.
         let sole_topic = |address: usize| self.addresses[address].sole_topic.as_ref();
         let may_overtake = |other: usize| {
@@ -162,10 +195,9 @@ impl Batch {
 }
 
 impl Group {
-    /// Submits the records from `start` to `end`.
-    async fn submit(&self, (start, end): (usize, usize)) -> Result<Storing, Fault> {
-        let mut batches =
-            Batches::new(&self.records[start..end], None, self.destination.partitions)?;
+    /// Submits the records in `part` as one commit, and returns the future of its result.
+    async fn submit(&self, part: Range<usize>) -> Result<Storing, Fault> {
+        let mut batches = Batches::new(&self.records[part], None, self.destination.partitions)?;
         batches.skip_full_queues();
         if self.is_direct {
             batches.set_direct();
@@ -173,7 +205,8 @@ impl Group {
         self.destination.writer.write(batches, WriteOrder::Strict).await
     }
 
-    async fn store(&self, part: (usize, usize)) -> Result<Stored, Fault> {
+    /// Commits the records in `part`, and waits until they are durable.
+    async fn store(&self, part: Range<usize>) -> Result<Stored, Fault> {
         self.submit(part).await?.await
     }
 }
@@ -181,7 +214,7 @@ impl Group {
 /// What to do after a commit has failed.
 #[derive(Debug, PartialEq, Eq)]
 enum Recovery {
-    /// The destination was deleted meanwhile.
+    /// Treat the messages as unroutable, since their destination was deleted in the meantime.
     Unroutable,
     /// Send `connection.blocked`, and retry until the commit succeeds.
     Block,
@@ -193,13 +226,15 @@ enum Recovery {
     Reject,
 }
 
-/// The delay before another attempt. It grows, since each attempt encodes the messages again, and thousands
-/// of connections may be blocked.
+/// Returns the delay before another attempt at a commit that has `waited` so far. It grows, since
+/// each attempt encodes the messages again, and thousands of connections may be blocked.
 fn retry_delay(waited: Duration) -> Duration {
     (waited / 2).clamp(limits::RETRY_INTERVAL, limits::RETRY_INTERVAL_MAX)
 }
 
-/// `can_nack` is whether all of the `messages` are in confirm mode.
+/// Decides what to do after a commit of this many `messages` has failed with `fault`. `can_nack` is
+/// whether all of them are in confirm mode, and `is_overdue` is whether the time for retries has
+/// run out.
 fn choose_recovery(fault: &Fault, messages: usize, can_nack: bool, is_overdue: bool) -> Recovery {
     match fault.code {
         _ if !fault.no_side_effects || Code::from_fault(fault) == Code::ConnectionForced => {
@@ -219,6 +254,7 @@ fn choose_recovery(fault: &Fault, messages: usize, can_nack: bool, is_overdue: b
 }
 
 impl Connection {
+    /// Handles `basic.publish`. The message's content follows in further frames.
     pub(super) fn begin_publish(&mut self, number: u16, publish: basic::Publish) -> Result<()> {
         if publish.immediate {
             // Clients compare this text with RabbitMQ's.
@@ -229,6 +265,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Handles the content header of the message that is arriving on the channel `number`.
     pub(super) fn receive_header(
         &mut self,
         number: u16,
@@ -246,6 +283,8 @@ impl Connection {
         self.receive_body(number, &[])
     }
 
+    /// Appends `bytes` to the body of the message that is arriving on the channel `number`. Buffers
+    /// the message once it is complete.
     pub(super) fn receive_body(&mut self, number: u16, bytes: &[u8]) -> Result<()> {
         let channel = open_channel(&mut self.channels, number)?;
         let Some(Incoming { header: Some((size, _)), body, .. }) = &mut channel.incoming else {
@@ -254,11 +293,13 @@ impl Connection {
         if body.len() + bytes.len() > *size {
             return Err(Code::BadFrame.error("a body is longer than its header announced"));
         }
+
         body.extend_from_slice(bytes);
         self.incomplete_bytes += bytes.len();
         if body.len() < *size {
             return Ok(());
         }
+
         let Some(incoming) = channel.incoming.take() else { return Ok(()) };
         self.incomplete_bytes -= incoming.bytes();
         self.buffer(number, incoming)
@@ -278,6 +319,7 @@ impl Connection {
         let properties = header.map(|(_, properties)| properties).unwrap_or_default();
         let message = Message { exchange, routing_key, properties, body: body.into() };
         let record = message.into_record(&publisher)?;
+
         channel.published = channel.published.map(|count| count + 1);
         let publication = Publication {
             channel: number,
@@ -286,12 +328,17 @@ impl Connection {
             is_too_large: false,
             outcome: Outcome::Unroutable,
         };
-        let address = self.address(exchange, if exchange.is_empty() { routing_key } else { "" })?;
-        // Any other exchange finds the queues of all keys with its bindings.
+
+        let queue = if exchange.is_empty() { routing_key } else { "" };
+        let address = self.address(exchange, queue)?;
+        // Behind the default exchange, each key in `CC` or `BCC` names another queue. Any other exchange finds the queues
+        // of all keys with its bindings.
         let mut further = BTreeSet::new();
-        for key in message::further_keys(&record).filter(|_| exchange.is_empty()) {
-            if let Ok(queue) = str::from_utf8(key) {
-                further.insert(self.address(exchange, queue)?);
+        if exchange.is_empty() {
+            for key in message::further_keys(&record) {
+                if let Ok(queue) = str::from_utf8(key) {
+                    further.insert(self.address(exchange, queue)?);
+                }
             }
         }
         further.remove(&address);
@@ -303,6 +350,7 @@ impl Connection {
                 )));
             }
         }
+
         let index = self.batch.messages.len();
         self.batch.messages.push(publication);
         for address in further {
@@ -312,7 +360,8 @@ impl Connection {
         Ok(())
     }
 
-    /// The index of an address in the batch.
+    /// Returns the index of an [`Address`] in the batch, and first resolves and adds it if it is
+    /// new. Fails if the exchange is missing or the client may not publish there.
     fn address(&mut self, exchange: &str, queue: &str) -> Result<usize> {
         let addresses = &mut self.batch.addresses;
         let known =
@@ -320,15 +369,23 @@ impl Connection {
         if let Some(known) = known {
             return Ok(known);
         }
+
         let destination = self.host.destination(exchange, queue)?;
-        let direct = destination.as_ref().filter(|_| exchange.is_empty());
-        let sole_topic = direct.and_then(|direct| direct.writer.sole_destination());
-        let (exchange, queue) = (exchange.to_owned(), queue.to_owned());
-        addresses.push(Address { exchange, queue, destination, sole_topic });
+        let sole_topic = match &destination {
+            Some(destination) if exchange.is_empty() => destination.writer.sole_destination(),
+            _ => None,
+        };
+        addresses.push(Address {
+            exchange: exchange.to_owned(),
+            queue: queue.to_owned(),
+            destination,
+            sole_topic,
+        });
         Ok(addresses.len() - 1)
     }
 
-    /// Waits for the memory of the incomplete messages.
+    /// Adjusts the memory that is reserved for the messages whose frames are still arriving, and
+    /// waits for it if necessary. Fails if they exceed the connection's limit.
     pub(super) async fn charge_incomplete(&mut self) -> Result<()> {
         let bytes = self.incomplete_bytes;
         if bytes > limits::INCOMPLETE_BYTES_MAX {
@@ -338,6 +395,7 @@ impl Connection {
         if bytes == 0 {
             return Ok(());
         }
+
         let mut memory = held.unwrap_or_else(|| self.caller.identity().requests().permit());
         memory.shrink(bytes);
         // Declaring one more byte as missing lets the budget evict the permit.
@@ -361,6 +419,7 @@ impl Connection {
         {
             self.confirm_batch(completed).await;
         }
+
         // Twice the size, because the records are kept besides their encoding in case the commit must be
         // retried.
         let mut memory = self.caller.identity().requests().permit();
@@ -368,9 +427,10 @@ impl Connection {
             self.confirm_pending().await;
             memory.grow(2 * bytes, 0).await;
         }
+
         let mut storing = Vec::with_capacity(groups.len());
         for group in groups {
-            match group.submit((0, group.records.len())).await {
+            match group.submit(0..group.records.len()).await {
                 Ok(durable) => storing.push((group, durable)),
                 Err(fault) => {
                     // Earlier batches are confirmed first, since this may block for long.
@@ -380,6 +440,7 @@ impl Connection {
                 }
             }
         }
+
         self.pending_batches.push_back(Box::pin(async move {
             let mut results = Vec::with_capacity(storing.len());
             for (group, durable) in storing {
@@ -389,6 +450,7 @@ impl Connection {
         }));
     }
 
+    /// Waits for all submitted batches, and confirms each in order.
     pub(super) async fn confirm_pending(&mut self) {
         while let Some(completed) = self.pending_batches.next().await {
             self.confirm_batch(completed).await;
@@ -402,10 +464,13 @@ impl Connection {
         }
         self.verify_unroutable(&mut completed.messages).await;
         self.fail_unconfirmed(&completed.messages);
+
         let mut out = Vec::new();
         let is_acked = |message: &Publication| {
             matches!(message.outcome, Outcome::Stored | Outcome::Unroutable)
         };
+        // One confirm with `multiple` covers consecutive messages that have the same channel and
+        // the same kind of outcome.
         for run in
             completed.messages.chunk_by(|a, b| a.channel == b.channel && is_acked(a) == is_acked(b))
         {
@@ -421,6 +486,7 @@ impl Connection {
                     basic::AMQPMethod::Return(returned)
                 });
             }
+
             let Some(delivery_tag) = last.tag else { continue };
             let multiple = run.len() > 1;
             let confirm = if is_acked(last) {
@@ -433,8 +499,9 @@ impl Connection {
         self.send_buffer.push(out, None);
     }
 
-    /// Rejects the unroutable messages of a batch unless this broker still owns the shard. They may have made
-    /// no commit, which would have failed on a former owner.
+    /// Rejects the unroutable `messages` unless this broker still owns the shard. A commit would
+    /// fail on a former owner, but these messages may have made none, and the new owner may have
+    /// their queue.
     async fn verify_unroutable(&mut self, messages: &mut [Publication]) {
         let is_unroutable = |message: &Publication| matches!(message.outcome, Outcome::Unroutable);
         if !messages.iter().any(is_unroutable) {
@@ -460,8 +527,9 @@ impl Connection {
         }
     }
 
-    /// Sets the outcomes of a group's messages from the result of its commit. If the commit failed without
-    /// side effects, its messages may be retried in order. The connection is not read in the meantime.
+    /// Sets the outcomes of a group's `messages` from the `result` of its commit. If the commit
+    /// failed without side effects, this may retry or bisect it, in order. The connection is not
+    /// read in the meantime.
     async fn resolve(
         &mut self,
         group: &Group,
@@ -470,14 +538,16 @@ impl Connection {
     ) {
         let began = Instant::now();
         let deadline = began + limits::RETRY_TIMEOUT;
-        let mut parts = vec![(0, group.records.len())];
+        // A stack of the ranges of records that have no outcome yet, with the earliest on top.
+        let all = 0..group.records.len();
+        let mut parts = vec![all];
         let mut first_result = Some(result);
         let mut is_blocked = false;
-        while let Some((start, end)) = parts.pop() {
-            let members = &group.messages[start..end];
+        while let Some(part) = parts.pop() {
+            let members = &group.messages[part.clone()];
             let result = match first_result.take() {
                 Some(result) => result,
-                None => Box::pin(group.store((start, end))).await,
+                None => Box::pin(group.store(part.clone())).await,
             };
             let fault = match result {
                 Ok(stored) => {
@@ -488,6 +558,7 @@ impl Connection {
                 }
                 Err(fault) => fault,
             };
+
             let can_nack = members.iter().all(|at| messages[*at].tag.is_some());
             let may_wait =
                 !self.send_buffer.is_closed() && !self.caller.identity().home().is_stopping();
@@ -495,10 +566,12 @@ impl Connection {
                 // Every message starts with this outcome.
                 Recovery::Unroutable => {}
                 Recovery::Split => {
-                    parts.extend([(start.midpoint(end), end), (start, start.midpoint(end))])
+                    let middle = part.start.midpoint(part.end);
+                    parts.extend([middle..part.end, part.start..middle]);
                 }
                 recovery @ (Recovery::Block | Recovery::Retry) if may_wait => {
-                    if recovery == Recovery::Block && !std::mem::replace(&mut is_blocked, true) {
+                    if recovery == Recovery::Block && !is_blocked {
+                        is_blocked = true;
                         let blocked = connection::Blocked { reason: short(&fault.text) };
                         self.notify_blocking(connection::AMQPMethod::Blocked(blocked));
                     }
@@ -506,7 +579,7 @@ impl Connection {
                         () = sleep(retry_delay(began.elapsed())) => {}
                         () = self.caller.identity().home().stopping() => {}
                     }
-                    parts.push((start, end));
+                    parts.push(part);
                 }
                 Recovery::Block | Recovery::Retry | Recovery::Reject => {
                     let is_too_large = fault.code == ErrorCode::RecordTooLarge;
@@ -524,6 +597,7 @@ impl Connection {
         }
     }
 
+    /// Sends `connection.blocked` or `connection.unblocked`, if the client accepts those methods.
     fn notify_blocking(&self, blocking: connection::AMQPMethod) {
         if self.negotiated.accepts_blocked {
             self.send_buffer.method(0, AMQPClass::Connection(blocking));

@@ -1,4 +1,7 @@
-//! Batches acknowledgments, nacks and requeues, and submits them to their sessions.
+//! Buffers the settlements of deliveries, and submits them in batches.
+//!
+//! To *settle* a delivery is to acknowledge, requeue or reject it. Each delivery is a lease in a
+//! *session*, through which one consumer or a series of `basic.get` reads a queue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +19,23 @@ use crate::consumer::{self, ChannelSender, Lease};
 use crate::error::{Code, Result};
 use crate::limits;
 
-/// A channel number, a session of that channel, and the settlements to submit to it.
-type SettleRequest = (u16, Arc<QueueSession>, Vec<(LeaseId, Disposition)>);
+/// A client's decision about one delivery.
+pub(super) struct Settlement {
+    /// The number of the channel that has received the delivery.
+    pub(super) channel: u16,
+    lease: Lease,
+    disposition: Disposition,
+}
 
-/// The disposition for `basic.nack` and `basic.reject`.
+/// The settlements to submit to one session together.
+struct SettleRequest {
+    /// The number of the session's channel, which is closed if the request fails.
+    channel: u16,
+    session: Arc<QueueSession>,
+    dispositions: Vec<(LeaseId, Disposition)>,
+}
+
+/// Returns the disposition for a `basic.nack` or `basic.reject` with this `requeue` flag.
 pub(super) fn nack_disposition(requeue: bool) -> Disposition {
     if requeue {
         Disposition::Retry { after_ms: Some(0), reason: "requeued".to_owned() }
@@ -29,7 +45,8 @@ pub(super) fn nack_disposition(requeue: bool) -> Disposition {
 }
 
 impl Connection {
-    /// Buffers the settlement of one or several deliveries.
+    /// Buffers `disposition` for the delivery `tag` of the channel `number`, and with `multiple`
+    /// for all earlier ones too. Fails if the tag is unknown.
     pub(super) fn settle(
         &mut self,
         number: u16,
@@ -42,8 +59,14 @@ impl Connection {
         channel.sender.unacked.send_if_modified(|unacked| {
             let was_full = !unacked.has_capacity();
             result = unacked.remove(tag, multiple, |lease| {
-                self.settlements.push((number, lease, disposition.clone()));
+                self.settlements.push(Settlement {
+                    channel: number,
+                    lease,
+                    disposition: disposition.clone(),
+                });
             });
+            // This wakes the consumers only if the global prefetch count has been holding them
+            // back.
             was_full
         });
         result
@@ -79,6 +102,7 @@ impl Connection {
                 None => {}
             }
         }
+
         for (number, timeout) in overdue {
             // The start of RabbitMQ's text, which applications search for.
             let error = Code::PreconditionFailed.error(format!(
@@ -102,10 +126,16 @@ impl Connection {
             if leases.is_empty() {
                 return;
             }
-            let requeued = leases.into_iter().filter(|_| may_requeue);
-            let requeued = requeued.map(|lease| (sender.channel, lease, nack_disposition(true)));
-            let requests = by_session(requeued, |_| false);
-            for (_, session, dispositions) in requests {
+            if !may_requeue {
+                continue;
+            }
+
+            let requeued = leases.into_iter().map(|lease| Settlement {
+                channel: sender.channel,
+                lease,
+                disposition: nack_disposition(true),
+            });
+            for SettleRequest { session, dispositions, .. } in by_session(requeued, |_| false) {
                 // As at the end of the session: the client has not rejected these messages.
                 session.set_retry_position(RetryPosition::Front);
                 if let Err(error) = consumer::settle(&self.caller, &session, dispositions).await {
@@ -117,13 +147,13 @@ impl Connection {
         }
     }
 
-    /// Frees the credit of the buffered settlements for the messages that are submitted before them.
+    /// Tells each session which of its leases are about to be settled. Their prefetch capacity is then already free for
+    /// the buffered messages, which are submitted before the settlements.
     pub(super) fn announce_settlements(&self) {
-        for run in
-            self.settlements.chunk_by(|(_, a, _), (_, b, _)| Arc::ptr_eq(&a.session, &b.session))
+        for run in self.settlements.chunk_by(|a, b| Arc::ptr_eq(&a.lease.session, &b.lease.session))
         {
-            let (_, first, _) = &run[0];
-            first.session.announce_settlements(run.iter().map(|(_, lease, _)| lease.id));
+            let session = &run[0].lease.session;
+            session.announce_settlements(run.iter().map(|settlement| settlement.lease.id));
         }
     }
 
@@ -132,12 +162,13 @@ impl Connection {
     pub(super) async fn submit_settlements(&mut self) {
         self.pending_nacks.retain(|_, last| last.try_recv() == Err(TryRecvError::Empty));
         let settlements = std::mem::take(&mut self.settlements);
-        for (number, session, dispositions) in by_session(settlements, is_nack) {
+        for SettleRequest { channel, session, dispositions } in by_session(settlements, is_nack) {
             if self.settling.len() >= limits::IN_FLIGHT_MAX
                 && let Some(joined) = self.settling.join_next().await
             {
                 self.handle_settled(joined);
             }
+
             let caller = self.caller.clone();
             let (done_sender, done) = oneshot::channel::<()>();
             let has_nack = dispositions.iter().any(|(_, disposition)| is_nack(disposition));
@@ -153,11 +184,13 @@ impl Connection {
                 }
                 let settled = consumer::settle(&caller, &session, dispositions).await;
                 drop(done_sender);
-                (number, settled)
+                (channel, settled)
             });
         }
     }
 
+    /// Handles the end of a task that has submitted settlements, and records any error for its
+    /// channel.
     pub(super) fn handle_settled(&mut self, joined: Result<(u16, Result<()>), JoinError>) {
         match joined {
             Ok((_, Ok(()))) => {}
@@ -175,29 +208,31 @@ fn is_nack(disposition: &Disposition) -> bool {
 /// Groups settlements into requests of one session each, ordered by their first settlement. The settlements
 /// for which `is_ordered` is true keep their order within each queue.
 fn by_session(
-    settlements: impl IntoIterator<Item = (u16, Lease, Disposition)>,
+    settlements: impl IntoIterator<Item = Settlement>,
     is_ordered: fn(&Disposition) -> bool,
 ) -> Vec<SettleRequest> {
     let mut requests: Vec<SettleRequest> = Vec::new();
-    // The index of the request that each session is filling.
+    // The index of the request that each session is filling, by the session's address.
     let mut filling: BTreeMap<usize, usize> = BTreeMap::new();
     // The index of the request with the last ordered settlement of each queue.
     let mut last_ordered: BTreeMap<DeploymentName, usize> = BTreeMap::new();
-    for (number, Lease { session, id }, disposition) in settlements {
+    for Settlement { channel, lease: Lease { session, id }, disposition } in settlements {
         let key = Arc::as_ptr(&session).addr();
         let queue = is_ordered(&disposition).then(|| session.queue_name().clone());
         let earliest =
             queue.as_ref().and_then(|queue| last_ordered.get(queue)).copied().unwrap_or(0);
         let open = filling.get(&key).copied().filter(|at| *at >= earliest);
         let at = open.unwrap_or_else(|| {
-            requests.push((number, session, Vec::new()));
+            requests.push(SettleRequest { channel, session, dispositions: Vec::new() });
             requests.len() - 1
         });
+
         if let Some(queue) = queue {
             last_ordered.insert(queue, at);
         }
-        requests[at].2.push((id, disposition));
-        if requests[at].2.len() == QueuePoll::ANSWERS_MAX {
+        let dispositions = &mut requests[at].dispositions;
+        dispositions.push((id, disposition));
+        if dispositions.len() == QueuePoll::ANSWERS_MAX {
             filling.remove(&key);
         } else {
             filling.insert(key, at);

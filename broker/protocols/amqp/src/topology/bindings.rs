@@ -1,4 +1,5 @@
-//! Creates and removes bindings.
+//! Creates and removes the bindings of exchanges. Each is a Logmill binding, which copies the
+//! matching records of one topic to another.
 
 use amq_protocol::types::FieldTable;
 use logmill_model::{ExchangeKind, ForeignName, RecordConditions, Right, TopicName};
@@ -10,15 +11,17 @@ use crate::arguments::{PREFIX, conditions};
 use crate::error::{Code, Result};
 use crate::properties::encode_field;
 
-/// A binding as a client names it.
+/// A binding as a client describes it in `queue.bind` or `exchange.bind`.
 pub(crate) struct Route<'a> {
+    /// The name of the source exchange.
     pub(crate) source: &'a str,
     pub(crate) target: Target<'a>,
+    /// The routing key or pattern.
     pub(crate) key: &'a str,
     pub(crate) arguments: &'a FieldTable,
 }
 
-/// The destination of a binding.
+/// The queue or exchange that a binding leads to, by the client's name for it.
 #[derive(Clone, Copy)]
 pub(crate) enum Target<'a> {
     Queue(&'a str),
@@ -26,7 +29,9 @@ pub(crate) enum Target<'a> {
 }
 
 impl Route<'_> {
-    /// Its binding between these topics, if the source is an exchange of this `kind`.
+    /// Returns the Logmill binding for this route between the topics `source` and `destination`,
+    /// where the source is an exchange of this `kind`. Its name is a hash of the topics, the key
+    /// and the arguments, so that an equal route has the same one.
     pub(crate) fn binding(
         &self,
         namespace: &str,
@@ -40,6 +45,7 @@ impl Route<'_> {
             let invalid = || Code::PreconditionFailed.error(format!("invalid arg '{name}'"));
             encoded.extend(encode_field(name.as_str(), value).ok_or_else(invalid)?);
         }
+
         let [from, to, key] = [source.as_str(), destination.as_str(), self.key].map(str::as_bytes);
         let name = ForeignName::Binding(&[from, to, key, encoded.as_slice()]).deployment(namespace);
         let annotations =
@@ -56,6 +62,8 @@ impl Route<'_> {
 }
 
 impl VirtualHost {
+    /// Finds the source and the target of `route`. Returns its binding, and what must still hold
+    /// for those two when the binding is created.
     async fn binding(&self, route: &Route<'_>) -> Result<(Binding, BindingEnds)> {
         let source = self.exchange(route.source, Some(Right::Consume)).await?;
         let (destination, queue) = match route.target {
@@ -77,19 +85,23 @@ impl VirtualHost {
         Ok((route.binding(&self.namespace, source.topic, source.kind, destination)?, ends))
     }
 
-    /// A binding to a missing queue. It remains if a project owns it, for example.
+    /// Returns the binding for `route` although its `queue` is missing. Such a binding can remain,
+    /// such as if a project owns it.
     async fn leftover_binding(&self, route: &Route<'_>, queue: &str) -> Result<Binding> {
         let source = self.exchange(route.source, Some(Right::Consume)).await?;
         let destination = ForeignName::Queue(queue).topic(&self.namespace);
         route.binding(&self.namespace, source.topic, source.kind, destination)
     }
 
+    /// Creates the binding for `route`. If it exists, restores its conditions where another
+    /// interface has changed them.
     pub(crate) async fn bind(&self, route: &Route<'_>) -> Result<()> {
         let (binding, ends) = Box::pin(self.binding(route)).await?;
         // A message passes each exchange once, so a binding to itself has no effect.
         if binding.source == binding.destination {
             return Ok(());
         }
+
         let bound = Box::pin(self.topology.bind_between(binding.clone(), ends.clone())).await;
         let is_new = bound.map_err(|fault| match route.target {
             Target::Queue(name) if fault.code == ErrorCode::UnknownDeployment => {
@@ -104,7 +116,8 @@ impl VirtualHost {
         Ok(())
     }
 
-    /// Makes an existing binding match the declared messages again, if another interface has changed it.
+    /// Gives an existing binding the conditions of the `declared` one again, if another interface
+    /// has changed them. Keeps the headers that it sets.
     async fn restore_conditions(
         &self,
         caller: Caller,
@@ -118,6 +131,7 @@ impl VirtualHost {
         if conditions == current.conditions {
             return Ok(());
         }
+
         let binding = Binding { conditions, ..current };
         let rebind =
             Command::Rebind(binding.into(), ends.clone().into(), self.topology.connection());
@@ -134,6 +148,7 @@ impl VirtualHost {
         }
     }
 
+    /// Removes the binding for `route`. Succeeds if it, its source or its target does not exist.
     pub(crate) async fn unbind(&self, route: &Route<'_>) -> Result<()> {
         let found = Box::pin(self.binding(route)).await.map(|(binding, _)| binding);
         let found = match (found, route.target) {

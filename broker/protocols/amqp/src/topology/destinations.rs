@@ -1,4 +1,8 @@
-//! Resolves the exchange and routing key of a published message to a topic.
+//! Resolves the exchange and routing key of a published message to the topic that it is produced
+//! to.
+//!
+//! A message is *unroutable* if that topic does not exist. The broker then confirms and discards
+//! it, so it must be certain that no shard has the topic.
 
 use logmill_model::{ForeignName, PrivateName, Right, TopicName};
 use logmill_service::{ErrorCode, TopicWriter, unless_missing};
@@ -10,11 +14,13 @@ use crate::error::{Code, Result};
 #[derive(Clone)]
 pub(crate) struct Destination {
     pub(crate) writer: TopicWriter,
+    /// The number of the topic's partitions.
     pub(crate) partitions: u32,
 }
 
 impl VirtualHost {
-    /// The topic with the plain name `name`, if it exists and the caller has a right on it.
+    /// Returns the topic that is named exactly `name`, if the virtual host can address it, it
+    /// exists, and the caller has a right on it.
     fn plain_topic(&self, name: &str) -> Result<Option<TopicName>> {
         let visible =
             self.plain_name(name).filter(|topic| self.caller.identity().principal().sees(topic));
@@ -22,17 +28,22 @@ impl VirtualHost {
         Ok(unless_missing(self.caller.metadata().topic(&topic))?.is_some().then_some(topic))
     }
 
-    /// Where a message is produced to; None if it is unroutable. Only the default exchange uses the key.
+    /// Returns where a message to `exchange` is produced to, or `None` if it is unroutable. Only
+    /// the default exchange uses the routing `key`. Fails if the exchange is missing or internal,
+    /// or the caller may not publish to it.
     pub(crate) fn destination(&self, exchange: &str, key: &str) -> Result<Option<Destination>> {
         if exchange.is_empty() {
             return self.queue_destination(key);
         }
         let Some(found) = self.visible_exchange(exchange)? else {
             let topic = self.exchange_topic(exchange);
+            // A caller without the right to publish gets a denial, and does not learn that the
+            // exchange is missing.
             self.caller.writer(&topic)?;
             self.topology.require_known_existence(&topic)?;
             return Err(self.no_exchange(exchange));
         };
+
         let writer = self.caller.writer(&found.topic)?;
         if found.declared.is_some_and(|declared| declared.internal) {
             let text =
@@ -42,7 +53,8 @@ impl VirtualHost {
         self.existing_destination(&found.topic, writer)
     }
 
-    /// The topic of the queue `name`, or else the topic of that name.
+    /// Returns the destination for the routing key `name` of the default exchange: the topic of the
+    /// queue `name`, or else an ordinary topic of that name. `None` if there is neither.
     fn queue_destination(&self, name: &str) -> Result<Option<Destination>> {
         let named = ForeignName::Queue(name).topic(&self.namespace);
         let writer = self.caller.writer(&named)?;
@@ -51,6 +63,7 @@ impl VirtualHost {
             let Some(record) = writer.record() else { return self.unroutable(&named) };
             return Ok(Some(Destination { writer, partitions: record.partitions }));
         }
+
         let found = self.caller.queues().open(self.queue_name(name), Some(Right::Produce));
         let queue = found.as_ref().ok().map(|queue| queue.name.clone());
         let topic = match found {
@@ -62,6 +75,7 @@ impl VirtualHost {
             Err(fault) => return Err(fault.into()),
         };
         let Some(topic) = topic else { return self.unroutable(&named) };
+
         let writer = if topic == named { writer } else { self.caller.writer(&topic)? };
         let writer = match queue {
             Some(queue) => writer.for_queue(queue),
@@ -70,7 +84,8 @@ impl VirtualHost {
         self.existing_destination(&topic, writer)
     }
 
-    /// The destination for a topic; None if no shard has it. Publishing never creates a topic.
+    /// Returns the destination for `topic`, or `None` if no shard has that topic. Publishing never
+    /// creates a topic.
     fn existing_destination(
         &self,
         topic: &TopicName,
@@ -86,14 +101,15 @@ impl VirtualHost {
         Ok(Some(Destination { writer, partitions }))
     }
 
-    /// The result for a destination that was not found. An unroutable message is confirmed and discarded, so
-    /// this fails if the destination may exist nevertheless.
+    /// Returns `None` for a `topic` that was not found, which makes its message unroutable. Fails
+    /// instead if the topic may exist nevertheless.
     fn unroutable(&self, topic: &TopicName) -> Result<Option<Destination>> {
         self.topology.require_known_existence(topic)?;
         Ok(None)
     }
 
-    /// Checks that no other broker has taken over, on which a missing destination may exist by now.
+    /// Checks that this broker still owns the shard. After a failover, a destination that is
+    /// missing here may exist on the new owner.
     pub(crate) async fn confirm_ownership(&self) -> Result<()> {
         Ok(self.topology.confirm_ownership().await?)
     }

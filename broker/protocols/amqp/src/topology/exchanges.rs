@@ -1,8 +1,11 @@
 //! Declares, finds and deletes exchanges.
 //!
-//! An exchange is a route-only topic with the settings of its declaration. In the virtual host `/`, a topic
-//! that has a plain name and no queue also acts as a topic exchange, unless an exchange of that name is declared.
-//! Clients can declare such a native exchange, but neither change nor delete it.
+//! An exchange is a *route-only* topic, which stores nothing and only passes records to its
+//! bindings. It has the settings of its declaration.
+//!
+//! In the virtual host `/`, an ordinary topic without a queue also acts as a topic exchange of the
+//! same name, unless an exchange of that name is declared. Clients can declare such a *native
+//! exchange*, but neither change nor delete it.
 
 use amq_protocol::protocol::exchange;
 use logmill_model::{
@@ -20,10 +23,12 @@ use crate::limits;
 pub(super) struct FoundExchange {
     pub(super) topic: TopicName,
     pub(super) kind: ExchangeKind,
-    /// The settings that are stored with the topic. Its next declaration can have others.
+    /// The exchange settings that are stored with the topic; `None` for a predeclared exchange, or
+    /// a topic without any. They may change if the exchange is deleted and declared again.
     pub(super) declared: Option<Exchange>,
 }
 
+/// Rejects the default exchange, whose name is empty, for an operation that needs a named one.
 fn require_named(exchange: &str) -> Result<()> {
     if exchange.is_empty() {
         return Err(Code::AccessRefused.error("operation not permitted on the default exchange"));
@@ -32,17 +37,20 @@ fn require_named(exchange: &str) -> Result<()> {
 }
 
 impl VirtualHost {
+    /// Returns the error for the missing exchange `name`.
     pub(super) fn no_exchange(&self, name: &str) -> Error {
         Code::NotFound.error(format!("no {}", self.describe("exchange", name)))
     }
 
-    /// Finds an exchange that is predeclared, or on which the caller has a right.
+    /// Finds the exchange `name` if it is predeclared, or exists and the caller has a right on it.
+    /// Otherwise returns `None`.
     pub(super) fn visible_exchange(&self, name: &str) -> Result<Option<FoundExchange>> {
         let own = self.exchange_topic(name);
-        // Its topic may be missing.
+        // A predeclared exchange exists even while its topic does not.
         if let Some(kind) = ForeignName::predeclared_type(name) {
             return Ok(Some(FoundExchange { topic: own, kind, declared: None }));
         }
+
         let native = self
             .plain_name(name)
             .filter(|topic| self.caller.metadata().acts_as_exchange(topic, Some(&own)));
@@ -56,14 +64,19 @@ impl VirtualHost {
         }))
     }
 
-    /// The topic with the plain name `name`, if it acts as the exchange of that name.
+    /// Returns the ordinary topic that acts as the exchange `name`, or `None` if that is not a
+    /// native exchange.
     pub(super) fn native_exchange(&self, name: &str) -> Result<Option<TopicName>> {
         let topic = self.visible_exchange(name)?.map(|exchange| exchange.topic);
         Ok(topic.filter(|topic| *topic != self.exchange_topic(name)))
     }
 
-    /// Names an exchange, which need not exist. Unless the caller has these rights on each topic that can be the
-    /// exchange, the result leads to only one: the current exchange, or else one on which it has them.
+    /// Returns a reference to the exchange `name`, which need not exist, for an alternate or
+    /// dead-letter exchange.
+    ///
+    /// Several topics can be that exchange over time. Unless the caller has these `rights` on all
+    /// of them, the reference is restricted to one: the current exchange, or else a topic on which
+    /// the caller has them.
     pub(super) fn exchange_ref(&self, name: &str, rights: &[Right]) -> Result<ExchangeRef> {
         let exchange = ExchangeRef::new(&self.namespace, name);
         let is_allowed = |topic: &TopicName| {
@@ -79,7 +92,8 @@ impl VirtualHost {
         })
     }
 
-    /// The error for an operation that a native exchange does not support.
+    /// Returns the error for an operation that the native exchange `name` does not support, for
+    /// `reason`.
     pub(super) fn native_error(&self, name: &str, reason: &str) -> Error {
         let exchange = self.describe("exchange", name);
         Code::PreconditionFailed.error(format!("{exchange} is a Logmill topic, {reason}"))
@@ -112,16 +126,20 @@ impl VirtualHost {
         }
     }
 
+    /// Handles `exchange.declare`: creates the exchange, or checks that the existing one has the
+    /// declared settings. A passive declaration only checks that it exists.
     pub(crate) async fn declare_exchange(&mut self, declare: &exchange::Declare) -> Result<()> {
         let name = declare.exchange.as_str();
         if declare.passive {
             return self.exchange(name, None).await.map(drop);
         }
+
         require_named(name)?;
         check_name("the name of an exchange", name)?;
         let kind = arguments::exchange_kind(declare.kind.as_str())?;
         let alternate = arguments::alternate_exchange(&declare.arguments)?;
         let exchange::Declare { durable, auto_delete, internal, .. } = *declare;
+
         let found = self.visible_exchange(name)?;
         let own = self.exchange_topic(name);
         if found.as_ref().is_some_and(|found| found.topic != own && found.declared.is_none()) {
@@ -132,6 +150,7 @@ impl VirtualHost {
             self.remember_native_exchange(name);
             return Ok(());
         }
+
         let alternate = alternate
             .map(|name| self.exchange_ref(name, &[Right::Produce, Right::Deploy]))
             .transpose()?;
@@ -154,6 +173,7 @@ impl VirtualHost {
                 existing.exchange.clone()
             }
         };
+
         arguments::check_exchange(&self.describe("exchange", name), &received, current.as_ref())?;
         if let Some(alternate) = current.and_then(|current| current.alternate) {
             unless_missing(Box::pin(self.topology.widen_alternate(topic, &alternate)).await)?;
@@ -161,6 +181,8 @@ impl VirtualHost {
         Ok(())
     }
 
+    /// Records that this connection has declared the native exchange `name`. At the limit, it
+    /// forgets another.
     fn remember_native_exchange(&mut self, name: &str) {
         let declared = &mut self.native_exchanges;
         if declared.len() >= limits::NATIVE_EXCHANGES_MAX && !declared.contains(name) {
@@ -169,6 +191,8 @@ impl VirtualHost {
         declared.insert(name.to_owned());
     }
 
+    /// Handles `exchange.delete`. Succeeds if the exchange does not exist. With `if_unused`, fails
+    /// if it has bindings.
     pub(crate) async fn delete_exchange(&self, name: &str, if_unused: bool) -> Result<()> {
         require_named(name)?;
         if name.starts_with(RESERVED_PREFIX) {
@@ -183,20 +207,19 @@ impl VirtualHost {
         }
     }
 
-    /// The topics of the predeclared exchanges among `exchanges`. These topics exist only while they have bindings.
+    /// Returns the settings with which to create the topics of the predeclared ones among
+    /// `exchanges`. Such a topic exists only while it has bindings.
     pub(super) fn predeclared_topics<'a>(
         &self,
         exchanges: impl IntoIterator<Item = &'a str>,
     ) -> DeclaredTopics {
-        let predeclared =
-            exchanges.into_iter().filter(|name| ForeignName::predeclared_type(name).is_some());
-        predeclared
-            .map(|name| {
-                (
-                    self.exchange_topic(name),
-                    (TopicPolicy::for_exchange(), TopicLifetime::WhileReferenced),
-                )
-            })
-            .collect()
+        let mut topics = DeclaredTopics::new();
+        for name in exchanges {
+            if ForeignName::predeclared_type(name).is_some() {
+                let settings = (TopicPolicy::for_exchange(), TopicLifetime::WhileReferenced);
+                topics.insert(self.exchange_topic(name), settings);
+            }
+        }
+        topics
     }
 }

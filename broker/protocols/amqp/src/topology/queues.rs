@@ -1,4 +1,7 @@
-//! Declares, finds, purges and deletes queues.
+//! Declares, finds, purges and deletes AMQP queues.
+//!
+//! A *private* queue has a name that the broker has generated, and belongs to the token that has
+//! declared it.
 
 use amq_protocol::protocol::queue;
 use logmill_model::{
@@ -13,13 +16,20 @@ use crate::arguments;
 use crate::error::{Code, Error, Result};
 use crate::message::DIRECT_REPLY_TO;
 
-/// Whether the redeliveries of a queue have the header `x-delivery-count`.
+/// The counts in the response to `queue.declare`.
+pub(crate) struct QueueCounts {
+    /// The number of messages that wait for a consumer.
+    pub(crate) ready: u64,
+    pub(crate) consumers: u64,
+}
+
+/// Whether a queue was declared as a quorum queue, whose redeliveries have the header `x-delivery-count`.
 pub(crate) fn is_quorum(queue: &QueueState) -> bool {
     queue.settings.annotations.contains_key(arguments::QUORUM)
 }
 
-/// Where a message goes that a client requeues. As in RabbitMQ, that is the back of a quorum queue, unless a
-/// delivery limit ends its redeliveries.
+/// Returns where a message goes when a client requeues it. As in RabbitMQ, that is the back of a
+/// quorum queue without a delivery limit, and the front of any other queue.
 pub(crate) fn requeue_position(queue: &QueueState) -> RetryPosition {
     let attempts = queue.settings.delivery().map(|delivery| delivery.max_attempts);
     if is_quorum(queue) && attempts == Some(DeliverySpec::UNLIMITED) {
@@ -30,7 +40,8 @@ pub(crate) fn requeue_position(queue: &QueueState) -> RetryPosition {
 }
 
 impl VirtualHost {
-    /// Converts a fault. The errors that clients parse get RabbitMQ's texts.
+    /// Converts the `fault` of an operation on the queue `name`. The errors that clients parse get
+    /// RabbitMQ's texts.
     pub(super) fn queue_error(&self, name: &str, fault: Fault) -> Error {
         let error = Error::from(fault);
         let queue = self.describe("queue", name);
@@ -44,7 +55,7 @@ impl VirtualHost {
         }
     }
 
-    /// Whether this names a private queue on which the caller has no right.
+    /// Whether `name` is that of a private queue on which the caller has no right.
     fn is_foreign(&self, name: &str) -> bool {
         PrivateName::parse(name).is_some()
             && !self
@@ -54,26 +65,31 @@ impl VirtualHost {
                 .sees(&ForeignName::Queue(name).topic(&self.namespace))
     }
 
+    /// Returns the error for using the exclusive queue `name` from another connection.
     fn locked(&self, name: &str) -> Error {
         let queue = self.describe("queue", name);
         Code::ResourceLocked.error(format!("cannot obtain exclusive access to locked {queue}"))
     }
 
+    /// Returns the state of the queue `name`, for a client that wants to consume from it.
     pub(crate) async fn queue(&self, name: &str) -> Result<QueueState> {
         self.queue_for(name, Right::Consume).await
     }
 
+    /// Returns the state of the queue `name`. If the caller has no right on it, the error names the
+    /// `needed` right.
     pub(super) async fn queue_for(&self, name: &str, needed: Right) -> Result<QueueState> {
         let found = Box::pin(self.topology.queue_for(&self.queue_name(name), needed)).await;
         found.map_err(|fault| self.queue_error(name, fault))
     }
 
-    /// Declares or finds the queue `name`, and returns the number of its ready messages and of its consumers.
+    /// Handles `queue.declare` for the queue `name`: creates it or checks its settings, or only
+    /// finds it if the declaration is passive.
     pub(crate) async fn declare_queue(
         &self,
         name: &str,
         declare: &queue::Declare,
-    ) -> Result<(u64, u64)> {
+    ) -> Result<QueueCounts> {
         // A responder declares the reply queue to check whether the requester is still connected.
         if let Some(suffix) = name.strip_prefix(DIRECT_REPLY_TO) {
             if !suffix.is_empty()
@@ -82,8 +98,9 @@ impl VirtualHost {
             {
                 return Err(error);
             }
-            return Ok((0, 1));
+            return Ok(QueueCounts { ready: 0, consumers: 1 });
         }
+
         let state = if declare.passive {
             self.queue(name).await?
         } else if declare.queue.as_str().starts_with(RESERVED_PREFIX) {
@@ -91,11 +108,12 @@ impl VirtualHost {
         } else {
             self.create_queue(name, declare).await?
         };
-        Ok((state.ready, state.consumers))
+        Ok(QueueCounts { ready: state.ready, consumers: state.consumers })
     }
 
-    /// Rejects a new queue with the name of a native exchange that has bindings, or that this connection has
-    /// declared. The topic would stop acting as an exchange.
+    /// Rejects a new queue with the name of an ordinary topic that acts as an exchange, if that has
+    /// bindings or this connection has declared it. With a queue, the topic would stop acting as an
+    /// exchange.
     async fn check_queue_name_is_free(&self, name: &str) -> Result<()> {
         let Some(topic) = self.native_exchange(name)? else { return Ok(()) };
         let is_declared = self.native_exchanges.contains(name);
@@ -106,6 +124,7 @@ impl VirtualHost {
         Err(self.native_error(name, reason))
     }
 
+    /// Creates the queue `name` unless it exists, and checks that its settings match `declare`.
     async fn create_queue(&self, name: &str, declare: &queue::Declare) -> Result<QueueState> {
         let mut declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
         Box::pin(self.check_queue_name_is_free(name)).await?;
@@ -114,6 +133,7 @@ impl VirtualHost {
         {
             *exchange = self.exchange_ref(&exchange.name, &[Right::Deploy])?;
         }
+
         let received = arguments::declared_settings(&declaration);
         let state = Box::pin(self.topology.declare_queue(declaration)).await;
         let state = state.map_err(|fault| self.queue_error(name, fault))?;
@@ -125,7 +145,7 @@ impl VirtualHost {
         Ok(state)
     }
 
-    /// The name for a queue that is declared without one.
+    /// Generates the name for a queue that a client declares without one.
     pub(crate) fn server_name(&self) -> Result<String> {
         Ok(self.topology.private_name(PrivateKind::ServerNamed)?)
     }
@@ -138,13 +158,14 @@ impl VirtualHost {
         Ok(name)
     }
 
-    /// Returns the number of discarded messages.
+    /// Discards the waiting messages of the queue `name`, and returns their number.
     pub(crate) async fn purge_queue(&self, name: &str) -> Result<u64> {
         let purged = self.topology.purge_queue(self.queue_name(name)).await;
         purged.map_err(|fault| self.queue_error(name, fault))
     }
 
-    /// Returns the number of discarded messages. A missing queue had none.
+    /// Deletes the queue `name` if it meets the conditions in `only`, and returns the number of
+    /// discarded messages. Returns 0 if the queue does not exist.
     pub(crate) async fn delete_queue(&self, name: &str, only: RemoveIf) -> Result<u64> {
         match self.topology.remove_queue(self.queue_name(name), only).await {
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => Ok(0),
@@ -152,6 +173,8 @@ impl VirtualHost {
         }
     }
 
+    /// Opens a session, through which a consumer or `basic.get` leases the messages of the queue
+    /// `name`.
     pub(crate) async fn open_session(&self, name: &str, role: SessionRole) -> Result<QueueSession> {
         let opened = Box::pin(self.topology.open_session(self.queue_name(name), role)).await;
         opened.map_err(|fault| self.queue_error(name, fault))
