@@ -1,4 +1,5 @@
-//! Parses requests into commands. A command that parses has valid arguments, whatever the broker's state.
+//! Parses Redis requests into commands. A command that parses has valid arguments, whatever the
+//! broker's state.
 
 mod arguments;
 mod expiry;
@@ -12,31 +13,35 @@ use bytes::Bytes;
 use self::arguments::Arguments;
 pub(crate) use self::expiry::{Expire, TimeFormat};
 pub(crate) use self::groups::{Ack, Claim, ClaimTargets, GroupCommand, GroupName, PendingRange};
-pub(crate) use self::streams::{Add, NewId, Read, ReadFrom, Threshold, Trim};
+pub(crate) use self::streams::{Add, Direction, NewId, Read, ReadFrom, Threshold, Trim};
 use crate::entry::EntryId;
 use crate::error::{Error, Result};
 use crate::resp::{Reply, Version};
 
-/// A request, by what runs it.
+/// A parsed request. The variants group the commands by the code that runs them.
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// It needs no authentication.
+    /// A command that needs no authentication.
     Handshake(Handshake),
     Multi,
     Exec,
     Discard,
-    /// It may share a commit with its neighbors.
+    /// A command that may share a commit with its neighbors in a pipeline.
     Write(Write),
-    /// It may block.
+    /// `XREAD` or `XREADGROUP`, which may block.
     Read(Read),
-    /// It always has this reply, and no effect.
+    /// A command that always has this reply and no effect, such as `PING`.
     Constant(Reply),
     Connection(ConnectionCommand),
     Keys(KeyCommand),
+    /// A command on the stream with this key.
     Stream(String, StreamCommand),
+    /// A command on this consumer group.
     Group(GroupName, GroupCommand),
 }
 
+/// A command that sets up or ends a connection, and that a client may send before it has
+/// authenticated.
 #[derive(Debug)]
 pub(crate) enum Handshake {
     Hello { version: Option<Version>, credentials: Option<Credentials>, name: Option<String> },
@@ -45,64 +50,92 @@ pub(crate) enum Handshake {
     Quit,
 }
 
+/// The arguments of `AUTH`, or of the option `AUTH` of `HELLO`.
 #[derive(derive_more::Debug)]
 pub(crate) struct Credentials {
+    /// The name of the token; `None` if the client has sent only a password.
     pub(crate) user: Option<String>,
+    /// The password, which is a Logmill token.
     #[debug(skip)]
     pub(crate) token: String,
 }
 
+/// `XADD` or `XACK`.
 #[derive(Debug)]
 pub(crate) enum Write {
     Add(Add),
     Ack(Ack),
 }
 
+/// A command about the connection or the server: `TIME`, `INFO`, or a subcommand of `CLIENT`.
 #[derive(Debug)]
 pub(crate) enum ConnectionCommand {
     Time,
-    /// Lowercase names; all for none.
+    /// `INFO`, with the lowercase names of the requested sections. An empty list requests all.
     Info(Vec<String>),
     Id,
     GetName,
     SetName(String),
 }
 
+/// A command on whole keys, each of which is a stream.
 #[derive(Debug)]
 pub(crate) enum KeyCommand {
     Exists(Vec<String>),
     Type(String),
+    /// `KEYS`, with its glob pattern.
     Keys(String),
-    Scan { cursor: u64, pattern: String, count: usize, wants_streams: bool },
+    /// `SCAN`. `wants_streams` is false if its `TYPE` option names another type, which no key has.
+    Scan {
+        cursor: u64,
+        pattern: String,
+        count: usize,
+        wants_streams: bool,
+    },
+    /// `DEL` or `UNLINK`.
     Delete(Vec<String>),
+    /// `FLUSHDB` or `FLUSHALL`.
     Flush,
+    /// `EXPIRE`, one of its variants, or `PERSIST`.
     Expire(Expire),
+    /// `TTL` or one of its variants, with the key and the format of the reply.
     TimeToLive(String, TimeFormat),
 }
 
+/// A command on one stream, other than adding or reading its entries with `XADD` and `XREAD`.
 #[derive(Debug)]
 pub(crate) enum StreamCommand {
+    /// `XLEN`.
     Length,
-    Range { ids: IdRange, count: Option<usize>, is_reverse: bool },
+    /// `XRANGE` or `XREVRANGE`. A `count` of `None` is no limit.
+    Range { ids: IdRange, count: Option<usize>, direction: Direction },
+    /// `XDEL`.
     Delete(Vec<EntryId>),
+    /// `XTRIM`.
     Trim(Trim),
+    /// `XINFO STREAM`.
     Info,
+    /// `XINFO GROUPS`.
     Groups,
 }
 
+/// The lower and the upper bound of a range of entry IDs.
 pub(crate) type IdRange = (Bound<EntryId>, Bound<EntryId>);
 
 impl Command {
+    /// Parses a request, whose first element is the name of its command. An error has the text that
+    /// Redis would reply with.
     pub(crate) fn parse(request: Vec<Bytes>) -> Result<Self> {
         let mut args = Arguments::new(request);
         let command = match args.command() {
             "xadd" => Self::Write(Write::Add(streams::add(&mut args)?)),
             "xack" => Self::Write(Write::Ack(groups::ack(&mut args)?)),
-            "xread" => Self::Read(streams::read(&mut args, false)?),
-            "xreadgroup" => Self::Read(streams::read(&mut args, true)?),
+            "xread" | "xreadgroup" => Self::Read(streams::read(&mut args)?),
             "xlen" => Self::Stream(args.name()?, StreamCommand::Length),
-            "xrange" => Self::Stream(args.name()?, streams::range(&mut args, false)?),
-            "xrevrange" => Self::Stream(args.name()?, streams::range(&mut args, true)?),
+            "xrange" => Self::Stream(args.name()?, streams::range(&mut args, Direction::Forward)?),
+            "xrevrange" => {
+                Self::Stream(args.name()?, streams::range(&mut args, Direction::Reverse)?)
+            }
             "xdel" => Self::Stream(args.name()?, StreamCommand::Delete(args.all(Arguments::id)?)),
             "xtrim" => Self::Stream(args.name()?, StreamCommand::Trim(streams::trim(&mut args)?)),
             "xgroup" => groups::group(&mut args)?,
@@ -114,7 +147,12 @@ impl Command {
             "exec" => Self::Exec,
             "discard" => Self::Discard,
             "hello" => Self::Handshake(hello(&mut args)?),
-            "auth" => Self::Handshake(Handshake::Auth(credentials(args.len() > 1, &mut args)?)),
+            "auth" if args.len() > 1 => {
+                Self::Handshake(Handshake::Auth(user_and_token(&mut args)?))
+            }
+            "auth" => {
+                Self::Handshake(Handshake::Auth(Credentials { user: None, token: args.name()? }))
+            }
             "reset" => Self::Handshake(Handshake::Reset),
             "quit" => Self::Handshake(Handshake::Quit),
             "ping" if args.len() == 0 => Self::Constant(Reply::Status("PONG")),
@@ -150,17 +188,20 @@ impl Command {
                 return Err(Error::new(text));
             }
         };
-        args.finish().map(|()| command)
+        args.finish()?;
+        Ok(command)
     }
 }
 
-fn credentials(has_user: bool, args: &mut Arguments) -> Result<Credentials> {
-    let user = has_user.then(|| args.name()).transpose()?;
-    // Clients send this name when they have only a password.
-    let user = user.filter(|user| !matches!(user.as_str(), "" | "default"));
+/// Parses a user name and a password.
+fn user_and_token(args: &mut Arguments) -> Result<Credentials> {
+    let user = args.name()?;
+    // Clients send these names when they have only a password.
+    let user = if matches!(user.as_str(), "" | "default") { None } else { Some(user) };
     Ok(Credentials { user, token: args.name()? })
 }
 
+/// Parses the arguments of `HELLO`.
 fn hello(args: &mut Arguments) -> Result<Handshake> {
     let version = match args.keyword().as_deref() {
         None => None,
@@ -168,36 +209,47 @@ fn hello(args: &mut Arguments) -> Result<Handshake> {
         Some("3") => Some(Version::Resp3),
         Some(_) => return Err(Error::with_code("NOPROTO", "unsupported protocol version")),
     };
-    let (mut found, mut name) = (None, None);
+
+    let mut credentials = None;
+    let mut name = None;
     while let Some(option) = args.keyword() {
         match option.as_str() {
-            "auth" => found = Some(credentials(true, args)?),
+            "auth" => credentials = Some(user_and_token(args)?),
             "setname" => name = Some(args.name()?),
             _ => return Err(Error::new(format_args!("Syntax error in HELLO option '{option}'"))),
         }
     }
-    Ok(Handshake::Hello { version, credentials: found, name })
+    Ok(Handshake::Hello { version, credentials, name })
 }
 
+/// Parses a subcommand of `CLIENT`.
 fn client(args: &mut Arguments) -> Result<Command> {
     Ok(match args.subcommand()?.as_str() {
         "id" => Command::Connection(ConnectionCommand::Id),
         "getname" => Command::Connection(ConnectionCommand::GetName),
         "setname" => Command::Connection(ConnectionCommand::SetName(args.name()?)),
-        // Only `CLIENT LIST` would show the attribute.
-        "setinfo" => args.name().and_then(|_| args.name()).map(|_| Command::Constant(Reply::OK))?,
+        // Only `CLIENT LIST` would show the attribute, so its name and value are ignored.
+        "setinfo" => {
+            args.name()?;
+            args.name()?;
+            Command::Constant(Reply::OK)
+        }
         "help" => help(&["ID", "GETNAME", "SETNAME <name>", "SETINFO <option> <value>"]),
         _ => return Err(args.unknown_subcommand()),
     })
 }
 
+/// Returns a `HELP` subcommand that replies with these `lines`.
 fn help(lines: &[&'static str]) -> Command {
     Command::Constant(Reply::Array(lines.iter().copied().map(Reply::Status).collect()))
 }
 
+/// Parses the arguments of `SCAN`.
 fn scan(args: &mut Arguments) -> Result<KeyCommand> {
     let cursor = args.name()?.parse().map_err(|_| Error::new("invalid cursor"))?;
-    let (mut pattern, mut count, mut wants_streams) = ("*".to_owned(), 10, true);
+    let mut pattern = "*".to_owned();
+    let mut count = 10;
+    let mut wants_streams = true;
     while let Some(option) = args.keyword() {
         match option.as_str() {
             "match" => pattern = args.name()?,
@@ -206,6 +258,7 @@ fn scan(args: &mut Arguments) -> Result<KeyCommand> {
             _ => return Err(Error::syntax()),
         }
     }
+
     if count == 0 {
         return Err(Error::syntax());
     }

@@ -1,6 +1,7 @@
-//! Runs the requests of a connection in order.
+//! Runs the requests of a Redis connection in order.
 //!
-//! Consecutive writes that have already arrived share a commit. **A reply is sent only once its command is durable.**
+//! Consecutive writes that have already arrived share a commit. **A reply is sent only once its
+//! command is durable.**
 
 use std::io::ErrorKind;
 use std::pin::pin;
@@ -24,7 +25,8 @@ use crate::socket::{Input, Output};
 use crate::transaction::Transaction;
 use crate::{groups, keys, limits, pending, read, write};
 
-/// Accepts connections until the process stops.
+/// Serves Redis Streams on `listener` until the process stops. `tls` has the broker's current TLS
+/// configuration.
 pub fn serve(
     service: Arc<Service>,
     listener: TcpListener,
@@ -44,6 +46,7 @@ pub fn serve(
     }))
 }
 
+/// Serves one connection until it closes: runs its requests, and concurrently sends its replies.
 async fn serve_client(
     shared: Arc<Shared>,
     client: TcpClient,
@@ -60,7 +63,9 @@ async fn serve_client(
         transaction: None,
         unauthenticated_requests: 0,
     };
-    let (mut running, mut sending) = (Box::pin(connection.run()), pin!(sending));
+
+    let mut running = Box::pin(connection.run());
+    let mut sending = pin!(sending);
     tokio::select! {
         biased;
         result = &mut running => {
@@ -78,15 +83,17 @@ async fn serve_client(
     }
 }
 
-/// Writes that run together: either entries, or acknowledgments for one group.
+/// Consecutive writes that run together. They are either all `XADD`s, or all `XACK`s for one group.
 #[derive(Default)]
 struct Writes {
     adds: Vec<Add>,
     acks: Vec<Ack>,
+    /// The memory of the writes' requests, in bytes.
     bytes: usize,
 }
 
 impl Writes {
+    /// Whether `write` can run together with these writes.
     fn can_join(&self, write: &Write) -> bool {
         match write {
             Write::Add(_) => self.acks.is_empty(),
@@ -104,21 +111,26 @@ impl Writes {
         }
     }
 
+    /// Runs the writes, and returns the reply to each, in order.
     async fn run(self, cx: &Context<'_>) -> Vec<Reply> {
-        match self.acks.is_empty() {
-            true => write::add_all(cx, &self.adds).await,
-            false => pending::ack_all(cx, &self.acks).await,
+        if self.acks.is_empty() {
+            write::add_all(cx, &self.adds).await
+        } else {
+            pending::ack_all(cx, &self.acks).await
         }
     }
 }
 
+/// The state of a connection's request loop.
 struct Connection {
     input: Input,
     session: Session,
-    /// The writes that have no reply yet.
+    /// The writes that have arrived, and have not run yet.
     pipeline: Writes,
-    /// The commands since `MULTI`, or the first error among them.
+    /// The commands that are queued since `MULTI`, or the first error among them. `None` outside a
+    /// transaction.
     transaction: Option<Result<Transaction>>,
+    /// The number of consecutive requests that have arrived while the client was not authenticated.
     unauthenticated_requests: u32,
 }
 
@@ -130,6 +142,7 @@ enum Flow {
 }
 
 impl Connection {
+    /// Runs requests until the connection ends, and then completes the buffered writes and replies.
     async fn run(mut self) -> Result<(), Closed> {
         let result = self.run_requests().await;
         self.commit_pipeline().await;
@@ -140,6 +153,8 @@ impl Connection {
         result
     }
 
+    /// Parses and runs requests until the client leaves or quits, or an error closes the
+    /// connection.
     async fn run_requests(&mut self) -> Result<(), Closed> {
         loop {
             let bytes_max = match self.session.identity {
@@ -159,10 +174,11 @@ impl Connection {
         }
     }
 
-    /// Responds to all that has arrived, and waits for more.
+    /// Completes and replies to all requests that have arrived, and then waits for more bytes.
     async fn receive(&mut self) -> Result<Flow, Closed> {
         self.commit_pipeline().await;
         self.session.output.flush().await;
+
         let queued_bytes = self.transaction.iter().flatten().map(|queued| queued.bytes).sum();
         let budget = self.session.identity.as_ref().map(|(caller, _)| caller.identity().requests());
         tokio::select! {
@@ -174,14 +190,20 @@ impl Connection {
         }
     }
 
+    /// Runs the buffered writes, and adds their replies to the output.
     async fn commit_pipeline(&mut self) {
         let writes = std::mem::take(&mut self.pipeline);
-        if let (1.., Ok(cx)) = (writes.bytes, self.session.context()) {
-            let replies = Box::pin(writes.run(&cx)).await;
-            replies.into_iter().for_each(|reply| cx.output.push(reply));
+        if writes.bytes > 0
+            && let Ok(cx) = self.session.context()
+        {
+            for reply in Box::pin(writes.run(&cx)).await {
+                cx.output.push(reply);
+            }
         }
     }
 
+    /// Handles one request. A write is only buffered, a command in a transaction is queued, and any
+    /// other command runs at once, after the buffered writes.
     async fn handle(&mut self, request: Request) -> Result<Flow, Closed> {
         let Request { arguments, bytes } = request;
         let mut command = Command::parse(arguments);
@@ -196,10 +218,12 @@ impl Connection {
         } else {
             self.unauthenticated_requests = 0;
         }
+
         let joins = matches!(&command, Ok(Command::Write(write)) if self.pipeline.can_join(write));
         if !joins || self.pipeline.bytes >= limits::PIPELINE_BYTES {
             self.commit_pipeline().await;
         }
+
         let reply = match (command, self.transaction.take()) {
             (Ok(Command::Handshake(Handshake::Quit)), _) => {
                 self.session.output.push(Reply::OK);
@@ -223,6 +247,7 @@ impl Connection {
             (Ok(command), None) => Box::pin(self.run_alone(command)).await,
             (Err(error), None) => Err(error),
         };
+
         self.session.output.cover_reply().await;
         self.session.output.push(reply);
         // A long pipeline of commands that never wait would keep the thread from other clients.
@@ -230,6 +255,7 @@ impl Connection {
         Ok(Flow::Continue)
     }
 
+    /// Runs a command that neither joins buffered writes nor blocks, and returns its reply.
     async fn run_alone(&mut self, command: Command) -> Result<Reply> {
         let session = &mut self.session;
         match command {
@@ -260,6 +286,9 @@ impl Connection {
         }
     }
 
+    /// Handles a `command` that follows `MULTI`: runs or discards the `queued` transaction, or adds
+    /// the command to it. `bytes` is the memory of the command's request. After a rejected command,
+    /// `EXEC` fails.
     async fn continue_transaction(
         &mut self,
         mut queued: Result<Transaction>,
@@ -281,11 +310,17 @@ impl Connection {
             (Ok(_), Err(_)) => Ok(()),
             (Err(error), _) => Err(error),
         };
-        self.transaction = Some(queued.and_then(|queued| accepted.clone().map(|()| queued)));
-        accepted.map(|()| Reply::Status("QUEUED"))
+
+        self.transaction = Some(match (queued, &accepted) {
+            (Ok(_), Err(error)) => Err(error.clone()),
+            (queued, _) => queued,
+        });
+        accepted?;
+        Ok(Reply::Status("QUEUED"))
     }
 
-    /// `EXEC`. If the commit fails, each command gets its error.
+    /// Runs `EXEC`: commits the transaction's writes, and then runs its other commands in order. If
+    /// the commit fails, each command gets its error.
     async fn execute(&mut self, transaction: Transaction) -> Result<Reply> {
         let known = match transaction.commit(&self.session.context()?).await {
             Ok(known) => known,
@@ -293,6 +328,7 @@ impl Connection {
                 return Ok(Reply::Array(vec![Err(error).into(); transaction.commands.len()]));
             }
         };
+
         let mut replies = Vec::with_capacity(known.len());
         for (command, known) in transaction.commands.into_iter().zip(known) {
             let reply = match (known, command) {
@@ -310,12 +346,14 @@ impl Connection {
         Ok(Reply::Array(replies))
     }
 
-    /// Runs a read that may block. Returns None if the client disconnects meanwhile.
+    /// Runs `XREAD` or `XREADGROUP`, and waits for entries if it has `BLOCK`. `bytes` is the memory
+    /// of its request. Returns `None` if the client disconnects in the meantime.
     async fn read(&mut self, read: Read, bytes: usize) -> Result<Option<Reply>, Closed> {
         let block = read.block;
         if block.is_some() && bytes > limits::UNRESERVED_BYTES {
             return Err(Error::new("too many streams for a blocking read").into());
         }
+
         let mut timed_out = pin!(sleep(block.unwrap_or_default()));
         let shared = Arc::clone(&self.session.shared);
         let mut reading = Reading::new(read);
@@ -328,8 +366,10 @@ impl Connection {
             if block.is_none() {
                 return Ok(Some(Reply::NullArray));
             }
+
             self.input.release_memory();
             self.session.output.flush().await;
+            // `INFO` counts the blocked clients by the clones of this `Arc`.
             blocked.get_or_insert_with(|| Arc::clone(&shared.blocked));
             tokio::select! {
                 biased;
@@ -342,7 +382,8 @@ impl Connection {
     }
 }
 
-/// Resolves when an idle connection must end. Its client then reconnects, to the new owner or with its new rights.
+/// Waits until an idle connection must end: its shard stops, its rights change, or it has not
+/// authenticated in time. The client then reconnects, to the new owner or with its new rights.
 async fn interruption(session: &Session) -> Closed {
     let unauthorized = async {
         match &session.identity {

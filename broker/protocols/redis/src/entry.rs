@@ -1,4 +1,4 @@
-//! Converts between entries and records.
+//! Converts between the entries of Redis streams and records.
 //!
 //! | Entry | Record |
 //! |---|---|
@@ -22,15 +22,22 @@ use serde_json::value::RawValue;
 use crate::limits::ARGUMENTS_MAX;
 use crate::resp::{put_bulk, put_line};
 
+/// The record header that says how the value encodes an entry's fields: [`JSON`] or [`CBOR`].
 const FORMAT_HEADER: &str = "redis-format";
+/// The record header with an ID that the client has chosen, and the position for which it is valid.
 const ID_HEADER: &str = "redis-id";
+/// The format of fields that are stored as a JSON object of strings.
 pub(crate) const JSON: &[u8] = b"json";
+/// The format of fields that are stored as a CBOR array of alternating names and values.
 pub(crate) const CBOR: &[u8] = b"cbor";
 
-/// The ID of an entry. IDs increase with offsets, because an explicit one must precede the time of its append.
+/// The ID of an entry, `MS-SEQUENCE`. IDs increase with offsets, because an ID that a client
+/// chooses must exceed the previous one, and precede the time of its append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct EntryId {
+    /// A Unix time in milliseconds. In a generated ID, it is the record's append time.
     pub(crate) ms: u64,
+    /// Orders the IDs with the same time. In a generated ID, it is the record's offset.
     pub(crate) sequence: u64,
 }
 
@@ -38,7 +45,7 @@ impl EntryId {
     pub(crate) const MIN: Self = Self { ms: 0, sequence: 0 };
     pub(crate) const MAX: Self = Self { ms: u64::MAX, sequence: u64::MAX };
 
-    /// Parses `MS-SEQUENCE`, or `MS` with a default sequence.
+    /// Parses `MS-SEQUENCE`, or `MS` alone, which gets `default_sequence`.
     pub(crate) fn parse(text: &[u8], default_sequence: u64) -> Option<Self> {
         let text = str::from_utf8(text).ok()?;
         let Some((ms, sequence)) = text.split_once('-') else {
@@ -47,12 +54,14 @@ impl EntryId {
         Some(Self { ms: ms.parse().ok()?, sequence: sequence.parse().ok()? })
     }
 
+    /// Returns the ID that the broker generates for a record with this append time and offset.
     pub(crate) fn generated(append_ts: Timestamp, offset: Offset) -> Self {
         Self { ms: append_ts.0, sequence: offset.0 }
     }
 
-    /// The ID of a record in the topic with this [identity](logmill_model::internal::TopicRecord::identity).
-    pub(crate) fn of(
+    /// Returns the ID of the `record` at `offset`: the one that its client has chosen, or else the generated one. `topic`
+    /// is the [identity](logmill_model::internal::TopicRecord::identity) of its topic.
+    pub(crate) fn from_record(
         record: &impl RecordView,
         topic: u64,
         offset: Offset,
@@ -66,7 +75,8 @@ impl EntryId {
             .unwrap_or_else(|| Self::generated(append_ts, offset))
     }
 
-    /// The header that gives this ID to the record at one position.
+    /// Returns the header that gives this ID to the record at `offset` of the topic with the
+    /// identity `topic`. A copy of the record at any other position ignores it.
     pub(crate) fn to_header(self, topic: u64, offset: Offset) -> Header {
         Header::new(ID_HEADER, format!("{topic}/{offset}/{self}"))
     }
@@ -78,7 +88,7 @@ impl fmt::Display for EntryId {
     }
 }
 
-/// The record for alternating names and values.
+/// Converts an entry's `fields`, which are alternating names and values, to a record.
 pub(crate) fn to_record(fields: &[Bytes], create_ts: Timestamp) -> Record {
     let (format, value) = match to_json(fields) {
         Some(json) => (JSON, json),
@@ -88,11 +98,14 @@ pub(crate) fn to_record(fields: &[Bytes], create_ts: Timestamp) -> Record {
     Record { key: None, value: Some(value.into()), headers, create_ts }
 }
 
+/// Encodes alternating names and values as a JSON object. Returns `None` if any is not UTF-8, or a
+/// name is repeated.
 fn to_json(fields: &[Bytes]) -> Option<Vec<u8>> {
     let mut names = HashSet::new();
     if fields.len() > 2 && !fields.iter().step_by(2).all(|name| names.insert(name)) {
         return None;
     }
+
     let text = |field| str::from_utf8(field).ok();
     let pairs = fields.chunks_exact(2).map(|pair| text(&pair[0]).zip(text(&pair[1])));
     let pairs: Vec<_> = pairs.collect::<Option<_>>()?;
@@ -102,7 +115,8 @@ fn to_json(fields: &[Bytes]) -> Option<Vec<u8>> {
     Some(json)
 }
 
-/// Encodes the array of an entry's ID and its fields.
+/// Encodes `record` as a reply has an entry: a RESP array of its `id` and its fields. A record that
+/// was not added through Redis has the field `value`, and `key` if it has a key.
 pub(crate) fn encode(id: EntryId, record: &impl RecordView) -> Vec<u8> {
     let decoded = record.find_header(FORMAT_HEADER).zip(record.value());
     let fields = decoded.and_then(|(format, value)| decode_fields(format, value));
@@ -111,17 +125,21 @@ pub(crate) fn encode(id: EntryId, record: &impl RecordView) -> Vec<u8> {
         let value = [b"value".as_slice(), record.value().unwrap_or_default()];
         key.into_iter().chain([value]).flatten().map(Cow::Borrowed).collect()
     });
+
     let mut out =
         Vec::with_capacity(fields.iter().map(|field| field.len() + 12).sum::<usize>() + 48);
     put_line(&mut out, '*', 2);
     put_bulk(&mut out, id.to_string().as_bytes());
     put_line(&mut out, '*', fields.len());
-    fields.iter().for_each(|field| put_bulk(&mut out, field));
+    for field in &fields {
+        put_bulk(&mut out, field);
+    }
     out
 }
 
-/// Alternating names and values; None unless the value has the format. A JSON value other than a string, which a module
-/// may have written, becomes its text.
+/// Decodes a record's `value` to alternating names and values. Returns `None` unless it is valid in
+/// `format` and has a field. A JSON value other than a string, which a module may have written,
+/// becomes its JSON text.
 pub(crate) fn decode_fields<'a>(format: &[u8], value: &'a [u8]) -> Option<Vec<Cow<'a, [u8]>>> {
     let fields: Vec<_> = match format {
         JSON => {
@@ -140,6 +158,8 @@ pub(crate) fn decode_fields<'a>(format: &[u8], value: &'a [u8]) -> Option<Vec<Co
     (!fields.is_empty() && fields.len().is_multiple_of(2)).then_some(fields)
 }
 
+/// Returns the content of a JSON string, or the text of any other JSON value. Copies only a string
+/// with escapes.
 fn unquote(json: &str) -> Option<Cow<'_, [u8]>> {
     match json.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
         Some(text) if text.contains('\\') => {
@@ -149,9 +169,11 @@ fn unquote(json: &str) -> Option<Cow<'_, [u8]>> {
     }
 }
 
-/// Collects the keys and values of a map in their order, or the items of an array, up to the arguments of a request.
+/// A visitor that collects the keys and values of a map in their order, or the items of an array.
+/// It fails beyond [`ARGUMENTS_MAX`] items, which no request could have added.
 struct Flatten<T>(PhantomData<T>);
 
+/// Appends `item` to `items`, and fails if they are then more than [`ARGUMENTS_MAX`].
 fn push<T, E: de::Error>(items: &mut Vec<T>, item: T) -> Result<(), E> {
     items.push(item);
     if items.len() > ARGUMENTS_MAX { Err(E::custom("too many fields")) } else { Ok(()) }
@@ -233,10 +255,13 @@ mod tests {
     fn an_explicit_id_counts_only_at_its_position_and_before_its_append() {
         let id = EntryId { ms: 5, sequence: 6 };
         let record = Record { headers: vec![id.to_header(1, Offset(2))], ..Record::default() };
-        assert_eq!(EntryId::of(&record, 1, Offset(2), Timestamp(9)), id);
+        assert_eq!(EntryId::from_record(&record, 1, Offset(2), Timestamp(9)), id);
         for (topic, offset, ms) in [(7, 2, 9), (1, 3, 9), (1, 2, 5)] {
             let generated = EntryId { ms, sequence: offset };
-            assert_eq!(EntryId::of(&record, topic, Offset(offset), Timestamp(ms)), generated);
+            assert_eq!(
+                EntryId::from_record(&record, topic, Offset(offset), Timestamp(ms)),
+                generated
+            );
         }
     }
 }

@@ -8,7 +8,7 @@ use logmill_service::{Fault, metrics};
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// An error reply. Clients choose an exception by its first word.
+/// An error reply. Clients choose an exception by its code, which is the first word.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{code} {text}")]
 pub(crate) struct Error {
@@ -17,10 +17,13 @@ pub(crate) struct Error {
 }
 
 impl Error {
+    /// Creates an error with `code`, such as `NOGROUP`. Line breaks in `text` become spaces, since
+    /// the reply is one line.
     pub(crate) fn with_code(code: &'static str, text: impl Display) -> Self {
         Self { code, text: text.to_string().replace(['\r', '\n'], " ") }
     }
 
+    /// Creates an error with the generic code `ERR`.
     pub(crate) fn new(text: impl Display) -> Self {
         Self::with_code("ERR", text)
     }
@@ -104,11 +107,12 @@ pub(crate) enum Closed {
     Io(#[from] io::Error),
     #[error(transparent)]
     NotAdmitted(#[from] AdmissionError),
-    /// The client gets this error as its last reply.
+    /// A request was rejected, and the client gets this error as its last reply.
     #[error(transparent)]
     Rejected(#[from] Error),
     #[error("the client did not complete its request in time")]
     Incomplete,
+    /// The shard is stopping, or the client's rights have changed.
     #[error("{}", .0.text)]
     Interrupted(Fault),
 }

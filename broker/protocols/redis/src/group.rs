@@ -1,4 +1,7 @@
-//! An open consumer group, which is the queue `group..KEY..NAME`.
+//! Finds the queue that implements a consumer group, which is named `group..KEY..NAME`.
+//!
+//! The group's consumers are the queue's workers. A *pending* entry, which is delivered and not yet
+//! acknowledged, is a lease without a time limit.
 
 use logmill_model::{
     DeploymentName, DeploymentSpec, ForeignName, Offset, ReaderNaming, ReaderScope, Right,
@@ -12,38 +15,45 @@ use crate::session::Context;
 use crate::stream::{self, Stream};
 use crate::view::View;
 
+/// The first part of the name of each queue that implements a consumer group.
 const KIND: &str = "group";
 /// How the queues of consumer groups are named.
 pub const GROUP_NAMING: ReaderNaming =
     ReaderNaming { kinds: &[KIND], topic_kind: stream::KIND, scope: ReaderScope::Topic };
 
 impl GroupName {
+    /// Returns the name of the queue that implements the group.
     pub(crate) fn queue(&self) -> DeploymentName {
         ForeignName::Prefixed(KIND, &self.group).deployment(&self.key)
     }
 
+    /// Returns the `NOGROUP` error for a missing group or stream.
     pub(crate) fn missing(&self) -> Error {
         let Self { key, group } = self;
         Error::with_code("NOGROUP", format_args!("No such key '{key}' or consumer group '{group}'"))
     }
 }
 
+/// Whether a deployment with these `settings` can act as a consumer group of `stream`: it is a
+/// queue on only that topic, whose leases do not expire.
 pub(crate) fn is_group_of(stream: &Stream, settings: &DeploymentSpec) -> bool {
     settings.on == [stream.topic.clone()]
         && settings.queue().is_some_and(|queue| queue.unlimited_leases)
 }
 
-/// A group from which the caller may consume.
+/// A consumer group from which the caller may consume.
 pub(crate) struct Group {
     pub(crate) stream: Stream,
     pub(crate) queue: Queue,
 }
 
 impl Group {
+    /// Like [`find`](Self::find), but fails with `NOGROUP` if the group or its stream is missing.
     pub(crate) async fn open(cx: &Context<'_>, name: &GroupName) -> Result<Self> {
         Self::find(cx, name).await?.ok_or_else(|| name.missing())
     }
 
+    /// Looks up a group, and returns `None` if it or its stream is missing.
     pub(crate) async fn find(cx: &Context<'_>, name: &GroupName) -> Result<Option<Self>> {
         let Some(stream) = Stream::find(cx.topology, &name.key, Right::Consume).await? else {
             return Ok(None);
@@ -57,17 +67,21 @@ impl Group {
         Ok(Some(Self { stream, queue }))
     }
 
-    /// The pending entries, and a view that has all of them, unless retention has just removed some.
+    /// Returns the leases of the group's pending entries, and a view of its stream. The view is
+    /// taken later, so it has all those entries, unless retention has just removed some.
     pub(crate) async fn pending(&self, caller: &Caller) -> Result<(LeaseTable, View)> {
         Ok((self.queue.lease_table().await?, self.stream.view(caller).await?))
     }
 
-    /// Returns whether each entry was pending, for this consumer or any.
+    /// Acknowledges the entries at `offsets` that are pending for the consumer `holder`, or for any
+    /// consumer if that is `None`. Returns for each offset whether it was.
     pub(crate) async fn ack(&self, offsets: &[Offset], holder: Option<&str>) -> Result<Vec<bool>> {
         self.change(offsets, holder, 0, &LeaseAction::Ack).await
     }
 
-    /// Changes the pending entries that meet the conditions, and returns whether each did.
+    /// Applies `action` to each entry at `offsets` that is pending for the consumer `holder`, or
+    /// for any if that is `None`, and was delivered at least `min_age_ms` milliseconds ago. Returns
+    /// for each offset whether it met those conditions.
     pub(crate) async fn change(
         &self,
         offsets: &[Offset],
@@ -77,8 +91,12 @@ impl Group {
     ) -> Result<Vec<bool>> {
         let mut changed = Vec::with_capacity(offsets.len());
         for offsets in offsets.chunks(QueuePoll::ANSWERS_MAX) {
-            let (offsets, holder) = (offsets.to_vec(), holder.map(str::to_owned));
-            let change = LeaseChange { offsets, holder, min_age_ms, action: action.clone() };
+            let change = LeaseChange {
+                offsets: offsets.to_vec(),
+                holder: holder.map(str::to_owned),
+                min_age_ms,
+                action: action.clone(),
+            };
             changed.extend(Box::pin(self.queue.change_leases(change)).await?);
         }
         Ok(changed)

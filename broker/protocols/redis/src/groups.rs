@@ -1,4 +1,5 @@
-//! The commands for consumer groups and their consumers.
+//! Runs the commands that create, move, describe and delete consumer groups and their consumers.
+//! Each group is a queue on the topic of its stream.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,31 +20,35 @@ use crate::resp::Reply;
 use crate::session::Context;
 use crate::stream::Stream;
 
-/// The annotation with the name of a group, which cannot be recovered from a queue name that was hashed.
+/// The annotation of a group's queue with the group's name, which cannot be recovered from a queue
+/// name that was hashed.
 const NAME_ANNOTATION: &str = "redis-group";
 
-/// The groups of a stream on which the caller has a right, by name.
+/// Returns the groups of `stream`, whose key is `key`, on which the caller has a right. They are
+/// sorted by name.
 pub(crate) async fn list(
     topology: &Topology,
     key: &str,
     stream: &Stream,
 ) -> Result<Vec<GroupName>> {
-    let queues = topology.subscribers(Some(&stream.topic)).await?.into_iter();
-    let groups = queues.filter_map(|(queue, settings)| {
-        let group = settings.annotations.get(NAME_ANNOTATION)?.clone();
-        let name = GroupName { key: key.to_owned(), group };
-        (name.queue() == queue && is_group_of(stream, &settings)).then_some(name)
-    });
-    let mut groups = Vec::from_iter(groups);
+    let mut groups = Vec::new();
+    for (queue, settings) in topology.subscribers(Some(&stream.topic)).await? {
+        let Some(group) = settings.annotations.get(NAME_ANNOTATION) else { continue };
+        let name = GroupName { key: key.to_owned(), group: group.clone() };
+        if name.queue() == queue && is_group_of(stream, &settings) {
+            groups.push(name);
+        }
+    }
     groups.sort_by(|a, b| a.group.cmp(&b.group));
     Ok(groups)
 }
 
-/// The operation that deletes a group with its pending entries.
+/// Returns the operation that deletes a group, and with it the record of its pending entries.
 pub(crate) fn deletion(name: &GroupName) -> ops::ModuleDelete {
     ops::ModuleDelete { name: name.queue(), owner: None, discards_messages: false }
 }
 
+/// Runs `command` on the group `name`, and returns its reply.
 pub(crate) async fn run(
     cx: &mut Context<'_>,
     name: &GroupName,
@@ -64,6 +69,7 @@ pub(crate) async fn run(
             Ok(Reply::Integer(is_new.into()))
         }
         GroupCommand::DeleteConsumer(consumer) => {
+            // As in Redis, deleting a consumer drops its pending entries.
             let group = Group::open(cx, name).await?;
             let table = group.queue.lease_table().await?;
             let held = table.range(..).filter(|lease| lease.worker == consumer);
@@ -85,6 +91,7 @@ pub(crate) async fn run(
     }
 }
 
+/// Returns Redis's error for an `XGROUP` subcommand on a missing stream.
 fn no_stream() -> Error {
     Error::new(
         "The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM \
@@ -92,7 +99,7 @@ fn no_stream() -> Error {
     )
 }
 
-/// Fails for a position that the log has not reached.
+/// Rejects a group position `after` an ID in the future, since no offset corresponds to that yet.
 fn check_position(cx: &Context<'_>, after: Option<EntryId>) -> Result<()> {
     match after {
         Some(id) if id.ms > cx.now().0 => Err(Error::unsupported("IDs in the future; use $")),
@@ -100,6 +107,8 @@ fn check_position(cx: &Context<'_>, after: Option<EntryId>) -> Result<()> {
     }
 }
 
+/// Runs `XGROUP CREATE`. The group starts `after` this ID, or at the stream's end for `None`. With
+/// `creates_stream`, a missing stream is created first.
 async fn create(
     cx: &Context<'_>,
     name: &GroupName,
@@ -110,6 +119,7 @@ async fn create(
     if creates_stream && Stream::find(cx.topology, &name.key, Right::Deploy).await?.is_none() {
         Stream::create(cx, &name.key).await?;
     }
+
     let attempt = |caller: Caller| async move {
         let topology = caller.topology()?;
         let stream = Stream::find(&topology, &name.key, Right::Deploy).await?;
@@ -117,6 +127,7 @@ async fn create(
         if topology.subscriber(&name.queue()).await?.is_some() {
             return Err(Error::with_code("BUSYGROUP", "Consumer Group name already exists"));
         }
+
         let from = match after {
             None => StartPosition::Latest,
             Some(EntryId::MIN) => StartPosition::Earliest,
@@ -140,6 +151,7 @@ async fn create(
     cx.caller.retry_on_conflict(attempt).await
 }
 
+/// Runs `XGROUP DESTROY`, which replies with the number of deleted groups.
 async fn destroy(cx: &Context<'_>, name: &GroupName) -> Result<Reply> {
     let stream =
         Stream::find(cx.topology, &name.key, Right::Deploy).await?.ok_or_else(no_stream)?;
@@ -152,6 +164,9 @@ async fn destroy(cx: &Context<'_>, name: &GroupName) -> Result<Reply> {
     }
 }
 
+/// Runs `XGROUP SETID`, which moves a group to just `after` this ID, or to the stream's end for
+/// `None`. Moving forward keeps the pending entries. Moving back fails if any are pending before
+/// the new position.
 async fn set_id(cx: &Context<'_>, group: &Group, after: Option<EntryId>) -> Result<Reply> {
     check_position(cx, after)?;
     let (table, mut view) = group.pending(cx.caller).await?;
@@ -160,28 +175,41 @@ async fn set_id(cx: &Context<'_>, group: &Group, after: Option<EntryId>) -> Resu
         cx.topology.advance_queue(group.queue.name.clone(), to).await?;
         return Ok(Reply::OK);
     }
+
     if table.range(..to).next().is_some() {
         let text = "the group has pending entries up to that ID, which it would lose; acknowledge them first";
         return Err(Error::new(text));
     }
-    let (queue, to) = (group.queue.name.clone(), StartPosition::Offset(to));
+
+    let queue = group.queue.name.clone();
+    let to = StartPosition::Offset(to);
     let seek = ops::QueueSeek { queue, to, topic: None, partition: None, mode: Mode::Force };
     cx.caller.call(seek).await?;
     Ok(Reply::OK)
 }
 
-/// The consumers of a group, with their number of pending entries, and their activity if it is remembered.
-fn consumers(cx: &Context<'_>, table: &LeaseTable) -> BTreeMap<String, (u64, Option<Activity>)> {
-    let remembered = cx.shared.consumers.of(table.queue).into_iter();
-    let mut all =
-        BTreeMap::from_iter(remembered.map(|(name, activity)| (name, (0, Some(activity)))));
+/// What is known about a consumer of a group.
+#[derive(Default)]
+struct Consumer {
+    /// The number of entries that are pending for the consumer.
+    pending: u64,
+    /// `None` if the broker has restarted or forgotten the consumer since it was last seen.
+    activity: Option<Activity>,
+}
+
+/// Returns the consumers of the group with the leases in `table`, by name: those that have pending entries or were seen.
+fn consumers(cx: &Context<'_>, table: &LeaseTable) -> BTreeMap<String, Consumer> {
+    let mut all = BTreeMap::new();
+    for (name, activity) in cx.shared.consumers.in_group(table.queue) {
+        all.insert(name, Consumer { pending: 0, activity: Some(activity) });
+    }
     for (name, pending) in table.workers() {
-        all.entry(name.to_owned()).or_default().0 = pending;
+        all.entry(name.to_owned()).or_default().pending = pending;
     }
     all
 }
 
-/// `XINFO GROUPS`.
+/// Runs `XINFO GROUPS` for `stream`, whose key is `key`.
 pub(crate) async fn describe_all(cx: &Context<'_>, key: &str, stream: &Stream) -> Result<Reply> {
     let mut described = Vec::new();
     for name in list(cx.topology, key, stream).await? {
@@ -200,20 +228,22 @@ pub(crate) async fn describe_all(cx: &Context<'_>, key: &str, stream: &Stream) -
     Ok(Reply::Array(described))
 }
 
-/// `XINFO CONSUMERS`.
+/// Runs `XINFO CONSUMERS` for the group `name`.
 async fn describe_consumers(cx: &Context<'_>, name: &GroupName) -> Result<Reply> {
     let table = Group::open(cx, name).await?.queue.lease_table().await?;
     let all = consumers(cx, &table);
+
     // After a restart, only its newest lease shows when a consumer was active.
     let mut leased_ts = BTreeMap::new();
-    if all.values().any(|(_, activity)| activity.is_none()) {
+    if all.values().any(|consumer| consumer.activity.is_none()) {
         for lease in table.range(..) {
             let newest = leased_ts.entry(lease.worker).or_insert(lease.since);
             *newest = lease.since.max(*newest);
         }
     }
+
     let age = |time: logmill_model::Timestamp| Reply::count(time.ms_until(cx.now()));
-    let described = all.iter().map(|(name, (pending, activity))| {
+    let described = all.iter().map(|(name, Consumer { pending, activity })| {
         let leased_ts = leased_ts.get(name.as_str()).copied();
         let seen_ts = activity.map(|activity| activity.seen_ts).or(leased_ts);
         let active_ts = activity.and_then(|activity| activity.active_ts).or(leased_ts);

@@ -1,4 +1,5 @@
-//! The commands on keys. Every key is a stream.
+//! Runs the commands on whole keys, such as `EXISTS`, `SCAN`, `DEL` and `EXPIRE`. Every key is a
+//! stream, and so a topic.
 
 use logmill_model::Right;
 use logmill_service::{Caller, Command, ExpireIf, Permission, TopicExpiry, ops, unless_missing};
@@ -12,13 +13,14 @@ use crate::resp::Reply;
 use crate::session::Context;
 use crate::stream::{Stream, topic_name};
 
+/// Runs `command`, and returns its reply.
 pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> {
     let exists = async |key: &str| -> Result<bool> {
         Ok(Stream::find(cx.topology, key, Right::Consume).await?.is_some())
     };
-    let mut count = 0;
     match command {
         KeyCommand::Exists(keys) => {
+            let mut count = 0;
             for key in keys {
                 count += i64::from(exists(&key).await?);
             }
@@ -28,13 +30,15 @@ pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> 
             Ok(Reply::Status(if exists(&key).await? { "stream" } else { "none" }))
         }
         KeyCommand::Keys(pattern) => {
-            let (pattern, all) = (to_regex(&pattern)?, list(cx).await?);
+            let pattern = to_regex(&pattern)?;
+            let all = list(cx).await?;
             let keys = all.into_iter().map(|(key, _)| key).filter(|key| pattern.is_match(key));
             Ok(Reply::Array(keys.map(Reply::text).collect()))
         }
         KeyCommand::Scan { cursor, pattern, count, wants_streams } => {
             // The cursor is a topic's ID, so a key that exists throughout is returned exactly once.
-            let (pattern, mut all) = (to_regex(&pattern)?, list(cx).await?);
+            let pattern = to_regex(&pattern)?;
+            let mut all = list(cx).await?;
             all.retain(|(key, stream)| {
                 wants_streams && stream.record.id.0 >= cursor && pattern.is_match(key)
             });
@@ -44,6 +48,7 @@ pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> 
             Ok(Reply::Array(vec![Reply::text(next), Reply::Array(keys.collect())]))
         }
         KeyCommand::Delete(keys) => {
+            let mut count = 0;
             for key in &keys {
                 count += i64::from(delete(cx, key).await?);
             }
@@ -72,7 +77,8 @@ pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> 
     }
 }
 
-/// The streams on which the caller has a right, with their keys.
+/// Returns the key and the stream of each topic that can act as a stream, has not expired, and on
+/// which the caller has a right.
 async fn list(cx: &Context<'_>) -> Result<Vec<(String, Stream)>> {
     let topics = cx.topology.topics("").await?.into_iter();
     let topics = topics.filter(|(_, record)| record.expires_ts.is_none_or(|at| at > cx.now()));
@@ -102,12 +108,14 @@ async fn delete(cx: &Context<'_>, key: &str) -> Result<bool> {
     cx.caller.retry_on_conflict(attempt).await
 }
 
-/// Changes when a stream is [deleted](delete). Returns whether it exists and meets the conditions.
+/// Sets or removes the time at which a stream is [deleted](delete). Returns whether the stream
+/// exists and meets the conditions of `change`.
 pub(crate) async fn expire(cx: &Context<'_>, change: &Expire) -> Result<bool> {
     let Some(stream) = Stream::find(cx.topology, &change.key, Right::Admin).await? else {
         return Ok(false);
     };
     stream.require_own()?;
+
     let at = change.at(cx.now());
     let expiry =
         TopicExpiry { topic: stream.topic, id: stream.record.id, at, only: change.only.clone() };
@@ -127,16 +135,17 @@ pub(crate) async fn expire(cx: &Context<'_>, change: &Expire) -> Result<bool> {
     Ok(current.is_some_and(|current| current.record.id == stream.record.id))
 }
 
-/// Returns whether the topic exists and meets the conditions.
+/// Applies `expiry` to its topic. Returns whether the topic exists and meets the conditions.
 async fn set_expiry(cx: &Context<'_>, expiry: TopicExpiry) -> Result<bool> {
     let applied = cx.topology.apply(vec![Command::SetTopicExpiry(expiry)], Mode::Force).await;
     Ok(unless_missing(applied)?.is_some_and(|outcomes| outcomes[0].report.exists))
 }
 
-/// Converts a glob-style pattern of Redis.
+/// Converts a glob-style pattern of Redis to a regular expression that matches whole keys.
 fn to_regex(pattern: &str) -> Result<Regex> {
     let mut regex = "(?s)^".to_owned();
-    let (mut characters, mut is_in_class) = (pattern.chars(), false);
+    let mut characters = pattern.chars();
+    let mut is_in_class = false;
     while let Some(character) = characters.next() {
         match (character, is_in_class) {
             ('*', false) => regex.push_str(".*"),

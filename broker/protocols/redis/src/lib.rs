@@ -37,7 +37,8 @@ mod write;
 pub use connection::serve;
 pub use group::GROUP_NAMING;
 
-/// For fuzzing: whether bytes have a valid request, or are the stored fields of an entry.
+/// Whether `bytes` contain a valid request, or are the stored fields of an entry. This is the entry
+/// point for fuzzing.
 #[doc(hidden)]
 pub fn decode_requests(bytes: &[u8]) -> bool {
     let mut is_valid = [entry::JSON, entry::CBOR]

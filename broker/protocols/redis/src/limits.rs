@@ -1,4 +1,4 @@
-//! The limits of Redis connections.
+//! The limits of Redis connections. Sizes are in bytes.
 
 use std::time::Duration;
 
@@ -8,11 +8,12 @@ pub(crate) use logmill_service::limits::*;
 pub(crate) const REQUEST_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum arguments of a request.
 pub(crate) const ARGUMENTS_MAX: usize = 65_536;
-/// Maximum size of an inline request, as in Redis.
+/// Maximum size of an inline request, which is a plain line of words. Redis has the same limit.
 pub(crate) const INLINE_BYTES_MAX: usize = 64 * 1024;
-/// The memory that a connection uses for requests without reserving it. It limits a request that blocks.
+/// How much memory a connection may use for requests without reserving it from the budget. This is
+/// also the maximum size of a request that blocks.
 pub(crate) const UNRESERVED_BYTES: usize = 128 * 1024;
-/// Maximum requests before a client has authenticated.
+/// The number of consecutive requests without authentication after which a connection is closed.
 pub(crate) const UNAUTHENTICATED_REQUESTS_MAX: u32 = 64;
 /// Maximum size of the name of a stream, a group or a connection, and of a pattern.
 pub(crate) const NAME_BYTES_MAX: usize = 1024;
@@ -22,11 +23,14 @@ pub(crate) const PIPELINE_BYTES: usize = 1024 * 1024;
 pub(crate) const READ_BYTES: usize = 1024 * 1024;
 /// A reply gets no further entries once it has this many bytes.
 pub(crate) const REPLY_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// How far an explicit ID may be ahead of the broker's clock. Its entry waits until that time has passed.
+/// How far the time of an explicit entry ID may be ahead of the broker's clock, in milliseconds.
+/// Its `XADD` waits until that time has passed.
 pub(crate) const CLOCK_SKEW_MS: u64 = 1000;
-/// How often an entry with an explicit ID is tried while other clients add entries.
+/// The maximum number of attempts at appending an entry with an explicit ID. An attempt fails if
+/// another client has just added an entry.
 pub(crate) const APPEND_TRIES_MAX: u32 = 64;
 /// How often a blocked read checks whether another protocol has created its stream.
 pub(crate) const MISSING_STREAM_POLL: Duration = Duration::from_secs(1);
-/// Maximum consumers that are remembered without pending entries. The least recently seen are forgotten.
+/// The maximum number of consumers whose activity is remembered, in all groups. Beyond it, the
+/// least recently seen are forgotten, and are then listed only if they have pending entries.
 pub(crate) const IDLE_CONSUMERS_MAX: usize = 65_536;

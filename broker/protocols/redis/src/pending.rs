@@ -1,4 +1,9 @@
-//! Delivers the entries of a group, and lists, claims and acknowledges those that are pending.
+//! Delivers the entries of a consumer group, and lists, claims and acknowledges those that are
+//! pending.
+//!
+//! An entry is *pending* from its delivery until it is acknowledged, and is then a lease in the
+//! group's queue. An entry is *discarded* once `XDEL` or a trim has removed it. Its record stays in
+//! the log, and it may still be pending.
 
 use std::ops::Bound;
 
@@ -17,7 +22,8 @@ use crate::view::View;
 /// `XAUTOCLAIM` examines this many pending entries for each that it may claim, as in Redis.
 const SCAN_FACTOR: usize = 10;
 
-/// `XREADGROUP` with `>`.
+/// Runs `XREADGROUP` with `>` on one stream: delivers up to `count` new entries of `group` to
+/// `consumer`, and returns them. With `acks_at_once`, they do not stay pending.
 pub(crate) async fn deliver(
     cx: &mut Context<'_>,
     group: &Group,
@@ -29,7 +35,10 @@ pub(crate) async fn deliver(
     let view = group.stream.view(cx.caller).await?;
     let mut queue = group.queue.clone();
     queue.worker = Some(consumer.to_owned());
-    let (mut entries, mut done) = (Vec::new(), Vec::new());
+
+    let mut entries = Vec::new();
+    // The offsets to acknowledge.
+    let mut done = Vec::new();
     while entries.len() < count && cx.output.has_room() {
         let max =
             u32::try_from(count - entries.len()).unwrap_or(u32::MAX).min(QueuePoll::RECORDS_MAX);
@@ -42,21 +51,30 @@ pub(crate) async fn deliver(
             // The queue may have read it before it was discarded.
             let is_discarded = view.extent.discarded.contains(queued.offset);
             if !is_discarded {
-                let id = EntryId::of(&queued.record, view.topic, queued.offset, queued.append_ts);
+                let id = EntryId::from_record(
+                    &queued.record,
+                    view.topic,
+                    queued.offset,
+                    queued.append_ts,
+                );
                 entries.push(cx.entry(id, &queued.record));
             }
-            done.extend((is_discarded || acks_at_once).then_some(queued.offset));
+            if is_discarded || acks_at_once {
+                done.push(queued.offset);
+            }
         }
         if records.last().is_none_or(|(_, last)| last.offset.next() >= view.end()) {
             break;
         }
     }
+
     group.ack(&done, Some(consumer)).await?;
     cx.shared.consumers.touch(table.queue, consumer, cx.now(), !entries.is_empty());
     Ok(entries)
 }
 
-/// `XREADGROUP` with an ID: delivers the pending entries of a consumer again.
+/// Runs `XREADGROUP` with an ID on one stream: delivers again up to `count` of the entries `after`
+/// that ID that are pending for `consumer`. A discarded one is returned without its fields.
 pub(crate) async fn history(
     cx: &mut Context<'_>,
     group: &Group,
@@ -69,7 +87,9 @@ pub(crate) async fn history(
     let start = view.find_start(Bound::Excluded(after)).await?;
     let held = table.range(start..).filter(|lease| lease.worker == consumer);
     let held = held.take(count.min(count_of(&table, consumer)));
-    let (mut entries, mut delivered) = (Vec::new(), Vec::new());
+
+    let mut entries = Vec::new();
+    let mut delivered = Vec::new();
     for offset in Vec::from_iter(held.map(|lease| lease.offset)) {
         if !cx.output.has_room() {
             break;
@@ -83,19 +103,21 @@ pub(crate) async fn history(
             entries.push(Reply::Array(vec![Reply::text(entry.id), Reply::NullArray]));
         }
     }
+
     let worker = consumer.to_owned();
     let again = LeaseAction::Transfer { worker, since: None, attempt: TransferAttempt::Next };
     group.change(&delivered, Some(consumer), 0, &again).await?;
     Ok(entries)
 }
 
-/// The number of a consumer's pending entries. A search for them can end once it has that many.
+/// Returns the number of entries that are pending for `consumer`. A search for them can end once it
+/// has found that many.
 fn count_of(table: &LeaseTable, consumer: &str) -> usize {
     let count = table.workers().find(|(name, _)| *name == consumer).map_or(0, |(_, count)| count);
     usize::try_from(count).unwrap_or(usize::MAX)
 }
 
-/// Runs `XACK`s for one group together.
+/// Runs `XACK`s for one group together, and returns the reply to each. `acks` must not be empty.
 pub(crate) async fn ack_all(cx: &Context<'_>, acks: &[Ack]) -> Vec<Reply> {
     let counts = async {
         let Some(group) = Group::find(cx, &acks[0].name).await? else {
@@ -106,35 +128,48 @@ pub(crate) async fn ack_all(cx: &Context<'_>, acks: &[Ack]) -> Vec<Reply> {
         for ack in acks {
             found.push(view.find_all(&ack.ids).await?);
         }
+
+        // The flags of all commands are in one list, in order.
         let mut acked = group.ack(&found.concat(), None).await?.into_iter();
-        let count = |offsets: &Vec<_>| acked.by_ref().take(offsets.len()).filter(|is| *is).count();
-        Ok(found.iter().map(count).map(Reply::count).collect())
+        let mut replies = Vec::with_capacity(acks.len());
+        for offsets in &found {
+            let count =
+                acked.by_ref().take(offsets.len()).filter(|was_pending| *was_pending).count();
+            replies.push(Reply::count(count));
+        }
+        Ok(replies)
     };
     counts.await.unwrap_or_else(|error| vec![Err(error).into(); acks.len()])
 }
 
+/// Returns the ID of the entry at `offset`, even if it is discarded. `None` if there is no offset,
+/// or no record at it.
 async fn id_at(view: &mut View, offset: Option<Offset>) -> Result<Option<EntryId>> {
     let Some(offset) = offset else { return Ok(None) };
     Ok(view.record_at(offset).await?.map(|entry| entry.id))
 }
 
-/// `XPENDING` without a range.
+/// Runs `XPENDING` without a range, which replies with the number of pending entries, their first
+/// and last ID, and their number per consumer.
 pub(crate) async fn summary(cx: &Context<'_>, group: &Group) -> Result<Reply> {
     let (table, mut view) = group.pending(cx.caller).await?;
     let first = table.range(..).next().map(|lease| lease.offset);
     let first = id_at(&mut view, first).await?.map_or(Reply::Null, Reply::text);
     let last = id_at(&mut view, table.last()).await?.map_or(Reply::Null, Reply::text);
+
     let mut workers = Vec::from_iter(table.workers());
     workers.sort_unstable();
     let pair = |(name, count)| Reply::Array(vec![Reply::text(name), Reply::text(count)]);
-    let consumers = match workers.is_empty() {
-        true => Reply::NullArray,
-        false => Reply::Array(workers.into_iter().map(pair).collect()),
+    let consumers = if workers.is_empty() {
+        Reply::NullArray
+    } else {
+        Reply::Array(workers.into_iter().map(pair).collect())
     };
     Ok(Reply::Array(vec![Reply::count(table.count()), first, last, consumers]))
 }
 
-/// `XPENDING` with a range.
+/// Runs `XPENDING` with a range, which lists the ID, consumer, idle time and delivery count of each
+/// pending entry.
 pub(crate) async fn list(
     cx: &mut Context<'_>,
     group: &Group,
@@ -144,7 +179,9 @@ pub(crate) async fn list(
     cx.ready_to_read().await?;
     let (table, mut view) = group.pending(cx.caller).await?;
     let count = consumer.as_ref().map_or(count, |name| count.min(count_of(&table, name)));
-    let (mut offsets, now) = (view.find_range(ids).await?, cx.now());
+    let mut offsets = view.find_range(ids).await?;
+    let now = cx.now();
+
     let mut listed = Vec::new();
     while listed.len() < count {
         let next = table.range(offsets.clone()).find(|lease| {
@@ -166,7 +203,24 @@ pub(crate) async fn list(
     Ok(Reply::Array(listed))
 }
 
-/// `XCLAIM` and `XAUTOCLAIM`. They acknowledge the discarded entries that they find.
+/// Pending entries that a claim has selected.
+#[derive(Default)]
+struct Selected {
+    offsets: Vec<Offset>,
+    /// The reply item for each offset.
+    replies: Vec<Reply>,
+}
+
+impl Selected {
+    /// Returns the reply items of the entries whose flag in `changed` is set.
+    fn into_changed(self, changed: Vec<bool>) -> Vec<Reply> {
+        let flagged = self.replies.into_iter().zip(changed);
+        flagged.filter_map(|(reply, is_changed)| is_changed.then_some(reply)).collect()
+    }
+}
+
+/// Runs `XCLAIM` or `XAUTOCLAIM`, which transfer idle pending entries to another consumer. Both acknowledge the
+/// discarded entries that they find.
 pub(crate) async fn claim(
     cx: &mut Context<'_>,
     group: &Group,
@@ -183,11 +237,13 @@ pub(crate) async fn claim(
             (Vec::from_iter(leases.map(|lease| lease.offset)), *count)
         }
     };
+
     let now = cx.now();
-    let (mut idle, mut discarded) = ((Vec::new(), Vec::new()), (Vec::new(), Vec::new()));
+    let mut idle = Selected::default();
+    let mut discarded = Selected::default();
     let mut examined = None;
     for offset in offsets {
-        if idle.0.len() + discarded.0.len() == count || !cx.output.has_room() {
+        if idle.offsets.len() + discarded.offsets.len() == count || !cx.output.has_room() {
             break;
         }
         examined = Some(offset);
@@ -197,7 +253,7 @@ pub(crate) async fn claim(
             continue;
         }
         let Some(entry) = view.record_at(offset).await? else { continue };
-        let (offsets, replies) = if is_discarded { &mut discarded } else { &mut idle };
+        let Selected { offsets, replies } = if is_discarded { &mut discarded } else { &mut idle };
         offsets.push(offset);
         replies.push(if is_discarded || claim.is_just_id {
             cx.output.charge(0);
@@ -218,12 +274,12 @@ pub(crate) async fn claim(
             None => TransferAttempt::Next,
         },
     };
-    // Another consumer may have been faster.
-    let changed = |replies: Vec<Reply>, flags: Vec<bool>| {
-        Vec::from_iter(replies.into_iter().zip(flags).filter_map(|(reply, is)| is.then_some(reply)))
-    };
-    let deleted = changed(discarded.1, group.ack(&discarded.0, None).await?);
-    let claimed = changed(idle.1, group.change(&idle.0, None, claim.min_idle_ms, &transfer).await?);
+    // Another consumer may have been faster, so the reply has only the entries that this command has changed.
+    let acked = group.ack(&discarded.offsets, None).await?;
+    let deleted = discarded.into_changed(acked);
+    let transferred = group.change(&idle.offsets, None, claim.min_idle_ms, &transfer).await?;
+    let claimed = idle.into_changed(transferred);
+
     cx.shared.consumers.touch(table.queue, &claim.consumer, now, !claimed.is_empty());
     Ok(Reply::Array(match targets {
         ClaimTargets::Ids(_) => claimed,

@@ -1,4 +1,5 @@
-//! The commands on one stream, and the reads that may block.
+//! Runs the commands on one stream, such as `XRANGE`, and the reads that may block: `XREAD` and
+//! `XREADGROUP`.
 
 use std::ops::Bound;
 
@@ -8,7 +9,7 @@ use logmill_service::unless_missing;
 use tokio::sync::futures::Notified;
 use tokio::time::timeout;
 
-use crate::command::{GroupName, IdRange, Read, ReadFrom, StreamCommand};
+use crate::command::{Direction, GroupName, IdRange, Read, ReadFrom, StreamCommand};
 use crate::entry::EntryId;
 use crate::error::{Error, Result};
 use crate::group::Group;
@@ -19,6 +20,8 @@ use crate::session::Context;
 use crate::stream::Stream;
 use crate::{pending, write};
 
+/// Runs `command` on the stream `key`, and returns its reply. A missing stream counts as empty,
+/// except for `XINFO`.
 pub(crate) async fn run(cx: &mut Context<'_>, key: &str, command: StreamCommand) -> Result<Reply> {
     use StreamCommand::{Delete, Groups, Info, Length, Range, Trim};
     let right =
@@ -30,11 +33,12 @@ pub(crate) async fn run(cx: &mut Context<'_>, key: &str, command: StreamCommand)
             Info | Groups => Err(Error::new("no such key")),
         };
     };
+
     match command {
         Length => Ok(Reply::count(stream.view(cx.caller).await?.extent.count_from(Offset::ZERO))),
         Range { count: Some(0), .. } => Ok(Reply::NullArray),
-        Range { ids, count, is_reverse } => {
-            range(cx, &stream, ids, count.unwrap_or(usize::MAX), is_reverse).await
+        Range { ids, count, direction } => {
+            range(cx, &stream, ids, count.unwrap_or(usize::MAX), direction).await
         }
         Delete(ids) => write::delete(cx, &stream, &ids).await.map(Reply::count),
         Trim(trim) => write::trim(cx, &stream, trim, Offset(u64::MAX)).await.map(Reply::count),
@@ -43,21 +47,23 @@ pub(crate) async fn run(cx: &mut Context<'_>, key: &str, command: StreamCommand)
     }
 }
 
+/// Runs `XRANGE` or `XREVRANGE`, which return up to `count` entries within `ids`. Fails if the
+/// reply would be too large.
 async fn range(
     cx: &mut Context<'_>,
     stream: &Stream,
     ids: IdRange,
     count: usize,
-    is_reverse: bool,
+    direction: Direction,
 ) -> Result<Reply> {
     cx.ready_to_read().await?;
     let mut view = stream.view(cx.caller).await?;
     let mut offsets = view.find_range(ids).await?;
     let mut entries = Vec::new();
     while entries.len() < count {
-        let next = match is_reverse {
-            true => view.pop_last(&mut offsets).await?,
-            false => view.pop_first(&mut offsets).await?,
+        let next = match direction {
+            Direction::Forward => view.pop_first(&mut offsets).await?,
+            Direction::Reverse => view.pop_last(&mut offsets).await?,
         };
         let Some(entry) = next else { break };
         cx.require_room().await?;
@@ -66,6 +72,7 @@ async fn range(
     Ok(Reply::Array(entries))
 }
 
+/// Runs `XINFO STREAM` for `stream`, whose key is `key`.
 async fn info(cx: &mut Context<'_>, key: &str, stream: &Stream) -> Result<Reply> {
     cx.ready_to_read().await?;
     let mut view = stream.view(cx.caller).await?;
@@ -76,6 +83,7 @@ async fn info(cx: &mut Context<'_>, key: &str, stream: &Stream) -> Result<Reply>
     let first_id = first.as_ref().map_or(EntryId::MIN, |entry| entry.id);
     let [first, last] = [first, last]
         .map(|entry| entry.map_or(Reply::Null, |entry| cx.send_entry(entry.id, &entry.record)));
+
     Ok(Reply::map([
         ("length", Reply::count(view.extent.count_from(Offset::ZERO))),
         // Some clients read the fields by position.
@@ -94,8 +102,10 @@ async fn info(cx: &mut Context<'_>, key: &str, stream: &Stream) -> Result<Reply>
 /// An `XREAD` or `XREADGROUP` in progress.
 pub(crate) struct Reading {
     read: Read,
-    /// Each resolves when a stream of the latest attempt may have new entries, or is deleted.
+    /// For each stream in which the latest attempt found nothing, a future that resolves when it
+    /// may have new entries or is deleted.
     changes: Vec<BoxFuture<'static, Result<()>>>,
+    /// Whether the latest attempt has named a stream that does not exist yet.
     has_missing_stream: bool,
 }
 
@@ -104,7 +114,8 @@ impl Reading {
         Self { read, changes: Vec::new(), has_missing_stream: false }
     }
 
-    /// Returns None if no stream has anything to report.
+    /// Reads the streams once, without waiting. Returns the reply, or `None` if no stream has
+    /// anything to report.
     pub(crate) async fn attempt(&mut self, cx: &mut Context<'_>) -> Result<Option<Reply>> {
         self.changes.clear();
         self.has_missing_stream = false;
@@ -116,7 +127,8 @@ impl Reading {
         Ok((!found.is_empty()).then_some(Reply::Pairs(found)))
     }
 
-    /// Waits until another attempt is worthwhile.
+    /// Waits until another attempt is worthwhile. `stream_created` resolves when a Redis client
+    /// creates any stream.
     pub(crate) async fn changed(&mut self, stream_created: Notified<'_>) -> Result<()> {
         let mut changes: Vec<BoxFuture<'_, _>> = std::mem::take(&mut self.changes);
         if self.has_missing_stream {
@@ -126,9 +138,16 @@ impl Reading {
                 Ok(())
             }));
         }
-        if changes.is_empty() { Ok(()) } else { select_all(changes).await.0 }
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let (first, ..) = select_all(changes).await;
+        first
     }
 
+    /// Makes one attempt of `XREAD`, and returns the key and the entries of each stream that has
+    /// any. It replaces the positions `$` and `+` with IDs, so that a later attempt finds the
+    /// entries that are added in between.
     async fn read_streams(&mut self, cx: &mut Context<'_>) -> Result<Vec<(Reply, Reply)>> {
         let mut found = Vec::new();
         for (key, from) in &mut self.read.streams {
@@ -139,7 +158,8 @@ impl Reading {
                 self.has_missing_stream = true;
                 continue;
             };
-            // Before the view, so that no entry is missed in between.
+
+            // The watch starts before the view is taken, so that no entry is missed in between.
             let mut end = cx.caller.reader(&stream.topic)?.watch_end(0)?;
             end.mark_unchanged();
             self.changes.push(Box::pin(async move {
@@ -147,6 +167,7 @@ impl Reading {
                 let _ = end.changed().await;
                 Ok(())
             }));
+
             let mut view = stream.view(cx.caller).await?;
             let mut offsets = view.extent.offsets.clone();
             let mut entries = Vec::new();
@@ -172,6 +193,9 @@ impl Reading {
         Ok(found)
     }
 
+    /// Makes one attempt of `XREADGROUP` for `consumer`, and returns the key and the entries of
+    /// each stream that has something to report. Fails without delivering anything if any stream
+    /// lacks the `group`.
     async fn read_groups(
         &mut self,
         cx: &mut Context<'_>,
@@ -183,6 +207,7 @@ impl Reading {
             let name = GroupName { key: key.clone(), group: group.to_owned() };
             groups.push((Group::open(cx, &name).await?, name));
         }
+
         let mut found = Vec::new();
         for ((key, from), (group, name)) in self.read.streams.iter().zip(groups) {
             let Read { count, acks_at_once, .. } = self.read;

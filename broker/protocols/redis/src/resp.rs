@@ -1,6 +1,8 @@
-//! The [Redis serialization protocol](https://redis.io/docs/latest/develop/reference/protocol-spec/).
+//! Parses requests and encodes replies in the [Redis serialization
+//! protocol](https://redis.io/docs/latest/develop/reference/protocol-spec/) (RESP).
 //!
-//! A request is a flat array of bulk strings, or a line of words. Nothing nests, so parsing needs no recursion.
+//! A request is a flat array of *bulk strings*, each of which has its length before its bytes. An
+//! *inline* request is a line of words instead. Nothing nests, so parsing needs no recursion.
 
 use std::io::Write as _;
 
@@ -9,34 +11,39 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use crate::error::{Error, Result};
 use crate::limits::{ARGUMENTS_MAX, INLINE_BYTES_MAX};
 
-/// The longest line with a length: its type, a sign, 20 digits and CRLF.
+/// The maximum size of a line that announces a length, in bytes: its type character, a sign, 20
+/// digits and CRLF.
 const LENGTH_BYTES_MAX: usize = 24;
 
 /// A command with its arguments.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Request {
-    /// Never empty.
+    /// The name of the command, followed by its arguments. Never empty in a complete request.
     pub(crate) arguments: Vec<Bytes>,
-    /// The memory that it takes.
+    /// The memory that the request occupies, in bytes.
     pub(crate) bytes: usize,
 }
 
 /// Splits a byte stream into requests. It examines each argument once, however the bytes arrive.
 #[derive(Debug, Default)]
 pub(crate) struct Parser {
+    /// The arguments of the current request that have arrived so far.
     partial: Request,
-    /// The arguments that `partial` lacks.
+    /// The number of arguments that `partial` still lacks.
     missing: usize,
-    /// The length of the next one, once its line was consumed.
+    /// The length of the next argument in bytes, once the line that announces it was consumed.
     length: Option<usize>,
 }
 
+/// Returns the error for a request that violates the protocol.
 fn invalid(what: &str) -> Error {
     Error::new(format_args!("Protocol error: {what}"))
 }
 
 impl Parser {
-    /// Consumes the next request, or as much of it as has arrived. After an error, the stream cannot be continued.
+    /// Consumes the next request from `buffer`, or as much of it as has arrived, and then returns
+    /// `None`. Fails if the request is malformed or exceeds `max` bytes. After an error, the stream
+    /// cannot be continued.
     pub(crate) fn next(&mut self, buffer: &mut BytesMut, max: usize) -> Result<Option<Request>> {
         while self.missing == 0 {
             if buffer.first() != Some(&b'*') {
@@ -54,6 +61,7 @@ impl Parser {
             self.missing = count;
             self.partial.arguments.reserve(count.min(16));
         }
+
         while self.missing > 0 {
             if self.length.is_none() {
                 if buffer.first().is_some_and(|first| *first != b'$') {
@@ -79,17 +87,21 @@ impl Parser {
         Ok(Some(std::mem::take(&mut self.partial)))
     }
 
-    /// The memory of the incomplete request, apart from the buffer.
+    /// Returns the memory of the incomplete request in bytes, apart from what is still in the
+    /// buffer.
     pub(crate) fn held_bytes(&self) -> usize {
         self.partial.bytes
     }
 
-    /// The bytes that are known to be missing, at least 1.
+    /// Returns how many more bytes than `buffer` has are known to be needed for the current
+    /// request. That is at least 1.
     pub(crate) fn missing_bytes(&self, buffer: &[u8]) -> usize {
         self.length.unwrap_or(0).saturating_sub(buffer.len()) + 1
     }
 }
 
+/// Consumes a line such as `*3` or `$5`, and returns its number. Returns `None` if the line is
+/// incomplete. `problem` is the text of the error for an invalid one.
 fn take_length(buffer: &mut BytesMut, problem: &str) -> Result<Option<usize>> {
     let Some(end) = buffer.iter().take(LENGTH_BYTES_MAX).position(|byte| *byte == b'\n') else {
         return if buffer.len() < LENGTH_BYTES_MAX { Ok(None) } else { Err(invalid(problem)) };
@@ -100,6 +112,8 @@ fn take_length(buffer: &mut BytesMut, problem: &str) -> Result<Option<usize>> {
     length.map(Some).ok_or_else(|| invalid(problem))
 }
 
+/// Consumes an inline request of at most `max` bytes, which has no arguments if the line is blank.
+/// Returns `None` if the line is incomplete.
 fn take_inline(buffer: &mut BytesMut, max: usize) -> Result<Option<Request>> {
     let Some(end) = buffer.iter().take(max).position(|byte| *byte == b'\n') else {
         return if buffer.len() < max { Ok(None) } else { Err(invalid("too big inline request")) };
@@ -108,8 +122,10 @@ fn take_inline(buffer: &mut BytesMut, max: usize) -> Result<Option<Request>> {
     if line.iter().any(|byte| matches!(byte, b'"' | b'\'')) {
         return Err(invalid("an inline request cannot have quotes; send an array"));
     }
+
     let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
     let arguments = Vec::from_iter(words.map(|word| line.slice_ref(word)));
+
     // A web page can make a browser send a request to a loopback port, with commands in its body.
     let is_http =
         |word: &Bytes| word.eq_ignore_ascii_case(b"post") || word.eq_ignore_ascii_case(b"host:");
@@ -119,7 +135,7 @@ fn take_inline(buffer: &mut BytesMut, max: usize) -> Result<Option<Request>> {
     Ok(Some(Request { bytes: line.len() + size_of_val(&arguments[..]), arguments }))
 }
 
-/// The version that a client has chosen with `HELLO`.
+/// The version of RESP that a client has chosen with `HELLO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Version {
     #[default]
@@ -127,9 +143,10 @@ pub(crate) enum Version {
     Resp3,
 }
 
-/// A reply in any version.
+/// A reply, which can be encoded in either version of RESP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reply {
+    /// A simple string, such as `OK`.
     Status(&'static str),
     Error(Box<Error>),
     Integer(i64),
@@ -139,29 +156,33 @@ pub(crate) enum Reply {
     /// A missing array.
     NullArray,
     Array(Vec<Self>),
-    /// In RESP2, an array of alternating keys and values.
+    /// A map that RESP2 encodes as a flat array of alternating keys and values.
     Map(Vec<(Self, Self)>),
-    /// In RESP2, an array of pairs.
+    /// A map that RESP2 encodes as an array of pairs.
     Pairs(Vec<(Self, Self)>),
-    /// A value that is the same in both versions.
+    /// A value that is already encoded, and is the same in both versions.
     Encoded(Vec<u8>),
 }
 
 impl Reply {
     pub(crate) const OK: Self = Self::Status("OK");
 
+    /// Creates a bulk string with `text`.
     pub(crate) fn text(text: impl ToString) -> Self {
         Self::Bulk(text.to_string().into_bytes())
     }
 
+    /// Creates an integer reply. A `count` that does not fit becomes `i64::MAX`.
     pub(crate) fn count(count: impl TryInto<i64>) -> Self {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 
+    /// Creates a [`Map`](Self::Map) with these field names and values.
     pub(crate) fn map<const N: usize>(fields: [(&str, Self); N]) -> Self {
         Self::Map(fields.map(|(name, value)| (Self::text(name), value)).into())
     }
 
+    /// Appends the reply to `out` in this `version` of RESP.
     pub(crate) fn encode(self, version: Version, out: &mut Vec<u8>) {
         match (self, version) {
             (Self::Status(text), _) => put_line(out, '+', text),
@@ -174,18 +195,23 @@ impl Reply {
             (Self::NullArray, Version::Resp2) => put_line(out, '*', -1),
             (Self::Array(items), _) => {
                 put_line(out, '*', items.len());
-                items.into_iter().for_each(|item| item.encode(version, out));
+                for item in items {
+                    item.encode(version, out);
+                }
             }
             (Self::Map(pairs) | Self::Pairs(pairs), Version::Resp3) => {
                 put_line(out, '%', pairs.len());
-                pairs
-                    .into_iter()
-                    .flat_map(<[_; 2]>::from)
-                    .for_each(|item| item.encode(version, out));
+                for (key, value) in pairs {
+                    key.encode(version, out);
+                    value.encode(version, out);
+                }
             }
             (Self::Map(pairs), Version::Resp2) => {
-                Self::Array(pairs.into_iter().flat_map(<[_; 2]>::from).collect())
-                    .encode(version, out);
+                put_line(out, '*', 2 * pairs.len());
+                for (key, value) in pairs {
+                    key.encode(version, out);
+                    value.encode(version, out);
+                }
             }
             (Self::Pairs(pairs), Version::Resp2) => {
                 let pairs = pairs.into_iter().map(|(key, value)| Self::Array(vec![key, value]));
@@ -201,10 +227,12 @@ impl From<Result<Self>> for Reply {
     }
 }
 
+/// Appends a line with the RESP type character `kind` and `text` to `out`.
 pub(crate) fn put_line(out: &mut Vec<u8>, kind: char, text: impl std::fmt::Display) {
     write!(out, "{kind}{text}\r\n").expect("writing to a vector cannot fail");
 }
 
+/// Appends `bytes` to `out` as a bulk string.
 pub(crate) fn put_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     put_line(out, '$', bytes.len());
     out.extend_from_slice(bytes);

@@ -17,34 +17,41 @@ use crate::limits::{AUTHENTICATION_DEADLINE, REPLY_BYTES_MAX};
 use crate::resp::{Reply, Version};
 use crate::socket::Output;
 
-/// Clients choose their commands by this version.
+/// The version of Redis that the broker reports. Clients choose their commands by it.
 const REDIS_VERSION: &str = "7.2.0";
 
-/// What the connections of a listener share.
+/// The state that all connections of a listener share.
 #[derive(Default)]
 pub(crate) struct Shared {
+    /// The `CLIENT ID` of the most recent connection.
     last_client: AtomicU64,
-    /// Each blocked connection holds a clone.
+    /// Counts the connections that wait in a blocking read: each holds a clone.
     pub(crate) blocked: Arc<()>,
+    /// Notified when a Redis client creates a stream, to wake the reads that wait for a missing
+    /// one.
     pub(crate) stream_created: Notify,
     pub(crate) consumers: Consumers,
 }
 
-/// The state of a connection.
+/// The identity, settings and output of a connection.
 pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
     pub(crate) shard: Arc<Shard>,
     peer: Peer,
+    /// Admits the connection against the limits of the client's account.
     visitor: Visitor,
+    /// The authenticated client and its view of the topics; `None` until it has authenticated.
     pub(crate) identity: Option<(Caller, Topology)>,
-    /// When it is closed unless it has an identity.
+    /// When the connection is closed unless the client has authenticated.
     pub(crate) deadline: Instant,
+    /// The number that `CLIENT ID` returns.
     id: u64,
+    /// The name that `CLIENT SETNAME` has set; empty if there is none.
     name: String,
     pub(crate) output: Output,
 }
 
-/// What a command of an authenticated client runs with.
+/// What a command of an authenticated client needs in order to run.
 pub(crate) struct Context<'a> {
     pub(crate) shared: &'a Shared,
     pub(crate) caller: &'a Caller,
@@ -57,7 +64,7 @@ impl Context<'_> {
         self.caller.identity().home().now()
     }
 
-    /// Waits until the token's quota and the memory allow a reply with entries.
+    /// Waits until the token's quota and the memory budget allow a reply with entries.
     pub(crate) async fn ready_to_read(&mut self) -> Result<()> {
         self.caller
             .identity()
@@ -68,14 +75,14 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// Encodes an entry, and counts it toward the size of the reply.
+    /// Encodes `record` as the entry `id`, and counts it toward the size of the reply.
     pub(crate) fn entry(&mut self, id: EntryId, record: &impl RecordView) -> Reply {
         let encoded = entry::encode(id, record);
         self.output.charge(encoded.len());
         Reply::Encoded(encoded)
     }
 
-    /// Like [`entry`](Self::entry), and counts it toward the token's quota.
+    /// Like [`entry`](Self::entry), and also counts the record toward the token's quota.
     pub(crate) fn send_entry(&mut self, id: EntryId, record: &impl RecordView) -> Reply {
         self.caller
             .identity()
@@ -84,19 +91,22 @@ impl Context<'_> {
         self.entry(id, record)
     }
 
-    /// For a command whose client would mistake a shorter reply for the whole.
+    /// Waits for the memory for another item of the reply, and fails if the reply has reached its maximum size. This is
+    /// for commands whose client would mistake a truncated reply for the whole.
     pub(crate) async fn require_room(&mut self) -> Result<()> {
         self.output.reserve().await;
-        self.output.has_room().then_some(()).ok_or_else(|| {
-            Error::new(format_args!(
-                "the reply exceeds {} MiB; read it in parts with a lower count",
-                REPLY_BYTES_MAX >> 20
-            ))
-        })
+        if self.output.has_room() {
+            return Ok(());
+        }
+        Err(Error::new(format_args!(
+            "the reply exceeds {} MiB; read it in parts with a lower count",
+            REPLY_BYTES_MAX >> 20
+        )))
     }
 }
 
 impl Session {
+    /// Starts the session of a new connection, which is anonymous if the broker allows that.
     pub(crate) fn new(
         shared: Arc<Shared>,
         shard: Arc<Shard>,
@@ -105,10 +115,17 @@ impl Session {
         output: Output,
     ) -> Self {
         let id = shared.last_client.fetch_add(1, Ordering::Relaxed) + 1;
-        let (identity, name) = Default::default();
-        let deadline = Instant::now();
-        let mut session =
-            Self { shared, shard, peer, visitor, identity, deadline, id, name, output };
+        let mut session = Self {
+            shared,
+            shard,
+            peer,
+            visitor,
+            identity: None,
+            deadline: Instant::now(),
+            id,
+            name: String::new(),
+            output,
+        };
         session.reset();
         session
     }
@@ -122,6 +139,8 @@ impl Session {
         self.identity = self.peer.anonymous(&self.shard).and_then(|caller| self.admit(caller).ok());
     }
 
+    /// Counts the connection against the limit of the caller's account, and returns the session's
+    /// new identity.
     fn admit(&self, caller: Caller) -> Result<(Caller, Topology)> {
         let admitted = self.visitor.admit(&self.peer.service, caller.identity().account());
         admitted
@@ -131,6 +150,8 @@ impl Session {
         Ok((caller, topology))
     }
 
+    /// Returns the context for running a command, or fails with `NOAUTH` if the client has not
+    /// authenticated.
     pub(crate) fn context(&mut self) -> Result<Context<'_>> {
         let Some((caller, topology)) = &self.identity else {
             return Err(Error::with_code("NOAUTH", "Authentication required."));
@@ -138,6 +159,7 @@ impl Session {
         Ok(Context { shared: &self.shared, caller, topology, output: &mut self.output })
     }
 
+    /// Runs `AUTH`. If it fails, the connection keeps its previous identity.
     pub(crate) async fn authenticate(&mut self, credentials: Credentials) -> Result<()> {
         let Credentials { user, token } = credentials;
         let caller = self.peer.authenticate(&self.shard, user.as_deref(), &token).await;
@@ -149,6 +171,8 @@ impl Session {
         Ok(())
     }
 
+    /// Runs `HELLO`: authenticates the client and sets the protocol version and the connection's
+    /// name, each if it is given.
     pub(crate) async fn hello(
         &mut self,
         version: Option<Version>,
@@ -158,12 +182,14 @@ impl Session {
         if let Some(credentials) = credentials {
             self.authenticate(credentials).await?;
         }
+
         let output = self.context()?.output;
         output.version = version.unwrap_or(output.version);
         let proto = if output.version == Version::Resp2 { 2 } else { 3 };
         if let Some(name) = name {
             self.name = name;
         }
+
         Ok(Reply::map([
             ("server", Reply::text("redis")),
             ("version", Reply::text(REDIS_VERSION)),
@@ -175,6 +201,7 @@ impl Session {
         ]))
     }
 
+    /// Runs a command about the connection or the server, and returns its reply.
     pub(crate) fn run(&mut self, command: ConnectionCommand) -> Reply {
         match command {
             ConnectionCommand::Time => {
@@ -192,6 +219,7 @@ impl Session {
         }
     }
 
+    /// Returns the text of `INFO` with the `wanted` sections, or with all if that list is empty.
     fn info(&self, wanted: &[String]) -> String {
         let server = format!(
             "redis_version:{REDIS_VERSION}\r\nlogmill_version:{}\r\nredis_mode:standalone\r\narch_bits:{}",
@@ -206,6 +234,7 @@ impl Session {
             ("Replication", "role:master"),
             ("Cluster", "cluster_enabled:0"),
         ];
+
         let is_wanted = |section: &str| {
             let matches = |name: &String| {
                 ["all", "default", "everything"].contains(&name.as_str())

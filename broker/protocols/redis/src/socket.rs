@@ -1,7 +1,7 @@
-//! Reads requests and sends replies, within the memory budgets.
+//! Reads the requests and sends the replies of a connection, within the broker's memory budgets.
 //!
-//! Many clients send a whole pipeline before they read a reply. So **reading continues while replies are unsent**, for
-//! as long as those get memory.
+//! Many clients send a whole pipeline before they read a reply. So **reading continues while
+//! replies are unsent**, for as long as those get memory.
 
 use std::io;
 
@@ -18,41 +18,58 @@ use crate::limits::{
 };
 use crate::resp::{Parser, Reply, Request, Version};
 
-/// The memory of a queued chunk of replies, or of an item of a reply, apart from its bytes.
+/// The estimated memory of a queued chunk of replies, or of one item of a reply, in addition to its
+/// encoded bytes.
 const OVERHEAD_BYTES: usize = 128;
 
+/// Reads a connection's bytes, and parses them into requests.
 pub(crate) struct Input {
     reader: ReadHalf<Box<dyn LinkStream>>,
     buffer: BytesMut,
     parser: Parser,
-    /// Covers the requests that are incomplete or queued, once they are large.
+    /// The memory reserved for the incomplete request and the queued transaction; `None` while
+    /// those are within [`UNRESERVED_BYTES`].
     memory: Option<MemoryPermit>,
-    /// The size of the next read. It grows while reads fill it.
+    /// The maximum size of the next read from the socket, in bytes. It grows while reads fill it.
     chunk_bytes: usize,
 }
 
 impl Input {
     pub(crate) fn new(reader: ReadHalf<Box<dyn LinkStream>>) -> Self {
-        let (buffer, parser, memory) = Default::default();
-        Self { reader, buffer, parser, memory, chunk_bytes: CHUNK_BYTES_MIN }
+        Self {
+            reader,
+            buffer: BytesMut::new(),
+            parser: Parser::default(),
+            memory: None,
+            chunk_bytes: CHUNK_BYTES_MIN,
+        }
     }
 
-    /// The next request that has arrived.
+    /// Returns the next request if all of it has arrived. Fails if it is malformed or exceeds
+    /// `bytes_max`.
     pub(crate) fn next(&mut self, bytes_max: usize) -> Result<Option<Request>> {
         self.parser.next(&mut self.buffer, bytes_max)
     }
 
-    /// Waits for more bytes, while a transaction holds `queued_bytes`. Returns false at the end of the stream.
+    /// Waits for more bytes, and returns `false` at the end of the stream.
+    ///
+    /// If the incomplete request and the `queued_bytes` of a transaction are large, this first
+    /// reserves their memory from `budget`, and the client must then keep sending. `budget` is
+    /// `None` before the client has authenticated.
     pub(crate) async fn fill(
         &mut self,
         budget: Option<&MemoryBudget>,
         queued_bytes: usize,
     ) -> Result<bool, Closed> {
         let held = queued_bytes + self.parser.held_bytes() + self.buffer.len();
-        let Some(budget) = budget.filter(|_| held > UNRESERVED_BYTES) else {
-            self.release_memory();
-            return Ok(self.read().await);
+        let budget = match budget {
+            Some(budget) if held > UNRESERVED_BYTES => budget,
+            _ => {
+                self.release_memory();
+                return Ok(self.read().await);
+            }
         };
+
         let mut memory = self.memory.take().unwrap_or_else(|| budget.permit());
         memory.shrink(held);
         memory.grow(held, self.parser.missing_bytes(&self.buffer)).await;
@@ -64,14 +81,17 @@ impl Input {
         Ok(is_open)
     }
 
-    /// Frees the memory of the large requests that have run.
+    /// Frees the memory that was reserved for large requests, and shrinks the buffer to its unread
+    /// bytes.
     pub(crate) fn release_memory(&mut self) {
         if self.memory.take().is_some() {
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
     }
 
-    /// Resolves if the client disconnects. Keeps what it sends meanwhile. Cancellation safe.
+    /// Waits until the client disconnects, and buffers what it sends in the meantime. Once that
+    /// reaches [`UNRESERVED_BYTES`], this stops reading and never returns. This is cancellation
+    /// safe.
     pub(crate) async fn closed(&mut self) {
         while self.buffer.len() < UNRESERVED_BYTES {
             if !self.read().await {
@@ -81,6 +101,8 @@ impl Input {
         std::future::pending().await
     }
 
+    /// Reads once from the socket into the buffer. Returns `false` at the end of the stream, or
+    /// after an error.
     async fn read(&mut self) -> bool {
         self.buffer.reserve(self.chunk_bytes);
         let mut reader = (&mut self.reader).take(self.chunk_bytes as u64);
@@ -91,32 +113,45 @@ impl Input {
     }
 }
 
+/// Encoded replies that wait to be sent, and the permit for their memory.
 type Chunk = (Vec<u8>, MemoryPermit);
 
-/// Collects replies. A command that returns entries first asks whether there [is room](Self::has_room) for each.
+/// Collects the replies of a connection, and passes them on for sending. A command that returns
+/// entries checks for each whether the reply [has room](Self::has_room).
 pub(crate) struct Output {
     pub(crate) version: Version,
+    /// The replies since the last [`flush`](Self::flush).
     encoded: Vec<u8>,
+    /// Passes flushed replies to the future that writes them to the socket.
     chunks: mpsc::Sender<Chunk>,
     budget: MemoryBudget,
+    /// The memory that is reserved for the replies since the last flush.
     memory: MemoryPermit,
-    /// The bytes that `memory` covers, and those that the next reply has so far.
+    /// The number of bytes that `memory` covers.
     reserved: usize,
+    /// The number of bytes that the items of the reply in progress occupy so far.
     used: usize,
 }
 
 impl Output {
-    /// Also returns the future that sends the replies. That ends once this is dropped and all are sent.
+    /// Creates the output of a connection, and the future that writes its replies to `writer`. That
+    /// future ends once the output is dropped and all replies are sent.
     pub(crate) fn new(
         mut writer: WriteHalf<Box<dyn LinkStream>>,
         budget: MemoryBudget,
     ) -> (Self, impl Future<Output = io::Result<()>>) {
-        // The memory runs out first.
+        // With this capacity, the memory budget runs out before the channel is full.
         let (chunks, mut queued) = mpsc::channel::<Chunk>(RESPONSE_BYTES_MAX / OVERHEAD_BYTES);
-        let (version, encoded, reserved, used) = Default::default();
-        let memory = budget.permit();
-        let output =
-            Self { version, encoded, chunks, budget: budget.clone(), memory, reserved, used };
+        let output = Self {
+            version: Version::default(),
+            encoded: Vec::new(),
+            chunks,
+            budget: budget.clone(),
+            memory: budget.permit(),
+            reserved: 0,
+            used: 0,
+        };
+
         let sending = async move {
             while let Some((bytes, _memory)) = queued.recv().await {
                 tcp::send(&mut writer, &bytes, &budget, || !queued.is_closed()).await?;
@@ -126,22 +161,26 @@ impl Output {
         (output, sending)
     }
 
+    /// Encodes `reply`, to be sent with the next flush.
     pub(crate) fn push(&mut self, reply: impl Into<Reply>) {
         reply.into().encode(self.version, &mut self.encoded);
     }
 
-    /// Whether enough is collected that it should be sent before the next command runs.
+    /// Whether the collected replies are so large that they should be flushed before the next
+    /// command runs.
     pub(crate) fn is_due(&self) -> bool {
         self.reserved > 0 || self.encoded.len() >= UNRESERVED_BYTES
     }
 
-    /// Sends the collected replies once they have memory, and frees what was reserved beyond that.
+    /// Queues the collected replies for sending once they have memory, and frees what was reserved
+    /// beyond that.
     pub(crate) async fn flush(&mut self) {
         if self.encoded.is_empty() && self.reserved == 0 {
             return;
         }
         let mut memory = std::mem::replace(&mut self.memory, self.budget.permit());
-        (self.reserved, self.used) = (0, 0);
+        self.reserved = 0;
+        self.used = 0;
         if !self.encoded.is_empty() {
             let bytes = self.encoded.len() + OVERHEAD_BYTES;
             memory.shrink(bytes);
@@ -151,7 +190,8 @@ impl Output {
         }
     }
 
-    /// Waits for the memory to read further from the log.
+    /// Waits for the memory for another read from the log, unless the reply in progress has room
+    /// left or has reached [`REPLY_BYTES_MAX`].
     pub(crate) async fn reserve(&mut self) {
         if self.used >= self.reserved && self.used < REPLY_BYTES_MAX {
             self.reserved = self.used + READ_BYTES;
@@ -159,7 +199,8 @@ impl Output {
         }
     }
 
-    /// Waits for the memory to encode the next reply. Its last entry may exceed what was reserved.
+    /// Waits for the memory to encode the reply in progress, whose last entry may have exceeded
+    /// what was reserved by far.
     pub(crate) async fn cover_reply(&mut self) {
         if self.used > self.reserved + UNRESERVED_BYTES {
             self.reserved = self.used;
@@ -167,12 +208,13 @@ impl Output {
         }
     }
 
-    /// Counts an item of the next reply.
+    /// Counts an item of this many encoded `bytes` toward the size of the reply in progress.
     pub(crate) fn charge(&mut self, bytes: usize) {
         self.used += bytes + OVERHEAD_BYTES;
     }
 
-    /// Whether the next reply may get another item.
+    /// Whether the reply in progress may get another item. Reserves more memory if that is
+    /// necessary and possible without waiting.
     pub(crate) fn has_room(&mut self) -> bool {
         let wanted = self.used + READ_BYTES;
         if self.used >= self.reserved

@@ -1,4 +1,4 @@
-//! Finds and creates the topic of a stream.
+//! Finds and creates the topic that stores a Redis stream.
 
 use std::sync::Arc;
 
@@ -11,24 +11,29 @@ use crate::error::{Error, Result};
 use crate::session::Context;
 use crate::view::View;
 
+/// The first part of a topic's name if the key of its stream needs escaping.
 pub(crate) const KIND: &str = "stream";
 
-/// A topic that can act as a stream.
+/// A topic that can act as a stream, since its records form a single sequence.
 #[derive(Clone)]
 pub(crate) struct Stream {
     pub(crate) topic: TopicName,
     pub(crate) record: Arc<TopicRecord>,
 }
 
-/// The topic with the name of a key, or else `stream..ESCAPED`.
+/// Returns the name of the topic for the stream `key`. That is the key itself if it is a valid topic name without the
+/// prefix `stream..`, and `stream..ESCAPED_KEY` otherwise.
 pub(crate) fn topic_name(key: &str) -> TopicName {
-    let plain =
-        key.parse().ok().filter(|_| key.split_once("..").is_none_or(|(kind, _)| kind != KIND));
-    plain.unwrap_or_else(|| ForeignName::Prefixed(KIND, key).topic(""))
+    let has_prefix = key.split_once("..").is_some_and(|(kind, _)| kind == KIND);
+    match key.parse() {
+        Ok(plain) if !has_prefix => plain,
+        _ => ForeignName::Prefixed(KIND, key).topic(""),
+    }
 }
 
 impl Stream {
-    /// Fails unless the entries of the topic have one order, and none disappears between two others.
+    /// Wraps a topic as a stream. Fails with `WRONGTYPE` unless its records have one order, and
+    /// none can disappear between two others.
     pub(crate) fn new(topic: TopicName, record: Arc<TopicRecord>) -> Result<Self> {
         let Some(problem) = record.why_no_single_sequence() else {
             return Ok(Self { topic, record });
@@ -37,7 +42,8 @@ impl Stream {
         Err(Error::with_code("WRONGTYPE", text))
     }
 
-    /// A denial names the `needed` right, which the command requires next.
+    /// Looks up the stream `key`, and returns `None` if it is missing or has expired. If the caller
+    /// has no right on it, the error names the `needed` right, which the command requires next.
     pub(crate) async fn find(
         topology: &Topology,
         key: &str,
@@ -60,6 +66,7 @@ impl Stream {
             let text = "no such key; a name with two dots in a row is reserved for other protocols";
             return Err(Error::new(text));
         }
+
         let policy = TopicPolicy {
             allow_discards: true,
             max_record_bytes: Some(VALUE_BYTES_MAX as u64),
@@ -77,13 +84,14 @@ impl Stream {
         Self::new(topic, record)
     }
 
-    /// Its key, if a Redis client has created it.
+    /// Returns the stream's key if a Redis client has created it, and `None` for any other topic.
     pub(crate) fn own_key(&self) -> Option<&str> {
         let key = &self.record.gateway.as_ref()?.name;
         (topic_name(key) == self.topic).then_some(key)
     }
 
-    /// Fails unless a Redis client may delete it.
+    /// Fails unless a Redis client has created the stream. Only such a stream can be deleted or
+    /// given an expiry through Redis.
     pub(crate) fn require_own(&self) -> Result<()> {
         if self.own_key().is_some() {
             return Ok(());
@@ -94,16 +102,18 @@ impl Stream {
         )))
     }
 
+    /// Returns the stream's only partition.
     pub(crate) fn partition(&self) -> PartitionId {
         PartitionId::new(self.record.id, 0)
     }
 
-    /// Its entries at this moment, for a consumer.
+    /// Takes a snapshot of the stream's entries, for a caller with the right to consume.
     pub(crate) async fn view(&self, caller: &Caller) -> Result<View> {
         View::new(caller.reader(&self.topic)?, self.record.identity()).await
     }
 
-    /// Its entries at this moment, for a producer, who may learn only their IDs.
+    /// Takes a snapshot of the stream for a caller with the right to produce, who may learn only
+    /// the IDs of its entries.
     pub(crate) async fn view_of_ids(&self, caller: &Caller) -> Result<View> {
         View::new(caller.writer(&self.topic)?.position_reader(), self.record.identity()).await
     }

@@ -1,9 +1,11 @@
-//! `MULTI` and `EXEC`.
+//! Runs the transactions of `MULTI` and `EXEC`.
 //!
-//! Redis runs a transaction on its only thread, and logs it as a unit. Here, **all its `XADD`s, `XACK`s and `XDEL`s
-//! are one commit**, and its other commands follow that commit in their order. A transaction is rejected while it is
-//! queued if that reordering could change what it reads, or remove an entry that Redis would keep. A trim may keep
-//! more entries than in Redis, because it follows the `XDEL`s.
+//! Redis runs a transaction on its only thread, and logs it as a unit. Here, **all its `XADD`s,
+//! `XACK`s and `XDEL`s are one commit**, and its other commands follow that commit in their order.
+//!
+//! A transaction is rejected while it is queued if that reordering could change what it reads, or
+//! remove an entry that Redis would keep. A trim may keep more entries than in Redis, because it
+//! follows the `XDEL`s.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,27 +21,33 @@ use crate::limits::{APPEND_TRIES_MAX, REQUEST_BYTES_MAX};
 use crate::resp::Reply;
 use crate::session::Context;
 use crate::stream::{Stream, topic_name};
+use crate::write::StreamAdds;
 use crate::{keys, write};
 
-/// The memory of a queued command besides its arguments, in bytes.
+/// The least memory that a queued command counts as, however small its request is, in bytes.
 const COMMAND_BYTES: usize = size_of::<Command>();
 
-/// The most commands that may follow the writes. Their replies stay in memory until the last has run.
+/// The maximum number of commands in a transaction that change no stream. Their replies stay in
+/// memory until the last has run.
 const READS_MAX: usize = 1000;
 
-/// Where a command may be in a transaction.
+/// Where in a transaction a command is allowed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
+    /// The command neither reads nor changes a stream.
     Anywhere,
-    /// It changes a stream.
+    /// The command changes a stream, so no read may precede it.
     BeforeReads,
-    /// It would see the writes that follow it.
+    /// The command reads, and would see any write that follows it, so none may.
     AfterWrites,
-    /// It changes the catalog, which cannot share a commit with records, or its reply can be as large as that.
+    /// The command must be the only one that touches streams. It either changes the catalog, which
+    /// cannot share a commit with records, or has a reply that can be as large as the catalog.
     Alone,
 }
 
 impl Place {
+    /// Returns where `command` is allowed, or fails if it is allowed in no transaction. An expiry
+    /// that has passed at `now` deletes its key.
     fn for_command(command: &Command, now: Timestamp) -> Result<Self> {
         Ok(match command {
             Command::Constant(_) | Command::Connection(_) => Self::Anywhere,
@@ -75,24 +83,28 @@ impl Place {
     }
 }
 
-/// The commands since `MULTI`.
+/// The commands that a client has queued since `MULTI`.
 #[derive(Default)]
 pub(crate) struct Transaction {
     pub(crate) commands: Vec<Command>,
+    /// The memory of the queued commands, in bytes.
     pub(crate) bytes: usize,
     /// The number of commands that change no stream.
     reads: usize,
     /// The place of the latest command, ignoring those that may be [anywhere](Place::Anywhere).
     last_place: Option<Place>,
-    /// The keys of its `XADD`s, and of those with an explicit ID.
+    /// The keys that the queued `XADD`s add to.
     added: BTreeSet<String>,
+    /// The keys that a queued `XADD` with an explicit ID adds to.
     added_explicitly: BTreeSet<String>,
-    /// The keys whose expiry it changes before any `XADD`, which may create them.
+    /// The keys whose expiry a queued command changes before any `XADD` to them, which may create
+    /// them.
     expired_first: BTreeSet<String>,
 }
 
 impl Transaction {
-    /// Queues a command whose request had this size.
+    /// Queues a `command` whose request occupies this many `bytes`. Fails if it is not allowed
+    /// after the queued ones.
     pub(crate) fn push(&mut self, command: Command, bytes: usize, now: Timestamp) -> Result<()> {
         let place = Place::for_command(&command, now)?;
         self.bytes += bytes.max(COMMAND_BYTES);
@@ -102,6 +114,7 @@ impl Transaction {
                 "{problem}; use a non-transactional pipeline, such as pipeline(transaction=False)"
             )));
         }
+
         if place != Place::Anywhere {
             self.last_place = Some(place);
         }
@@ -121,7 +134,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Why a command cannot follow the queued ones.
+    /// Returns why `command`, which belongs at `place`, cannot follow the queued commands, or
+    /// `None` if it can.
     fn problem(&self, command: &Command, place: Place) -> Option<&'static str> {
         if self.bytes > REQUEST_BYTES_MAX || self.reads > READS_MAX {
             return Some("the transaction is too large");
@@ -146,7 +160,9 @@ impl Transaction {
         }
     }
 
-    /// Commits the writes, and trims. Returns the reply of each command, or None if it is still to be run.
+    /// Commits the transaction's writes, and then runs its trims. Returns the reply of each
+    /// command, or `None` for one that is still to be run. Retries while concurrent writes outdate
+    /// the commit.
     pub(crate) async fn commit(&self, cx: &Context<'_>) -> Result<Vec<Option<Reply>>> {
         let mut tries = 0;
         loop {
@@ -165,12 +181,13 @@ impl Transaction {
         }
     }
 
-    /// Returns None, without any effect, if a concurrent write has outdated the commit.
+    /// Makes one attempt of [`commit`](Self::commit). Returns `None`, without having written any
+    /// entry, if a concurrent write has outdated the commit.
     async fn try_commit(&self, cx: &Context<'_>) -> Result<Option<Vec<Option<Reply>>>> {
         let mut atomic = AtomicWrite::default();
         let Staged { adds, deletes, acks, mut replies } = self.stage(cx, &mut atomic).await?;
         let mut submitted = Vec::new();
-        for (indexes, adds) in adds.values() {
+        for StreamAdds { indexes, adds } in adds.values() {
             submitted.push((indexes, write::submit_in(cx, &mut atomic, adds).await?));
         }
         let counts = match atomic.commit().await {
@@ -182,6 +199,7 @@ impl Transaction {
         for (index, count) in deleted.chain(acks.into_iter().zip(counts.acknowledged)) {
             replies[index] = Some(Reply::count(count));
         }
+        // The offset of the entry that each command has added, if any.
         let mut offsets = vec![None; self.commands.len()];
         for (indexes, adds) in submitted {
             for (index, added) in indexes.iter().zip(adds.finish(cx).await) {
@@ -189,10 +207,11 @@ impl Transaction {
                 offsets[*index] = added.offset;
             }
         }
+
         for (index, command) in self.commands.iter().enumerate() {
             let Command::Stream(key, StreamCommand::Trim(rule)) = command else { continue };
             // An `XTRIM` does not see the entries that the transaction adds after it.
-            let of_key = adds.get(key.as_str()).map_or(&[][..], |(indexes, _)| indexes);
+            let of_key = adds.get(key.as_str()).map_or(&[][..], |of_key| &of_key.indexes);
             let later = &of_key[of_key.partition_point(|add| *add < index)..];
             let end = later.iter().find_map(|add| offsets[*add]).unwrap_or(Offset(u64::MAX));
             let trimmed = match Stream::find(cx.topology, key, Right::Produce).await {
@@ -205,15 +224,14 @@ impl Transaction {
         Ok(Some(replies))
     }
 
-    /// Adds the `XACK`s and `XDEL`s to `atomic`, renews expiries, and authorizes the writes that follow the commit.
+    /// Prepares the commit: adds the `XACK`s and `XDEL`s to `atomic`, groups the `XADD`s by stream,
+    /// changes existing expiries, and authorizes the writes that follow the commit.
     async fn stage(&self, cx: &Context<'_>, atomic: &mut AtomicWrite) -> Result<Staged<'_>> {
         let mut staged = Staged { replies: vec![None; self.commands.len()], ..Staged::default() };
         for (index, command) in self.commands.iter().enumerate() {
             match command {
                 Command::Write(Write::Add(add)) => {
-                    let (indexes, adds) = staged.adds.entry(&add.key).or_default();
-                    indexes.push(index);
-                    adds.push(add);
+                    staged.adds.entry(&add.key).or_default().push(index, add);
                 }
                 Command::Write(Write::Ack(ack)) => match Group::find(cx, &ack.name).await? {
                     Some(group) => {
@@ -254,8 +272,9 @@ impl Transaction {
     }
 }
 
-/// Runs an `EXPIRE` before the commit if its stream has an expiry, which could otherwise pass after the commit and take the
-/// new entries with it. Returns None if the command is still to be run.
+/// Runs an `EXPIRE` before the commit if its stream already has an expiry, which could otherwise
+/// pass right after the commit and take the new entries with it. Returns the reply, or `None` if
+/// the command is still to be run.
 async fn change_existing_expiry(cx: &Context<'_>, change: &Expire) -> Result<Option<Reply>> {
     let has_expiry = async || -> Result<bool> {
         let stream = Stream::find(cx.topology, &change.key, Right::Admin).await?;
@@ -271,14 +290,16 @@ async fn change_existing_expiry(cx: &Context<'_>, change: &Expire) -> Result<Opt
     Ok(has_expiry().await?.then_some(Reply::Integer(0)))
 }
 
-/// The writes of a transaction, by the indexes of their commands.
+/// The writes of a transaction that is ready to commit. Commands are identified by their index in the transaction.
 #[derive(Default)]
 struct Staged<'a> {
-    /// By key.
-    adds: BTreeMap<&'a str, (Vec<usize>, Vec<&'a Add>)>,
+    /// The `XADD`s, by key.
+    adds: BTreeMap<&'a str, StreamAdds<'a>>,
+    /// The `XDEL`s that are part of the commit.
     deletes: Vec<usize>,
+    /// The `XACK`s that are part of the commit.
     acks: Vec<usize>,
-    /// The replies that are already known.
+    /// The reply of each command, if that is already known.
     replies: Vec<Option<Reply>>,
 }
 

@@ -1,4 +1,7 @@
-//! Reads the entries of a stream by offset, and finds the offsets of IDs.
+//! Reads the entries of a stream by offset, and finds the offsets of entry IDs.
+//!
+//! An entry is *discarded* once `XDEL` or a trim has removed it. Its record stays in the log until
+//! retention removes it, so its ID can still be found.
 
 use std::ops::{Bound, Range};
 
@@ -11,10 +14,10 @@ use crate::entry::EntryId;
 use crate::error::Result;
 use crate::limits::READ_BYTES;
 
-/// Each read that continues the previous one is this many times as large.
+/// The factor by which a read from the log grows if it continues the previous one.
 const READ_AHEAD_GROWTH: usize = 8;
 
-/// A record of a stream. It may be discarded.
+/// An entry of a stream, which may be discarded.
 #[derive(Clone)]
 pub(crate) struct Entry {
     pub(crate) offset: Offset,
@@ -22,22 +25,29 @@ pub(crate) struct Entry {
     pub(crate) record: EncodedRecord,
 }
 
-/// The entries that a stream had at one moment. It keeps those of its latest read.
+/// A snapshot of a stream: the entries that it had at one moment. It caches the entries of its
+/// latest read from the log.
 pub(crate) struct View {
     pub(crate) reader: TopicReader,
-    /// The identity of the topic.
+    /// The [identity](logmill_model::internal::TopicRecord::identity) of the stream's topic, for
+    /// which explicit IDs are valid.
     pub(crate) topic: u64,
+    /// The stream's range of offsets at the time of the snapshot, and which of them are discarded.
     pub(crate) extent: Extent,
+    /// The offsets that the latest read has covered.
     loaded: Range<Offset>,
+    /// The decompressed size of the latest read, in bytes.
     loaded_bytes: usize,
+    /// The entries within `loaded`, in order.
     entries: Vec<Entry>,
 }
 
 impl View {
+    /// Takes a snapshot of the stream that `reader` reads. `topic` is the identity of its topic.
     pub(crate) async fn new(reader: TopicReader, topic: u64) -> Result<Self> {
         let extent = reader.extent(0).await?;
-        let (loaded, loaded_bytes, entries) = Default::default();
-        Ok(Self { reader, topic, extent, loaded, loaded_bytes, entries })
+        let loaded = Offset::ZERO..Offset::ZERO;
+        Ok(Self { reader, topic, extent, loaded, loaded_bytes: 0, entries: Vec::new() })
     }
 
     pub(crate) fn start(&self) -> Offset {
@@ -48,11 +58,15 @@ impl View {
         self.extent.offsets.end
     }
 
-    /// Afterwards, either `from` is loaded, or it is no longer within the extent.
+    /// Replaces the cached entries with about `bytes_max` of them, starting with the batch that has
+    /// the offset `from`. Afterward, `from` is either within `loaded`, or no longer within the
+    /// extent.
     async fn load(&mut self, from: Offset, bytes_max: usize) -> Result<()> {
         let end = self.end();
         self.entries.clear();
-        (self.loaded, self.loaded_bytes) = (from..from, 0);
+        self.loaded = from..from;
+        self.loaded_bytes = 0;
+
         let chunk = match self.reader.read(0, from, bytes_max).await {
             // Retention has removed it meanwhile.
             Err(fault) if fault.code == ErrorCode::OffsetOutOfRange => {
@@ -62,13 +76,16 @@ impl View {
             }
             chunk => chunk?,
         };
+
         for stored in &chunk.batches {
             let records = stored.batch.decompressed().map_err(Fault::from)?;
-            let (base, append_ts) = (stored.envelope.base_offset, stored.envelope.append_ts);
+            let base = stored.envelope.base_offset;
+            let append_ts = stored.envelope.append_ts;
             self.entries.extend(records.iter().map(|record| {
                 let offset = RecordBatch::offset_at(base, record.offset_delta);
                 let record = records.share(&record);
-                Entry { offset, id: EntryId::of(&record, self.topic, offset, append_ts), record }
+                let id = EntryId::from_record(&record, self.topic, offset, append_ts);
+                Entry { offset, id, record }
             }));
             self.loaded = self.loaded.start.min(base)..stored.envelope.end_offset();
             self.loaded_bytes += records.bytes().len();
@@ -76,6 +93,7 @@ impl View {
                 break;
             }
         }
+
         if self.loaded.end <= from {
             self.loaded.end = end;
         }
@@ -83,7 +101,7 @@ impl View {
         Ok(())
     }
 
-    /// The first record at or after an offset.
+    /// Returns the first entry at or after `offset`, even if it is discarded.
     async fn record_from(&mut self, mut offset: Offset) -> Result<Option<Entry>> {
         loop {
             consume_budget().await;
@@ -91,11 +109,13 @@ impl View {
             if offset >= self.end() {
                 return Ok(None);
             }
+
             if !self.loaded.contains(&offset) {
                 let ahead = if offset == self.loaded.end { self.loaded_bytes } else { 0 };
                 self.load(offset, (ahead * READ_AHEAD_GROWTH).clamp(1, READ_BYTES)).await?;
                 continue;
             }
+
             match self.entries.get(self.entries.partition_point(|entry| entry.offset < offset)) {
                 Some(entry) => return Ok(Some(entry.clone())),
                 None => offset = self.loaded.end,
@@ -103,7 +123,7 @@ impl View {
         }
     }
 
-    /// The last record before an offset.
+    /// Returns the last entry before the offset `end`, even if it is discarded.
     async fn record_before(&mut self, mut end: Offset) -> Result<Option<Entry>> {
         loop {
             consume_budget().await;
@@ -111,19 +131,21 @@ impl View {
             if end <= self.start() {
                 return Ok(None);
             }
+
             let last = Offset(end.0 - 1);
             if !self.loaded.contains(&last) {
                 let growth = READ_AHEAD_GROWTH.min(READ_BYTES / self.loaded_bytes.max(1));
                 let ahead = self.loaded.start.distance_to(self.loaded.end) * growth as u64;
-                match ahead {
-                    1.. if end == self.loaded.start => {
-                        let from = Offset(end.0.saturating_sub(ahead)).max(self.start());
-                        self.load(from, self.loaded_bytes.max(1) * growth * 2).await?;
-                    }
-                    _ => self.load(last, 1).await?,
+                if ahead > 0 && end == self.loaded.start {
+                    // This continues a backward scan, so it reads a growing number of entries before the loaded ones.
+                    let from = Offset(end.0.saturating_sub(ahead)).max(self.start());
+                    self.load(from, self.loaded_bytes.max(1) * growth * 2).await?;
+                } else {
+                    self.load(last, 1).await?;
                 }
                 continue;
             }
+
             match self.entries[..self.entries.partition_point(|entry| entry.offset < end)].last() {
                 Some(entry) => return Ok(Some(entry.clone())),
                 None => end = self.loaded.start,
@@ -131,17 +153,19 @@ impl View {
         }
     }
 
-    /// The record at an offset, even if it is discarded.
+    /// Returns the entry at `offset`, even if it is discarded.
     pub(crate) async fn record_at(&mut self, offset: Offset) -> Result<Option<Entry>> {
         Ok(self.record_from(offset).await?.filter(|entry| entry.offset == offset))
     }
 
-    /// The ID of the last record before an offset, even if it is discarded; `0-0` if there is none.
+    /// Returns the ID of the last entry before the offset `end`, even if it is discarded; `0-0` if
+    /// there is none.
     pub(crate) async fn id_before(&mut self, end: Offset) -> Result<EntryId> {
         Ok(self.record_before(end).await?.map_or(EntryId::MIN, |entry| entry.id))
     }
 
-    /// Takes the first entry of a range that is not discarded.
+    /// Returns the first entry in `range` that is not discarded, and advances the start of `range`
+    /// past it.
     pub(crate) async fn pop_first(&mut self, range: &mut Range<Offset>) -> Result<Option<Entry>> {
         loop {
             range.start = self.extent.discarded.skip(range.start.max(self.start()));
@@ -156,7 +180,8 @@ impl View {
         }
     }
 
-    /// Takes the last entry of a range that is not discarded.
+    /// Returns the last entry in `range` that is not discarded, and moves the end of `range` back
+    /// to it.
     pub(crate) async fn pop_last(&mut self, range: &mut Range<Offset>) -> Result<Option<Entry>> {
         loop {
             let discarded = self.extent.discarded.range_of(Offset(range.end.0.saturating_sub(1)));
@@ -172,20 +197,28 @@ impl View {
         }
     }
 
-    /// The offset of the record with an ID, as a range. If there is none, the range is empty, and is where it would be.
+    /// Returns the offset of the entry with `id` as a range of length 1, even if it is discarded. If there is no such
+    /// entry, the range is empty, and lies where the entry would be.
     pub(crate) async fn find(&mut self, id: EntryId) -> Result<Range<Offset>> {
-        let (mut low, mut high) = (self.start(), self.end());
-        let place = |entry: &Entry| match entry.id == id {
-            true => entry.offset..entry.offset.next(),
-            false => entry.offset..entry.offset,
-        };
-        if id == EntryId::MIN || id == EntryId::MAX {
-            return Ok(if id == EntryId::MIN { low..low } else { high..high });
+        let mut low = self.start();
+        let mut high = self.end();
+        if id == EntryId::MIN {
+            return Ok(low..low);
         }
+        if id == EntryId::MAX {
+            return Ok(high..high);
+        }
+
+        // Converts the first entry whose ID is at least `id` to the result.
+        let place = |entry: &Entry| {
+            let end = if entry.id == id { entry.offset.next() } else { entry.offset };
+            entry.offset..end
+        };
         let loaded = self.entries.partition_point(|entry| entry.id < id);
         if let Some(entry) = self.entries.get(loaded).filter(|entry| loaded > 0 || entry.id == id) {
             return Ok(place(entry));
         }
+
         // The sequence of a generated ID is its offset.
         if self.extent.offsets.contains(&Offset(id.sequence))
             && let Some(entry) = self.record_at(Offset(id.sequence)).await?
@@ -193,7 +226,9 @@ impl View {
         {
             return Ok(place(&entry));
         }
-        // No ID is later than its append. From there on, this is an exponential search.
+
+        // No entry's ID is later than its append time, so the search can start at the ID's time. From there on, it is an
+        // exponential search.
         let appended = self.reader.offset(0, StartPosition::Time(Timestamp(id.ms))).await?;
         low = appended.clamp(low, high);
         let mut step = 0;
@@ -209,7 +244,7 @@ impl View {
         Ok(low..low)
     }
 
-    /// The first offset whose ID is within a lower bound.
+    /// Returns the first offset whose entry's ID is within the lower bound `start`.
     pub(crate) async fn find_start(&mut self, start: Bound<EntryId>) -> Result<Offset> {
         Ok(match start {
             Bound::Included(id) => self.find(id).await?.start,
@@ -218,7 +253,7 @@ impl View {
         })
     }
 
-    /// The offsets of a range of IDs.
+    /// Returns the offsets of the entries within a range of IDs.
     pub(crate) async fn find_range(&mut self, (start, end): IdRange) -> Result<Range<Offset>> {
         let end = match end {
             Bound::Included(id) => self.find(id).await?.end,
@@ -228,12 +263,15 @@ impl View {
         Ok(self.find_start(start).await?.min(end)..end)
     }
 
-    /// The offsets of those IDs that exist, even if they are discarded.
+    /// Returns the offset of each of `ids` that exists, even if its entry is discarded, and skips
+    /// the others.
     pub(crate) async fn find_all(&mut self, ids: &[EntryId]) -> Result<Vec<Offset>> {
         let mut offsets = Vec::with_capacity(ids.len());
         for id in ids {
             let found = self.find(*id).await?;
-            offsets.extend((!found.is_empty()).then_some(found.start));
+            if !found.is_empty() {
+                offsets.push(found.start);
+            }
         }
         Ok(offsets)
     }

@@ -1,4 +1,11 @@
-//! `XADD`, `XTRIM` and `XDEL`.
+//! Runs `XADD`, `XTRIM` and `XDEL`.
+//!
+//! An ID is *explicit* if the client has chosen its time. Whether it is valid depends on the
+//! stream's last entry, so its commit requires that no other entry was added in between, and is
+//! retried otherwise.
+//!
+//! Removing an entry *discards* its record: Redis clients no longer see it, but it stays in the log
+//! for other readers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,54 +24,71 @@ use crate::resp::Reply;
 use crate::session::Context;
 use crate::stream::Stream;
 
-/// What becomes of an `XADD`.
+/// The decision about one `XADD`, made before its commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Plan {
-    /// Its entry is appended, with an explicit ID or else a generated one.
+    /// The entry is appended, with this explicit ID, or with a generated one for `None`.
     Append(Option<EntryId>),
-    /// It has this reply, and no effect.
+    /// The command has this reply, and no effect.
     Skip(Reply),
+}
+
+/// The `XADD`s of a pipeline or transaction that add to one stream.
+#[derive(Default)]
+pub(crate) struct StreamAdds<'a> {
+    /// The index of each command in its pipeline or transaction.
+    pub(crate) indexes: Vec<usize>,
+    pub(crate) adds: Vec<&'a Add>,
+}
+
+impl<'a> StreamAdds<'a> {
+    pub(crate) fn push(&mut self, index: usize, add: &'a Add) {
+        self.indexes.push(index);
+        self.adds.push(add);
+    }
 }
 
 /// `XADD`s for one stream, whose entries are part of a commit that may not be durable yet.
 pub(crate) struct Submitted<'a> {
     adds: &'a [&'a Add],
+    /// The decision about each of `adds`.
     plans: Vec<Plan>,
+    /// The stream, and the future of the commit's result. `None` if no entry is appended.
     storing: Option<(Stream, Storing)>,
 }
 
 /// The result of an `XADD`.
 pub(crate) struct Added {
     pub(crate) reply: Reply,
-    /// None if it has added no entry.
+    /// The offset of the new entry; `None` if the command has added none.
     pub(crate) offset: Option<Offset>,
 }
 
-/// Runs `XADD`s with one commit per stream. One that is rejected does not affect the others.
+/// Runs `XADD`s with one commit per stream, and returns the reply to each, in order. A command that is rejected does not
+/// affect the others.
 pub(crate) async fn add_all(cx: &Context<'_>, adds: &[Add]) -> Vec<Reply> {
-    let mut by_key = BTreeMap::<&str, (Vec<usize>, Vec<&Add>)>::new();
+    let mut by_key = BTreeMap::<&str, StreamAdds<'_>>::new();
     for (index, add) in adds.iter().enumerate() {
-        let (indexes, adds) = by_key.entry(&add.key).or_default();
-        indexes.push(index);
-        adds.push(add);
+        by_key.entry(&add.key).or_default().push(index, add);
     }
     let mut runs = Vec::from_iter(by_key.values());
-    runs.sort_by_key(|(indexes, _)| indexes[0]);
+    runs.sort_by_key(|run| run.indexes[0]);
+
     let mut submitted = Vec::new();
-    for (_, adds) in &runs {
+    for StreamAdds { adds, .. } in &runs {
         match submit(cx, adds).await {
             Err(Rejection::Record(_)) if adds.len() > 1 => {
                 for add in adds.chunks(1) {
-                    submitted.push(
-                        submit(cx, add).await.unwrap_or_else(|rejection| rejection.reject_all(add)),
-                    );
+                    let alone = submit(cx, add).await;
+                    submitted.push(alone.unwrap_or_else(|rejection| rejection.reject_all(add)));
                 }
             }
             result => submitted.push(result.unwrap_or_else(|rejection| rejection.reject_all(adds))),
         }
     }
+
     let mut replies = vec![Reply::Null; adds.len()];
-    let mut indexes = runs.iter().flat_map(|(indexes, _)| indexes);
+    let mut indexes = runs.iter().flat_map(|run| &run.indexes);
     for run in submitted {
         for (added, index) in run.finish(cx).await.into_iter().zip(indexes.by_ref()) {
             replies[*index] = added.reply;
@@ -75,8 +99,10 @@ pub(crate) async fn add_all(cx: &Context<'_>, adds: &[Add]) -> Vec<Reply> {
 
 /// Why no entry of a commit was appended.
 enum Rejection {
-    /// The others may succeed on their own.
+    /// The cause may be a single entry or the size of the commit, so the entries may succeed one by
+    /// one.
     Record(Error),
+    /// The cause applies to every entry.
     All(Error),
 }
 
@@ -86,6 +112,7 @@ impl Rejection {
         error
     }
 
+    /// Gives each of `adds` this error as its reply.
     fn reject_all<'a>(self, adds: &'a [&'a Add]) -> Submitted<'a> {
         let error = self.into_error();
         Submitted { adds, plans: vec![Plan::Skip(Err(error).into()); adds.len()], storing: None }
@@ -101,13 +128,16 @@ impl From<Error> for Rejection {
 impl From<Fault> for Rejection {
     fn from(fault: Fault) -> Self {
         use ErrorCode::{BatchTooLarge, RecordTooLarge, RouterRejected, TopicFull};
-        match [RecordTooLarge, BatchTooLarge, RouterRejected, TopicFull].contains(&fault.code) {
-            true => Self::Record(fault.into()),
-            false => Self::All(fault.into()),
+        if [RecordTooLarge, BatchTooLarge, RouterRejected, TopicFull].contains(&fault.code) {
+            Self::Record(fault.into())
+        } else {
+            Self::All(fault.into())
         }
     }
 }
 
+/// Submits the `XADD`s for one stream as one commit, without waiting until that is durable. Retries
+/// while concurrent appends outdate their explicit IDs.
 async fn submit<'a>(cx: &Context<'_>, adds: &'a [&'a Add]) -> Result<Submitted<'a>, Rejection> {
     let mut tries = 0;
     loop {
@@ -125,7 +155,7 @@ async fn submit<'a>(cx: &Context<'_>, adds: &'a [&'a Add]) -> Result<Submitted<'
     }
 }
 
-/// Adds the `XADD`s for one stream to a transaction.
+/// Adds the `XADD`s for one stream to the commit `atomic` of a transaction.
 pub(crate) async fn submit_in<'a>(
     cx: &Context<'_>,
     atomic: &mut AtomicWrite,
@@ -139,19 +169,22 @@ pub(crate) async fn submit_in<'a>(
     Ok(Submitted { adds, plans, storing: Some((stream, storing)) })
 }
 
-/// Decides the `XADD`s for one stream. If any adds an entry, also returns the stream, which is created if
-/// necessary, and the entries.
+/// Decides each of the `XADD`s for one stream, which must be at least one. If any adds an entry,
+/// also returns the stream, which is created if necessary, and the batch of new entries.
 async fn prepare(
     cx: &Context<'_>,
     adds: &[&Add],
 ) -> Result<(Vec<Plan>, Option<(Stream, Batches)>), Rejection> {
     let found = Stream::find(cx.topology, &adds[0].key, Right::Produce).await?;
     let may_trim = found.as_ref().is_none_or(|stream| stream.record.policy.allow_discards);
+
+    // An explicit ID must precede its append. If the client's clock is slightly ahead, waiting achieves that.
     let explicit_ms = adds.iter().filter_map(|add| explicit_ms(add.id));
     let ahead_ms = explicit_ms.map(|ms| cx.now().ms_until(Timestamp(ms).plus_ms(1)));
     if let Some(ms) = ahead_ms.filter(|ms| (1..=CLOCK_SKEW_MS).contains(ms)).max() {
         sleep(Duration::from_millis(ms + 1)).await;
     }
+
     let existed = found.is_some();
     let stream = match found {
         Some(stream) => stream,
@@ -169,12 +202,14 @@ async fn prepare(
     };
 
     let has_explicit_id = adds.iter().any(|add| add.id != NewId::Generated);
-    let (mut last, mut end) = (EntryId::MIN, Offset::ZERO);
+    let mut last = EntryId::MIN;
+    let mut end = Offset::ZERO;
     if has_explicit_id {
         let mut view = stream.view_of_ids(cx.caller).await?;
         end = view.end();
         last = view.id_before(end).await?;
     }
+
     let now = cx.now();
     let plans = plan(adds, existed, may_trim, last, now);
     let mut records = Vec::with_capacity(adds.len());
@@ -185,6 +220,7 @@ async fn prepare(
         record.headers.extend(id.map(|id| id.to_header(stream.record.identity(), offset)));
         records.push(record);
     }
+
     if records.is_empty() {
         return Ok((plans, None));
     }
@@ -195,6 +231,8 @@ async fn prepare(
     Ok((plans, Some((stream, batches))))
 }
 
+/// Returns the time in milliseconds that the client has chosen for an ID, or `None` if the broker
+/// generates it.
 fn explicit_ms(id: NewId) -> Option<u64> {
     match id {
         NewId::Generated => None,
@@ -202,7 +240,8 @@ fn explicit_ms(id: NewId) -> Option<u64> {
     }
 }
 
-/// Decides the `XADD`s of a stream whose last ID is `last`.
+/// Decides each of the `XADD`s for one stream, in order. `exists` is whether the stream exists,
+/// `may_trim` whether its topic allows discards, and `last` is the ID of its last entry.
 fn plan(
     adds: &[&Add],
     mut exists: bool,
@@ -244,7 +283,8 @@ fn plan(
 }
 
 impl Submitted<'_> {
-    /// Waits until the entries are durable, and then trims the stream.
+    /// Waits until the entries are durable, applies their trim options, and returns the result of
+    /// each `XADD`.
     pub(crate) async fn finish(self, cx: &Context<'_>) -> Vec<Added> {
         let (stream, storing) = self.storing.unzip();
         let mut published = match storing {
@@ -254,7 +294,12 @@ impl Submitted<'_> {
                 Stored::Forwarded { .. } => Err(Error::new("the stream was replaced meanwhile")),
             }),
         };
-        let (mut replies, mut trims, mut trimming) = (Vec::new(), Vec::new(), Vec::new());
+
+        let mut replies = Vec::new();
+        // The trim options of the added entries, each with the end of the entries that it applies to.
+        let mut trims = Vec::new();
+        // The index of the reply and the new ID of each command in `trims`.
+        let mut trimming = Vec::new();
         for (add, plan) in self.adds.iter().zip(self.plans) {
             replies.push(match (plan, &mut published) {
                 (Plan::Skip(reply), _) => Added { reply, offset: None },
@@ -273,7 +318,9 @@ impl Submitted<'_> {
                 }
             });
         }
-        if let Some(stream) = stream.filter(|_| !trims.is_empty())
+
+        if !trims.is_empty()
+            && let Some(stream) = stream
             && let Err(error) = cap(cx, &stream, &trims).await
         {
             for (index, id) in trimming {
@@ -285,7 +332,7 @@ impl Submitted<'_> {
     }
 }
 
-/// `XTRIM`, for the entries before `end`. Returns the number of removed entries.
+/// Runs `XTRIM` on the entries before the offset `end`. Returns the number of removed entries.
 pub(crate) async fn trim(
     cx: &Context<'_>,
     stream: &Stream,
@@ -295,14 +342,16 @@ pub(crate) async fn trim(
     discard(cx, stream, to_discards(cx, stream, &[(rule, end)]).await?).await
 }
 
-/// The `MAXLEN` and `MINID` options of `XADD`s, which a producer may use without the right to consume.
+/// Applies the options `MAXLEN` and `MINID` of `XADD`s, each to the entries before its offset.
+/// Unlike `XTRIM`, this needs no right to consume.
 async fn cap(cx: &Context<'_>, stream: &Stream, trims: &[(Trim, Offset)]) -> Result<()> {
     let discards = to_discards(cx, stream, trims).await?;
     Box::pin(cx.caller.writer(&stream.topic)?.cap(stream.partition(), discards)).await?;
     Ok(())
 }
 
-/// Selects what each rule removes of the entries before its offset.
+/// Converts each trim to the request that discards what it removes of the entries before its
+/// offset.
 async fn to_discards(
     cx: &Context<'_>,
     stream: &Stream,
@@ -326,12 +375,13 @@ async fn to_discards(
     Ok(discards)
 }
 
-/// Returns the number of removed entries.
+/// Runs `XDEL`, and returns the number of removed entries.
 pub(crate) async fn delete(cx: &Context<'_>, stream: &Stream, ids: &[EntryId]) -> Result<u64> {
     let offsets = stream.view_of_ids(cx.caller).await?.find_all(ids).await?;
     discard(cx, stream, vec![Discard::Offsets(offsets)]).await
 }
 
+/// Discards entries of `stream`, and returns their total number.
 async fn discard(cx: &Context<'_>, stream: &Stream, discards: Vec<Discard>) -> Result<u64> {
     let writer = cx.caller.writer(&stream.topic)?;
     Ok(Box::pin(writer.discard(stream.partition(), discards)).await?.iter().sum())
