@@ -1,12 +1,17 @@
-//! Computes the topics that bindings copy a record to. Pure.
+//! Computes the topics that bindings copy a record to. This module performs no IO.
 //!
-//! A copy is routed again by the bindings of its destination. Each topic receives a record at most
-//! once, so cycles terminate. A copy has the constant headers of the first path that leads to it, and the
-//! conditions of the next bindings see them.
+//! A *binding* copies the records of a topic that match its conditions to other topics, its
+//! *destinations*. A copy is routed again by the bindings of its destination. Each topic receives a
+//! record at most once, so cycles terminate. A copy has the constant headers of the first path that
+//! leads to it, and the conditions of the next bindings see them.
 //!
-//! A binding with a mark stands for a subscriber, and is independent of the others: it makes a copy of its
-//! own, also at most once, and a record on which its conditions are over budget goes to its dead-letter queue.
-//! Without one, that copy is missing, as for any other binding.
+//! A *route-only* topic stores nothing, and only passes records to its bindings. A record that no
+//! binding of a topic matches is *unrouted*, and may go to an *alternate* topic instead.
+//!
+//! A *subscription* is a binding that stands for one subscriber of a fan-out topic. It is
+//! independent of the other bindings: it makes a copy of its own, also at most once. If its
+//! conditions need too much work for a record, the copy goes to its dead-letter queue. Without one,
+//! that copy is missing, as for any other binding.
 
 mod topic;
 
@@ -31,24 +36,32 @@ pub use topic::TopicBindings;
 #[derive(Debug)]
 pub struct Binding {
     matcher: Matcher,
-    /// None for an unconfirmed subscription, which matches nothing.
+    /// The binding's position in its topic's index of keys; `None` for an unconfirmed subscription,
+    /// which matches nothing.
     slot: Option<KeySlot>,
+    /// The headers that the binding sets on its copies.
     headers: ConstantHeaders,
+    /// The destinations.
     to: Vec<TopicName>,
-    /// Whether only the first destination that a queue reads gets a copy.
+    /// Whether the binding is a subscription of a queue. Only the first of its destinations whose
+    /// queue accepts a record then gets a copy.
     needs_queue: bool,
-    /// The queue that each destination is for.
+    /// For a subscription of a queue, the queue that each destination is for.
     queues: HashMap<TopicName, DeploymentName>,
-    is_marked: bool,
-    /// The name of the SNS topic, if it is a subscription.
+    is_subscription: bool,
+    /// For a subscription, the name by which the gateway's clients know its topic. The policies of queues refer to that.
     fan_out_topic: Option<String>,
+    /// What happens to the records of its source that no binding matches.
     unrouted: Unrouted,
-    /// Permits for batches whose records it copies.
+    /// Limits how many batches are routed through the binding at once.
     pub permits: Arc<Semaphore>,
 }
 
 impl Binding {
-    /// Compiles the conditions of a deployment, or returns why they are invalid.
+    /// Compiles the binding with these `conditions` and `settings`.
+    ///
+    /// # Errors
+    /// The reason that its conditions, headers or topics are invalid.
     pub fn new(
         conditions: &RecordConditions,
         settings: &DeploymentSpec,
@@ -59,30 +72,32 @@ impl Binding {
         if let Some(same) = settings.outputs().find(|topic| settings.on.contains(topic)) {
             return Err(InvalidBinding::Loop(same.clone()));
         }
+
         let subscription = settings.subscription();
         let subscriber = subscription.map(|found| &found.subscriber);
         let queues = subscription.into_iter().flat_map(|found| &found.queues);
         let is_active =
             subscription.is_none_or(|found| found.endpoint.state == SubscriptionState::Confirmed);
-        let mark = subscriber.map(ToString::to_string);
+        let subscriber_text = subscriber.map(ToString::to_string);
         let mut matcher = Matcher::new(conditions)?;
         matcher.protocol = subscriber.map(|subscriber| subscriber.protocol);
+
         Ok(Self {
             matcher,
             slot: is_active.then(|| KeySlot::new(conditions)),
             headers: ConstantHeaders::new(&conditions.set_headers)?
-                .with_mark(&settings.on, mark.as_deref())?,
+                .with_subscriber(&settings.on, subscriber_text.as_deref())?,
             to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
             needs_queue: settings.needs_queue(),
             queues: settings.outputs().cloned().zip(queues.cloned()).collect(),
-            is_marked: mark.is_some(),
+            is_subscription: subscriber.is_some(),
             fan_out_topic: subscriber.map(|subscriber| subscriber.topic_name().to_owned()),
             unrouted: settings.unrouted().cloned().unwrap_or_default(),
             permits: Arc::new(Semaphore::new(BATCHES_MAX)),
         })
     }
 
-    /// Counts the failures of its expression as those of a deployment.
+    /// Makes the binding count the evaluation errors of its expression in `failures`.
     pub fn with_failure_counter(mut self, failures: &Arc<FailureCounter>) -> Self {
         self.matcher.expression =
             self.matcher.expression.map(|expression| expression.with_failure_counter(failures));
@@ -90,31 +105,39 @@ impl Binding {
     }
 }
 
-/// The name under which an exchange routes to its alternate, and the topic that is the alternate now.
+/// The route from an exchange to its alternate exchange: the name under which that route is
+/// reported like a binding, and the topic that is the alternate now, or why records cannot go
+/// there.
 pub type Alternate<'a> = (&'a DeploymentName, Result<&'a TopicName, NoExchange>);
 
 /// A binding and its name.
 pub(crate) type NamedBinding<'a> = (&'a DeploymentName, &'a Arc<Binding>);
 
-/// The bindings of topics, and what else decides where a record goes. The defaults know no queue or exchange.
+/// What routing needs to know about topics: their bindings, alternates and queues. The default
+/// methods describe a broker without queues or exchanges.
 pub trait Routes {
-    /// The bindings that apply to the records of a topic.
+    /// Returns the bindings that apply to the records of `topic`, or `None` if it has none.
     fn bindings(&self, topic: &TopicName) -> Option<&TopicBindings>;
 
-    /// A binding that leads to such a topic makes no copy, so it is not a hop.
+    /// Whether `topic` stores no records. A binding that leads to such a topic makes no copy, so it
+    /// does not count as a hop.
     fn is_route_only(&self, topic: &TopicName) -> bool;
 
-    /// The alternate exchange of a topic, while that exists.
+    /// Returns the alternate exchange for the unrouted records of a topic, if it has one that
+    /// exists.
     fn alternate_exchange(&self, _topic: &TopicName) -> Option<Alternate<'_>> {
         None
     }
 
-    /// If not, any destination of a binding that needs a queue may have a copy.
+    /// Whether [`restriction`](Self::restriction) is implemented. If not, every destination of a
+    /// queue's subscription is assumed to get a copy.
     fn knows_queues(&self) -> bool {
         false
     }
 
-    /// The records of an SNS topic for which a topic lacks the queue that a binding needs.
+    /// Returns which records a subscription must not copy to a topic, because the topic's queue is
+    /// missing or does not accept them. `None` if it may copy all. The other arguments name the
+    /// subscribed queue and the fan-out topic.
     fn restriction(
         &self,
         _topic: &TopicName,
@@ -124,18 +147,21 @@ pub trait Routes {
         None
     }
 
-    /// When a queue of a topic was last deleted or purged. Its idempotency keys must not drop later copies.
+    /// Returns when a queue of a topic was last deleted or purged, if ever. The idempotency keys
+    /// from before that time must not make later copies count as duplicates.
     fn queue_emptied_ts(&self, _topic: &TopicName) -> Option<Timestamp> {
         None
     }
 
-    /// Whether a queue of a topic deduplicates within each message group.
+    /// Whether a queue of a topic deduplicates within each message group, which is a record key,
+    /// instead of among all its messages.
     fn deduplicates_per_group(&self, _topic: &TopicName) -> bool {
         false
     }
 }
 
-/// Bindings without a catalog, such as the earlier versions in a trace.
+/// A fixed set of bindings that implements [`Routes`] without a catalog, such as for the earlier
+/// versions of bindings in a trace.
 #[derive(Debug, Default)]
 pub struct Bindings {
     by_source: HashMap<TopicName, TopicBindings>,
@@ -143,10 +169,12 @@ pub struct Bindings {
 }
 
 impl Bindings {
+    /// Adds the binding `name` to the source `topic`.
     pub fn insert(&mut self, topic: &TopicName, name: &DeploymentName, binding: &Arc<Binding>) {
         self.by_source.entry(topic.clone()).or_default().set(name, binding, true);
     }
 
+    /// Records that `topic` is route-only.
     pub fn mark_route_only(&mut self, topic: &TopicName) {
         self.route_only.insert(topic.clone());
     }
@@ -162,8 +190,8 @@ impl Routes for Bindings {
     }
 }
 
-/// Why records cannot reach an alternate exchange. Publishers may have no right on its topic, so the texts do not
-/// name it. Each must fit in an AMQP reply text.
+/// Why records cannot reach an alternate exchange. Publishers may have no right on its topic, so
+/// the messages do not name it. Each message must fit in an AMQP reply text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoExchange {
     #[error(
@@ -174,40 +202,54 @@ pub enum NoExchange {
     Routed,
 }
 
-/// A topic that a binding sends a record to, with that binding unless the topic is its alternate.
-type Step<'a> = (&'a DeploymentName, &'a TopicName, Option<&'a Binding>);
+/// One topic that the bindings of another send a record to.
+struct Step<'a> {
+    /// The name of the binding or exchange that sends the record there.
+    name: &'a DeploymentName,
+    to: &'a TopicName,
+    /// The binding that has matched the record; `None` if the topic is an alternate for unrouted records.
+    matched: Option<&'a Binding>,
+}
 
 /// Why a record cannot get all the copies that it should.
 #[derive(Debug, PartialEq)]
 pub struct NoRoute {
+    /// The binding that has failed, or whose policy rejects the record.
     pub binding: DeploymentName,
+    /// The kind of failure, such as `hops` or `deadline`.
     pub reason: &'static str,
+    /// A description of the failure for people.
     pub detail: String,
 }
 
 impl NoRoute {
-    /// The reason if no binding matches, and no alternate takes the record.
+    /// The [`reason`](Self::reason) if no binding matches a record, and no alternate takes it.
     pub const UNROUTED: &str = "unrouted";
 }
 
-/// Why a destination lacks the queue that its binding needs.
+/// Why a subscription's destination has no queue that accepts a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoQueue {
+    /// No queue reads the destination.
     Missing,
+    /// A queue's access policy does not allow the fan-out topic.
     Denied,
+    /// The message exceeds the queue's size limit.
     TooLarge,
 }
 
-/// The records for which a destination lacks a queue.
+/// The records that a subscription's destination has no accepting queue for.
 #[derive(Debug, Clone, Copy)]
 pub enum Restriction {
+    /// All records, for this reason.
     All(NoQueue),
-    /// The SNS messages with more than this many bytes.
+    /// The records whose message for the subscriber has more than this many bytes.
     LargerThan(u64),
 }
 
 impl Restriction {
-    /// Why the queue does not get a message of this size, if the restriction applies to it.
+    /// Returns why the queue does not get a record, or `None` if the restriction does not apply to
+    /// it. `message_bytes` computes the size of its message, and is called only if that matters.
     pub fn check(self, message_bytes: impl FnOnce() -> usize) -> Option<NoQueue> {
         match self {
             Self::All(why) => Some(why),
@@ -217,7 +259,7 @@ impl Restriction {
 }
 
 impl NoQueue {
-    /// The label in metrics.
+    /// The label for this reason in metrics.
     pub fn reason(self) -> &'static str {
         match self {
             Self::Missing => "missing-queue",
@@ -226,6 +268,7 @@ impl NoQueue {
         }
     }
 
+    /// The description of this reason in a subscription's failures.
     pub fn detail(self) -> &'static str {
         match self {
             Self::Missing => "its queue does not exist",
@@ -239,46 +282,54 @@ impl NoQueue {
 #[derive(Debug)]
 pub struct Destination<'a> {
     pub topic: &'a TopicName,
-    /// The fewest bindings that lead there.
+    /// The number of bindings on the shortest path to the topic.
     depth: u8,
-    /// Those of them that make a copy.
+    /// The number of bindings on that path that make a copy, which excludes those that lead to
+    /// route-only topics.
     pub hops: u8,
-    /// The first binding that leads there; `None` for the record's own topic.
+    /// The last binding on the first path that leads to the topic; `None` for the record's own
+    /// topic.
     pub binding: Option<&'a DeploymentName>,
-    /// The headers that this binding and those before it set.
+    /// The headers that the bindings on that path set on the copy.
     pub headers: ConstantHeaders,
-    /// The indices of the destinations whose bindings lead there.
+    /// The index in [`Destinations::found`] of each destination whose bindings lead to this one.
     pub from: Vec<usize>,
 }
 
-/// The topics that a record reaches.
+/// All topics that a record reaches, and what has prevented further copies.
 #[derive(Debug)]
 pub struct Destinations<'a> {
-    /// Ascending by depth. The first is the record's own topic.
+    /// The destinations, by ascending distance from the record's own topic, which is the first.
     pub found: Vec<Destination<'a>>,
     pub failures: RouteFailures,
 }
 
-/// The first failure of each kind for one record. The other bindings are evaluated nevertheless.
+/// The failures in routing one record. Apart from `undelivered`, only the first of each kind is
+/// kept. A failure does not keep the other bindings from being evaluated.
 #[derive(Debug, Default)]
 pub struct RouteFailures {
     /// A copy could not be made.
     pub missing_copy: Option<NoRoute>,
-    /// No binding of a topic matches the record, and the unrouted policy rejects it. No copy is missing.
+    /// No binding of a topic matches the record, and that topic rejects unrouted records. No copy
+    /// is missing.
     pub rejection: Option<NoRoute>,
-    /// A marked binding has failed, and its dead-letter queue gets the copy.
+    /// The conditions of a subscription needed too much work, so its dead-letter queue gets the
+    /// copy.
     pub subscriber: Option<NoRoute>,
-    /// All bindings that match the record, but whose first destination lacks a queue for it.
+    /// Each subscription that matches the record, but whose own queue does not accept it, with the
+    /// reason.
     pub undelivered: Vec<(DeploymentName, NoQueue)>,
 }
 
 impl Destinations<'_> {
-    /// The indices of the copies, each after all that lead to it. In a cycle, after at least one of them.
+    /// Returns the indices in [`found`](Self::found) of all copies, in an order in which each
+    /// follows all that lead to it. In a cycle, each follows at least one of them.
     pub fn in_flow_order(&self) -> Vec<usize> {
         let mut is_placed = vec![false; self.found.len()];
         is_placed[0] = true;
         let mut rest: VecDeque<usize> = (1..self.found.len()).collect();
         let mut order = Vec::with_capacity(rest.len());
+
         loop {
             let is_ready = |at: &usize| self.found[*at].from.iter().all(|from| is_placed[*from]);
             let next = rest.iter().position(is_ready).unwrap_or(0);
@@ -289,8 +340,11 @@ impl Destinations<'_> {
     }
 }
 
-/// The key that a message would have if it were sent to the queue of a topic directly. In `key`, its group
-/// and a space may precede its deduplication ID.
+/// Returns the idempotency key that a message would have if it were sent directly to the queue of
+/// `topic`, or `None` if its parts are not UTF-8.
+///
+/// `group` is the message's group ID. `key` is its idempotency key in the fan-out topic: the
+/// deduplication ID, optionally preceded by the group ID and a space.
 fn key_in_queue(
     routes: &dyn Routes,
     topic: &TopicName,
@@ -304,7 +358,8 @@ fn key_in_queue(
     Some(Idempotency::key_in_queue(scope, id).into_bytes())
 }
 
-/// The headers of a copy that a binding makes for a topic, after bindings that have set `before`.
+/// Returns the headers to set on the copy of `record` that `binding` makes for the topic `to`, when earlier bindings
+/// have set `before`. A subscription also adapts the record's idempotency key to the queue of that topic.
 fn headers_for(
     routes: &dyn Routes,
     before: &ConstantHeaders,
@@ -316,10 +371,18 @@ fn headers_for(
         return before.clone();
     };
     let headers = before.followed_by(&binding.headers);
-    let key = record.control(Idempotency::HEADER).filter(|key| Idempotency::is_key(key));
-    let Some(key) = key.filter(|_| binding.is_marked) else { return headers };
-    let group = record.key.filter(|_| binding.needs_queue);
-    let scoped = group.and_then(|group| key_in_queue(routes, to, group, key));
+    if !binding.is_subscription {
+        return headers;
+    }
+    let Some(key) = record.control(Idempotency::HEADER).filter(|key| Idempotency::is_key(key))
+    else {
+        return headers;
+    };
+
+    let scoped = match record.key {
+        Some(group) if binding.needs_queue => key_in_queue(routes, to, group, key),
+        _ => None,
+    };
     let mut own = scoped.unwrap_or_else(|| key.to_vec());
     if let Some(time) = routes.queue_emptied_ts(to) {
         own.extend_from_slice(format!("{}{}", Idempotency::AFTER, time.0).as_bytes());
@@ -327,7 +390,8 @@ fn headers_for(
     if own == key { headers } else { headers.with_idempotency_key(own) }
 }
 
-/// The first of these destinations of a binding that has a queue; all of them if that is not known.
+/// Returns the first of a subscription's destination `topics` whose queue accepts the record, as a
+/// slice of at most one. Returns all `topics` if `routes` does not know the queues.
 fn first_with_queue<'a>(
     routes: &dyn Routes,
     binding: &Binding,
@@ -341,7 +405,8 @@ fn first_with_queue<'a>(
     found.map(std::slice::from_ref).unwrap_or_default()
 }
 
-/// Why a destination of a binding that needs a queue gets no copy of a record.
+/// Returns why `topic`, a destination of a queue's subscription, has no queue that accepts the
+/// record. `None` if it has one.
 fn missing_queue(
     routes: &dyn Routes,
     binding: &Binding,
@@ -353,7 +418,7 @@ fn missing_queue(
     restriction.check(|| input.queue_message_bytes())
 }
 
-/// The topics that receive a copy of a record that is written to `source`.
+/// Returns the topics that receive a copy of the record `input` when it is written to `source`.
 pub fn destinations<'a>(
     routes: &'a dyn Routes,
     source: &'a TopicName,
@@ -362,14 +427,15 @@ pub fn destinations<'a>(
     destinations_until(routes, source, input, &|_| false)
 }
 
-/// Like [`destinations`], but does not apply the bindings of a destination that `is_last`.
+/// Like [`destinations`], but does not apply the bindings of a destination for which `is_last`
+/// returns true.
 pub fn destinations_until<'a>(
     routes: &'a dyn Routes,
     source: &'a TopicName,
     input: &MatchInput<'_>,
     is_last: &dyn Fn(&TopicName) -> bool,
 ) -> Destinations<'a> {
-    // By topic and marked binding.
+    // The index in `found` of each destination, by its topic, and by its subscription if it has a copy of its own.
     let mut known: HashMap<(&TopicName, Option<&DeploymentName>), usize> =
         HashMap::from([((source, None), 0)]);
     let own = Destination {
@@ -382,12 +448,16 @@ pub fn destinations_until<'a>(
     };
     let mut found = vec![own];
     let mut failures = RouteFailures::default();
+
+    // This is a breadth-first search, in which `found` is also the queue.
     let mut next = 0_usize;
     while let Some(&Destination { topic, depth, hops, .. }) = found.get(next) {
         if next > 0 && routes.bindings(topic).is_some() && is_last(topic) {
             next += 1;
             continue;
         }
+
+        // The next bindings must see the headers that the earlier ones have set.
         let before = &found[next].headers;
         let is_changed = !before.is_empty() && routes.bindings(topic).is_some();
         let copy = if is_changed { before.encode_copy(input.record) } else { None };
@@ -398,13 +468,15 @@ pub fn destinations_until<'a>(
             }
             None => next_topics(routes, topic, input, &mut failures),
         };
-        for (name, to, matched) in steps {
-            let is_own = to != source && matched.is_some_and(|binding| binding.is_marked);
+
+        for Step { name, to, matched } in steps {
+            let is_own = to != source && matched.is_some_and(|binding| binding.is_subscription);
             let identity = (to, is_own.then_some(name));
             if let Some(at) = known.get(&identity).copied() {
                 found[at].from.push(next);
                 continue;
             }
+
             let headers = headers_for(routes, &found[next].headers, matched, to, input.record);
             let hops = hops + u8::from(!routes.is_route_only(to));
             if !headers.fit(input.record) {
@@ -438,7 +510,8 @@ pub fn destinations_until<'a>(
     Destinations { found, failures }
 }
 
-/// The topics that the bindings of one topic send a record to.
+/// Returns the topics that the bindings of `topic` send a record to, or its alternates if no
+/// binding does. Adds anything that goes wrong to `failures`.
 fn next_topics<'a>(
     routes: &'a dyn Routes,
     topic: &TopicName,
@@ -453,6 +526,7 @@ fn next_topics<'a>(
         if matches!(matched, Ok(false)) {
             continue;
         }
+
         let mut targets = binding.to.as_slice();
         if binding.needs_queue {
             targets = first_with_queue(routes, binding, targets, input);
@@ -464,10 +538,11 @@ fn next_topics<'a>(
         if targets.is_empty() {
             continue;
         }
+
         let targets = match matched {
             Ok(_) => targets,
             Err(why) => {
-                let dead_letters = if binding.is_marked && binding.needs_queue {
+                let dead_letters = if binding.is_subscription && binding.needs_queue {
                     first_with_queue(routes, binding, &binding.to[1..], input)
                 } else {
                     &[][..]
@@ -481,15 +556,16 @@ fn next_topics<'a>(
                 dead_letters
             }
         };
-        next.extend(targets.iter().map(|to| (name, to, Some(binding))));
+        next.extend(targets.iter().map(|to| Step { name, to, matched: Some(binding) }));
     }
     if !next.is_empty() {
         return next;
     }
+
     for (name, binding) in bindings.with_unrouted_policy() {
         match &binding.unrouted {
             Unrouted::Keep => {}
-            Unrouted::Alternate(to) => next.push((name, to, None)),
+            Unrouted::Alternate(to) => next.push(Step { name, to, matched: None }),
             Unrouted::Refuse => {
                 let detail = format!("no binding of topic {topic} matches it");
                 failures.rejection.get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, detail));
@@ -497,7 +573,7 @@ fn next_topics<'a>(
         }
     }
     match routes.alternate_exchange(topic) {
-        Some((name, Ok(to))) => next.push((name, to, None)),
+        Some((name, Ok(to))) => next.push(Step { name, to, matched: None }),
         Some((name, Err(why))) if next.is_empty() => {
             failures
                 .missing_copy
@@ -535,7 +611,7 @@ mod tests {
                 slot: Some(KeySlot::new(&conditions)),
                 needs_queue: false,
                 queues: HashMap::new(),
-                is_marked: false,
+                is_subscription: false,
                 fan_out_topic: None,
                 matcher: Matcher::new(&conditions).unwrap(),
                 headers: ConstantHeaders::default(),

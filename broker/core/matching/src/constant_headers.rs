@@ -1,4 +1,4 @@
-//! The headers that bindings set on their copies. Pure.
+//! The constant headers that bindings set on the copies that they make of records.
 
 use bytes::Bytes;
 use logmill_model::limits::{METADATA_BYTES_MAX, PRODUCED_HEADERS_MAX};
@@ -7,14 +7,14 @@ use logmill_model::{
     RecordBatch, RecordRef, TopicName,
 };
 
-/// Headers that one binding may set.
+/// The maximum number of headers that one binding may set.
 const HEADERS_MAX: usize = 16;
-/// The size of their names and values.
+/// The maximum total size of the names and values of the headers that one binding sets, in bytes.
 const BYTES_MAX: usize = 4096;
-/// The size of a mark.
-const MARK_BYTES_MAX: usize = 1024;
+/// The maximum size of the text that identifies a subscription's subscriber, in bytes.
+const SUBSCRIBER_BYTES_MAX: usize = 1024;
 
-/// Why a binding cannot set these headers.
+/// Why the headers that a binding is to set are invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidHeaders {
     #[error(
@@ -27,25 +27,33 @@ pub enum InvalidHeaders {
     Name(String),
     #[error("the header {0:?} is set twice")]
     Repeated(String),
-    #[error("a mark requires exactly one source, and must have at most {MARK_BYTES_MAX} bytes")]
-    Mark,
+    /// A subscription's [`Header::SUBSCRIBER`] cannot be built.
+    #[error(
+        "a mark requires exactly one source, and must have at most {SUBSCRIBER_BYTES_MAX} bytes"
+    )]
+    Subscriber,
 }
 
-/// The headers that a binding, or a chain of them, sets. Their names differ.
+/// The headers that a binding, or a chain of bindings, sets on a copy. No name occurs twice.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConstantHeaders {
     headers: Vec<Header>,
-    /// Their encoded size.
+    /// The encoded size of the headers, in bytes.
     bytes: usize,
 }
 
 impl ConstantHeaders {
-    /// Checks the headers of one binding.
+    /// Validates the names and values of the headers that one binding sets.
+    ///
+    /// # Errors
+    /// If there are too many or they are too large, or if a name is empty, repeated, or has a
+    /// meaning to the broker.
     pub fn new(pairs: &[(String, String)]) -> Result<Self, InvalidHeaders> {
         let bytes: usize = pairs.iter().map(|(name, value)| name.len() + value.len()).sum();
         if pairs.len() > HEADERS_MAX || bytes > BYTES_MAX {
             return Err(InvalidHeaders::TooLarge { count: pairs.len(), bytes });
         }
+
         let mut headers: Vec<Header> = Vec::new();
         for (name, value) in pairs {
             let header = Header::new(Header::typed_name(name), value.clone());
@@ -61,29 +69,30 @@ impl ConstantHeaders {
         Ok(Self::from_record(Record { headers, ..Record::default() }))
     }
 
-    /// Adds the reserved header for the mark of a binding with these sources.
-    pub(super) fn with_mark(
+    /// For a subscription, adds the header that names its only source and its `subscriber`. Changes nothing for `None`.
+    pub(super) fn with_subscriber(
         mut self,
         sources: &[TopicName],
-        mark: Option<&str>,
+        subscriber: Option<&str>,
     ) -> Result<Self, InvalidHeaders> {
-        match (sources, mark) {
-            (_, None) => Ok(self),
-            ([source], Some(mark)) if mark.len() <= MARK_BYTES_MAX => {
-                self.headers.push(Header::new(Header::SUBSCRIBER, format!("{source} {mark}")));
-                Ok(Self::from_record(Record { headers: self.headers, ..Record::default() }))
-            }
-            (_, Some(_)) => Err(InvalidHeaders::Mark),
+        let Some(subscriber) = subscriber else { return Ok(self) };
+        let [source] = sources else { return Err(InvalidHeaders::Subscriber) };
+        if subscriber.len() > SUBSCRIBER_BYTES_MAX {
+            return Err(InvalidHeaders::Subscriber);
         }
+        self.headers.push(Header::new(Header::SUBSCRIBER, format!("{source} {subscriber}")));
+        Ok(Self::from_record(Record { headers: self.headers, ..Record::default() }))
     }
 
-    /// Adds an idempotency key, which replaces that of the record.
+    /// Returns these headers and an idempotency `key`, which replaces the record's own key in a
+    /// copy.
     pub(super) fn with_idempotency_key(&self, key: Vec<u8>) -> Self {
         let headers = vec![Header::new(Idempotency::HEADER, key)];
         self.followed_by(&Self::from_record(Record { headers, ..Record::default() }))
     }
 
-    /// These headers, but leaving the idempotency key of a record as it is.
+    /// Returns these headers without any idempotency key, so that a copy keeps the record's own
+    /// key.
     #[must_use]
     pub fn without_idempotency_key(&self) -> Self {
         let mut headers = self.headers.clone();
@@ -91,12 +100,13 @@ impl ConstantHeaders {
         Self::from_record(Record { headers, ..Record::default() })
     }
 
-    /// A record with only these headers.
+    /// Returns a record that has only these headers.
     pub fn to_record(&self) -> Record {
         Record { headers: self.headers.clone(), ..Record::default() }
     }
 
-    /// The inverse of [`to_record`](Self::to_record).
+    /// Takes the headers of a `record` without a key or value. This is the inverse of
+    /// [`to_record`](Self::to_record).
     pub fn from_record(record: Record) -> Self {
         let bytes = BatchBuilder::encoded_bytes(&record) - RECORD_OVERHEAD_BYTES;
         Self { headers: record.headers, bytes }
@@ -106,17 +116,19 @@ impl ConstantHeaders {
         self.headers.is_empty()
     }
 
-    /// The most that they add to the size of a record, in bytes.
+    /// Returns the most that the headers add to the encoded size of a record, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The headers of a chain that continues with a binding that sets `later`.
+    /// Returns the headers of a chain of bindings that sets these and then `later`. A later header
+    /// replaces one of the same name.
     pub(super) fn followed_by(&self, later: &Self) -> Self {
         Self::from_record(later.set_on(self.to_record()))
     }
 
-    /// Whether a record stays within the limits of a produced one, even if they replace none of its headers.
+    /// Whether `record` with these headers stays within the limits of a produced record, even if
+    /// they replace none of its own.
     pub(super) fn fit(&self, record: RecordRef<'_>) -> bool {
         let bytes = record.encoded().len() - record.value.map_or(0, <[u8]>::len);
         self.is_empty()
@@ -124,7 +136,7 @@ impl ConstantHeaders {
                 && record.headers().count() + self.headers.len() <= PRODUCED_HEADERS_MAX)
     }
 
-    /// The record without the headers that have these names.
+    /// Returns `record` without the headers whose names these have.
     pub fn removed_from(&self, mut record: Record) -> Record {
         record.headers.retain(|header| {
             // An attribute with the name of the idempotency key is not that key.
@@ -134,14 +146,16 @@ impl ConstantHeaders {
         record
     }
 
-    /// The copy of a record: its other headers, then these.
+    /// Returns the copy of `record` that a binding makes: its headers with other names, followed by
+    /// these.
     pub fn set_on(&self, record: Record) -> Record {
         let mut copy = self.removed_from(record);
         copy.headers.extend_from_slice(&self.headers);
         copy
     }
 
-    /// A batch of the copy of a record that they [fit](Self::fit).
+    /// Encodes the copy of `record` with these headers as a batch of one record, for further
+    /// bindings to evaluate. The headers must [fit](Self::fit).
     pub(super) fn encode_copy(&self, record: RecordRef<'_>) -> Option<PlainBatch> {
         let headers = record.headers_with_roles().map(|(role, name, value)| Header {
             name: name.to_owned(),

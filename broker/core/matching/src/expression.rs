@@ -1,7 +1,9 @@
-//! CEL expressions on records, for bindings, subscriptions and searches.
+//! Expressions on records in the Common Expression Language (CEL), for bindings, subscriptions and
+//! searches.
 //!
 //! Expressions are untrusted, and evaluation cannot be interrupted from outside. `check.rs`
-//! therefore rejects constructs that could build large values, and `cost.rs` limits the work of loops.
+//! therefore rejects constructs that could build large values, and `cost.rs` limits the work of
+//! loops.
 
 mod check;
 pub(crate) mod cost;
@@ -20,10 +22,12 @@ use super::{FailureCounter, number};
 use crate::limits::EXPRESSION_BYTES_MAX;
 use sets::Sets;
 
-/// Stack for parsing, which is recursive: 40 KiB for each byte of an expression.
+/// The stack size of the thread that parses an expression, in bytes. The parser is recursive, so
+/// this allows 40 KiB for each byte of the longest expression.
 const PARSER_STACK_BYTES: usize = EXPRESSION_BYTES_MAX * (40 << 10);
 
-/// The functions that expressions may call, without optional values, regular expressions and times.
+/// The CEL environment, which declares the functions that expressions may call. It has no optional
+/// values, regular expressions or times.
 static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib().with_optional_support(false);
     number::declare_operators(&mut env);
@@ -31,12 +35,15 @@ static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
     Arc::new(env)
 });
 
-/// A compiled expression.
+/// A compiled CEL expression, which is true or false for a record.
 #[derive(Debug)]
 pub struct Expression {
+    /// The syntax tree, rewritten so that its loops count their cost.
     checked: IdedExpr,
     summary: check::Summary,
+    /// The hash sets that have replaced constant lists in the tree.
     sets: Sets,
+    /// Counts the records for which the evaluation fails.
     failures: Arc<FailureCounter>,
 }
 
@@ -49,12 +56,14 @@ pub enum InvalidExpression {
     Spawn(std::io::Error),
     #[error("the parser panicked")]
     Panicked,
-    /// The position and the cause.
+    /// The expression is malformed or uses a construct that is not allowed. The text is
+    /// `LINE:COLUMN: CAUSE`.
     #[error("{0}")]
     Syntax(String),
 }
 
-/// The loops of an expression need far more work than a pass over the record, or its value is too large to parse.
+/// The error for a record that takes too much to evaluate: an expression's loops need far more work
+/// than a pass over it, or its value has too many JSON elements to parse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the expression took more than two passes over the record, or its JSON has too many elements for this broker's memory; avoid nested loops over large lists"
@@ -64,7 +73,7 @@ pub struct TooCostly;
 /// Why an expression has no result for a record.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum NoResult {
-    /// Usually because the record lacks a field.
+    /// The evaluation has failed with this error, usually because the record lacks a field.
     #[error("{0}")]
     Failed(String),
     #[error("{}", TooCostly)]
@@ -72,7 +81,11 @@ pub enum NoResult {
 }
 
 impl Expression {
-    /// Compiles an expression, or returns the position and cause of the error.
+    /// Compiles the expression `source`.
+    ///
+    /// # Errors
+    /// If it is too long, malformed, or uses a construct that is not allowed. The error has the
+    /// position and the cause.
     pub fn new(source: &str) -> Result<Self, InvalidExpression> {
         if source.len() > EXPRESSION_BYTES_MAX {
             return Err(InvalidExpression::TooLong(source.len()));
@@ -86,21 +99,24 @@ impl Expression {
         })
     }
 
-    /// Counts its failures as those of a deployment.
+    /// Makes the expression count its evaluation errors in `failures`, which belongs to a
+    /// deployment.
     pub fn with_failure_counter(self, failures: &Arc<FailureCounter>) -> Self {
         Self { failures: Arc::clone(failures), ..self }
     }
 
+    /// Parses and checks `source`. This needs a stack of [`PARSER_STACK_BYTES`].
     fn parse(source: &str) -> Result<Self, InvalidExpression> {
         let parsed = ENV.parser().parse_with_source_info(source);
         let (mut expression, positions) = parsed.map_err(|errors| {
             let first = errors.errors.into_iter().next();
-            InvalidExpression::Syntax(first.map_or_else(String::new, |error| {
-                let is_deep = error.msg.contains("Recursion limit");
-                let why = if is_deep { "expression is nested too deeply" } else { &error.msg };
-                format!("{}:{}: {why}", error.pos.0, error.pos.1)
-            }))
+            let Some(error) = first else { return InvalidExpression::Syntax(String::new()) };
+            let is_deep = error.msg.contains("Recursion limit");
+            let why = if is_deep { "expression is nested too deeply" } else { &error.msg };
+            let (line, column) = error.pos;
+            InvalidExpression::Syntax(format!("{line}:{column}: {why}"))
         })?;
+
         let (summary, sets) = check::check(&mut expression, &positions).map_err(|invalid| {
             let start = positions.offset_for(invalid.id).map_or(0, |(start, _)| start as usize);
             let before: Vec<char> = source.chars().take(start).collect();
@@ -113,11 +129,18 @@ impl Expression {
 
     /// Evaluates the expression on a record of `topic`. An evaluation error, such as a missing
     /// field, is counted and treated as no match.
+    ///
+    /// # Errors
+    /// [`TooCostly`] if the record needs too much work or memory.
     pub fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, TooCostly> {
         self.matches_or_report(topic, input, drop)
     }
 
-    /// As [`matches`](Self::matches), and passes an evaluation error to `report`.
+    /// Like [`matches`](Self::matches), and also passes the text of any evaluation error to
+    /// `report`.
+    ///
+    /// # Errors
+    /// [`TooCostly`] if the record needs too much work or memory.
     pub fn matches_or_report(
         &self,
         topic: &str,
@@ -136,12 +159,16 @@ impl Expression {
         }
     }
 
-    /// As [`matches`](Self::matches), but returns an evaluation error instead of counting it.
+    /// Evaluates the expression on a record of `topic`, without counting any failure.
+    ///
+    /// # Errors
+    /// If the evaluation fails, does not result in a Boolean, or needs too much work or memory.
     pub fn is_true(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, NoResult> {
         let variables = Variables { topic, input, sets: &self.sets };
         let mut context = Context::with_env(Arc::clone(&ENV));
         context.set_variable_resolver(&variables);
         let evaluate = || Value::resolve(&self.checked, &context);
+
         let check::Summary { uses_value, has_loops, nodes } = self.summary;
         let value = if uses_value {
             Some(input.value().map_err(|TooCostly| NoResult::TooCostly)?)
@@ -155,6 +182,7 @@ impl Expression {
         } else {
             evaluate()
         };
+
         match result {
             Ok(Value::Bool(is_true)) => Ok(is_true),
             Ok(other) => {
@@ -168,7 +196,7 @@ impl Expression {
     }
 }
 
-/// The variables of an evaluation.
+/// Resolves the variables of an expression, such as `key` and `value`, for one record.
 struct Variables<'a, 'r> {
     topic: &'a str,
     input: &'a MatchInput<'r>,

@@ -1,28 +1,34 @@
-//! Counts the records for which an expression has no result.
+//! Counts the records for which an expression cannot be evaluated, such as because they lack a
+//! field.
 
 use logmill_model::DeploymentName;
 use logmill_model::limits::DETAIL_BYTES_MAX;
 use logmill_wire::ExpressionFailures;
 use parking_lot::{Mutex, MutexGuard};
 
-/// The failures of a deployment's expression; by default, those of a subscription.
+/// Counts the evaluation errors of a deployment's expression, and keeps the last one for its
+/// description. The default counter, with an empty label, is for an expression that belongs to no
+/// deployment.
 #[derive(Debug, Default)]
 pub struct FailureCounter {
-    /// The deployment in metrics.
+    /// The value of the label `deployment` in metrics.
     label: Mutex<String>,
-    /// The expression that the failures belong to.
+    /// The source of the expression that the failures belong to.
     expression: Mutex<Option<String>>,
     failures: Mutex<Option<ExpressionFailures>>,
 }
 
 impl FailureCounter {
-    /// The label that temporary queues and their bindings share in metrics.
+    /// The value of the metric label `deployment` that all temporary queues and their bindings
+    /// share.
     pub const TEMPORARY: &str = "(temporary)";
 
     pub fn new(deployment: &DeploymentName) -> Self {
         Self { label: Mutex::new(deployment.to_string()), ..Self::default() }
     }
 
+    /// Adds a failure with the text `error` to both the metrics and the description of the
+    /// deployment.
     pub(super) fn count(&self, error: &str) {
         let label = self.label.lock().clone();
         metrics::counter!("logmill_expression_failures_total", "deployment" => label).increment(1);
@@ -37,11 +43,13 @@ impl FailureCounter {
         *failures = Some(ExpressionFailures { count, last_error });
     }
 
+    /// Returns the number of failures and the last error, or `None` if there was no failure.
     pub fn get(&self) -> Option<ExpressionFailures> {
         self.lock().clone()
     }
 
-    /// Forgets the failures if the deployment now has another expression, and counts later ones under `label`.
+    /// Updates the counter for a new version of its deployment. It forgets the failures unless
+    /// `expression` is still the same, and counts later ones under the metric label `label`.
     pub fn follow(&self, label: String, expression: Option<String>) {
         *self.label.lock() = label;
         let mut current = self.expression.lock();

@@ -1,7 +1,14 @@
-//! The filter policies of Amazon SNS, as its developer guide specifies them under "Message filtering". Pure.
+//! Filter policies: JSON conditions on a record's attributes or on its JSON value. Any binding can
+//! have one. Their language is that of Amazon SNS, as its developer guide specifies it under
+//! "Message filtering".
 //!
-//! A policy is a tree of conjunctions and disjunctions. Each leaf has a dotted path and rules, and holds
-//! if a rule accepts one of the values at that path. Message attributes are treated as a flat object.
+//! A policy is a tree of conjunctions and disjunctions. Each leaf has a dotted path and rules, and
+//! holds if a rule accepts one of the values at that path. Message attributes are treated as a flat
+//! object.
+//!
+//! The size of a policy is measured in *combinations*, as in AWS. A leaf has the number of its
+//! rules times its nesting depth. A conjunction has the product of those of its parts, and a
+//! disjunction (`$or`) has their sum.
 
 mod rule;
 
@@ -13,19 +20,22 @@ use serde_json::{Map, Value};
 use super::{MatchInput, OverBudget, TooCostly};
 use rule::{OPERATORS, Rule, Scalar};
 
-/// The maximum size of a policy's text.
+/// The maximum size of a policy's text, in bytes.
 const BYTES_MAX: usize = 256 << 10;
 /// The maximum number of top-level keys that must match together.
 const KEYS_MAX: usize = 5;
-/// The limit on the product of each leaf's rules and depth, summed over the branches of an `$or`.
+/// The maximum number of combinations of a policy.
 const COMBINATIONS_MAX: usize = 150;
-/// The maximum size of a dotted path. AWS has no such limit, but each leaf stores its own.
+/// The maximum size of a dotted path, in bytes. AWS has no such limit, but here each leaf stores
+/// its whole path.
 const PATH_BYTES_MAX: usize = 1024;
-/// The maximum work for one record. A step visits a value, or applies a rule to one.
+/// The number of steps that a policy may take for any record. A step visits a JSON value, or
+/// applies a rule to one.
 const STEPS_MAX: usize = 1 << 20;
-/// A value that is larger than any message of SNS gets this many steps per byte instead.
+/// The steps that a policy may take per byte of a record's value, if that allows more than
+/// [`STEPS_MAX`]. Only a value that is larger than any message of SNS reaches that.
 const STEPS_PER_BYTE: usize = 4;
-/// A text takes another step for this many bytes.
+/// Examining a text takes one more step for each this many bytes.
 const STEP_BYTES: usize = 64;
 
 /// Why a filter policy is invalid.
@@ -40,7 +50,8 @@ fn invalid<T>(reason: impl Into<String>) -> Result<T, InvalidFilterPolicy> {
 /// Checks the JSON text of a filter policy, as the deployment of a binding does.
 ///
 /// # Errors
-/// If it is malformed, exceeds a limit, or has nested keys and its scope is the message attributes.
+/// If the policy is malformed, exceeds a limit, or has nested keys although its scope is the
+/// message attributes.
 pub fn check_filter_policy(
     text: &str,
     scope: FilterPolicyScope,
@@ -52,7 +63,7 @@ pub fn check_filter_policy(
 #[derive(Debug)]
 pub(super) struct FilterPolicy {
     scope: FilterPolicyScope,
-    /// `None` for the empty policy, which matches every record.
+    /// The policy's tree; `None` for the empty policy, which matches every record.
     root: Option<Node>,
 }
 
@@ -68,6 +79,7 @@ impl FilterPolicy {
             Ok(_) => return invalid("must be a JSON object"),
             Err(error) => return invalid(format!("failed to parse JSON. {error}")),
         };
+
         if fields.is_empty() {
             return Ok(Self { scope, root: None });
         }
@@ -75,12 +87,15 @@ impl FilterPolicy {
         if keys > KEYS_MAX {
             return invalid(format!("must have at most {KEYS_MAX} keys, got {keys}"));
         }
-        let (root, _) = Level { scope, prefix: "", depth: 1 }.object(&fields)?;
+        let (root, _combinations) = Level { scope, prefix: "", depth: 1 }.object(&fields)?;
         Ok(Self { scope, root: Some(root) })
     }
 
-    /// Whether it accepts a record. A body that is not a JSON object, or the lack of any attribute,
-    /// fails even `"exists": false`. The body is the one that a subscriber with `protocol` gets.
+    /// Whether the policy accepts a record. Fails if that needs too many steps.
+    ///
+    /// A body that is not a JSON object, or the lack of any attribute, fails even
+    /// `"exists": false`. The body is the message that a subscriber with `protocol` gets, or the
+    /// record's value for `None`.
     pub(super) fn matches(
         &self,
         input: &MatchInput<'_>,
@@ -101,7 +116,8 @@ impl FilterPolicy {
     }
 }
 
-/// The branches of an `$or`. With fewer than two objects, or with operators in them, it is an ordinary key.
+/// Returns the branches of the policy member `key` if that is a disjunction. With fewer than two
+/// objects, or with operators as their keys, even `$or` is an ordinary key.
 fn branches<'a>(key: &str, value: &'a Value) -> Option<Vec<&'a Map<String, Value>>> {
     let items = value.as_array().filter(|items| key == "$or" && items.len() > 1)?;
     let objects = items.iter().map(Value::as_object).collect::<Option<Vec<_>>>()?;
@@ -110,7 +126,8 @@ fn branches<'a>(key: &str, value: &'a Value) -> Option<Vec<&'a Map<String, Value
     (!has_operator).then_some(objects)
 }
 
-/// The keys of an object, with those of the largest branch in place of an `$or`.
+/// Counts the keys of a policy object that must match together. An `$or` counts as the keys of its
+/// largest branch.
 fn count_keys(fields: &Map<String, Value>) -> usize {
     let counts = fields.iter().map(|(key, value)| {
         branches(key, value).and_then(|all| all.into_iter().map(count_keys).max()).unwrap_or(1)
@@ -118,16 +135,19 @@ fn count_keys(fields: &Map<String, Value>) -> usize {
     counts.sum()
 }
 
-/// A position in the policy that is being compiled. Its methods return a node and its combinations.
+/// A nesting level of the policy that is being compiled. Its methods return a compiled node and its
+/// number of combinations.
 #[derive(Clone, Copy)]
 struct Level<'a> {
     scope: FilterPolicyScope,
-    /// The keys above it, each followed by a dot.
+    /// The keys of the enclosing objects, each followed by a dot.
     prefix: &'a str,
+    /// The nesting depth, which is 1 at the top level.
     depth: usize,
 }
 
 impl Level<'_> {
+    /// Compiles an object, all of whose members must match.
     fn object(self, fields: &Map<String, Value>) -> Result<(Node, usize), InvalidFilterPolicy> {
         if fields.is_empty() {
             return invalid("empty objects are not allowed");
@@ -145,6 +165,7 @@ impl Level<'_> {
         Ok((Node::All(nodes), product))
     }
 
+    /// Compiles the `branches` of an `$or`, one of which must match.
     fn alternatives(
         self,
         branches: &[&Map<String, Value>],
@@ -159,6 +180,8 @@ impl Level<'_> {
         Ok((Node::Any(nodes), sum))
     }
 
+    /// Compiles the member `key` of an object, whose `value` is either a nested object or an array
+    /// of rules.
     fn field(self, key: &str, value: &Value) -> Result<(Node, usize), InvalidFilterPolicy> {
         let path = [self.prefix, key].concat();
         if path.len() > PATH_BYTES_MAX {
@@ -189,6 +212,7 @@ impl Level<'_> {
     }
 }
 
+/// Returns `combinations`, or an error if that exceeds [`COMBINATIONS_MAX`].
 fn within_limit(combinations: usize) -> Result<usize, InvalidFilterPolicy> {
     if combinations > COMBINATIONS_MAX {
         return invalid(format!("must have at most {COMBINATIONS_MAX} combinations of values"));
@@ -196,18 +220,38 @@ fn within_limit(combinations: usize) -> Result<usize, InvalidFilterPolicy> {
     Ok(combinations)
 }
 
+/// A node in the tree of a compiled policy.
 #[derive(Debug)]
 enum Node {
     All(Vec<Self>),
     Any(Vec<Self>),
-    Leaf { path: String, rules: Vec<Rule> },
+    /// Holds if any of the `rules` accepts the values at the dotted `path`.
+    Leaf {
+        path: String,
+        rules: Vec<Rule>,
+    },
 }
 
 impl Node {
+    /// Whether `document` satisfies the node. Fails once `budget` is used up.
     fn matches(&self, document: &dyn Val, budget: &mut Budget) -> Result<bool, OverBudget> {
-        let (nodes, decisive) = match self {
-            Self::All(nodes) => (nodes, false),
-            Self::Any(nodes) => (nodes, true),
+        match self {
+            Self::All(nodes) => {
+                for node in nodes {
+                    if !node.matches(document, budget)? {
+                        return Ok(false);
+                    }
+                }
+                Ok(true)
+            }
+            Self::Any(nodes) => {
+                for node in nodes {
+                    if node.matches(document, budget)? {
+                        return Ok(true);
+                    }
+                }
+                Ok(false)
+            }
             Self::Leaf { path, rules } => {
                 let mut values = Vec::new();
                 collect(document, Some(path.as_str()), &mut values, budget)?;
@@ -215,20 +259,17 @@ impl Node {
                 // map's entries.
                 let steps: usize = values.iter().map(|value| steps_for(value.text_bytes())).sum();
                 budget.spend(steps * rules.len())?;
-                return Ok(rules.iter().any(|rule| rule.matches(&values)));
-            }
-        };
-        for node in nodes {
-            if node.matches(document, budget)? == decisive {
-                return Ok(decisive);
+                Ok(rules.iter().any(|rule| rule.matches(&values)))
             }
         }
-        Ok(!decisive)
     }
 }
 
-/// Adds the scalars at the rest of a path, which is `None` at its end. An array stands for each of its
-/// elements, and a key with dots for nested keys. The parser of documents bounds the recursion.
+/// Adds to `found` the scalars at `path` within `value`. `path` is what remains of a dotted path,
+/// and `None` once all of it has matched.
+///
+/// An array stands for each of its elements, and a key with dots matches several parts of the path.
+/// The nesting limit of the JSON parser bounds the recursion.
 fn collect<'a>(
     value: &'a dyn Val,
     path: Option<&str>,
@@ -256,11 +297,12 @@ fn collect<'a>(
     Ok(())
 }
 
+/// Returns the steps that examining a value takes, given the size of its text.
 fn steps_for(text_bytes: usize) -> usize {
     1 + text_bytes / STEP_BYTES
 }
 
-/// The steps that remain for a record.
+/// The steps that a policy may still take for one record.
 struct Budget(usize);
 
 impl Budget {

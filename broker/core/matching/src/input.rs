@@ -1,4 +1,8 @@
-//! A record as conditions see it: `key`, `headers`, `fields`, `value` and `topic`, and its message attributes.
+//! A record as conditions see it: the CEL variables `key`, `headers`, `fields` and `value`, and the
+//! message attributes and the body that filter policies match.
+//!
+//! An *attribute* is a header with an application's data. It can have a data type, such as
+//! `Number`, in a second header.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -20,29 +24,35 @@ use super::repair::repair;
 use crate::TooCostly;
 use crate::limits::JSON_ELEMENTS_MAX;
 
-/// The result of parsing a record's value or an SNS message as JSON. Invalid JSON becomes null. JSON with more than
-/// [`JSON_ELEMENTS_MAX`] elements is an error, because treating it as null would skip a record that may match.
+/// The result of parsing a record's value, or its message for a subscriber, as JSON. Invalid JSON
+/// becomes null. JSON with more than [`JSON_ELEMENTS_MAX`] elements is an error, because treating
+/// it as null would skip a record that may match.
 type Document<'r> = Result<Box<dyn Val + 'r>, TooCostly>;
 
-/// A record to match. Each field is converted lazily, and only once.
+/// A record that conditions are evaluated on. Each of its forms is computed when a condition first
+/// needs it, and is then shared by all conditions.
 pub struct MatchInput<'r> {
     pub(super) record: RecordRef<'r>,
+    /// The record's additional routing keys, from its headers.
     further_keys: OnceLock<Vec<&'r [u8]>>,
     key: OnceLock<Box<dyn Val + 'r>>,
     value: OnceLock<Document<'r>>,
     headers: OnceLock<Box<dyn Val + 'r>>,
     fields: OnceLock<Box<dyn Val + 'r>>,
     attributes: OnceLock<Box<dyn Val + 'r>>,
-    /// The value, if the parser accepts it only after a repair.
+    /// The record's value as JSON, if the parser accepts it only after a [`repair`].
     repaired: OnceLock<Document<'r>>,
-    /// The messages that replace the value for the protocols of SNS; `None` if there is no such message.
+    /// For the queue, HTTP and HTTPS subscribers of a fan-out topic, the parsed message that
+    /// replaces the record's value; `None` if the record has no message for that protocol.
     messages: [OnceLock<Option<Document<'r>>>; 3],
     queue_message_bytes: OnceLock<usize>,
-    /// The record that this is a copy of, which parses the value for both.
+    /// For a binding's copy, the record that it was made from, which parses the value once for
+    /// both.
     original: Option<&'r dyn Original>,
 }
 
-/// A [`MatchInput`] of any lifetime.
+/// A [`MatchInput`] whose lifetime is erased, so that a shorter-lived copy can share its parsed
+/// value.
 trait Original: Sync {
     fn shared_value(&self) -> Result<&dyn Val, TooCostly>;
     fn shared_body(&self, protocol: Option<SubscriberProtocol>) -> Result<&dyn Val, TooCostly>;
@@ -75,15 +85,15 @@ impl<'r> MatchInput<'r> {
         }
     }
 
-    /// A copy of `original` with the headers that bindings have set.
+    /// Wraps `copy`, which is `original` with the headers that bindings have set.
     pub(super) fn from_copy(copy: RecordRef<'r>, original: &'r MatchInput<'_>) -> Self {
         let mut input = Self::new(copy);
         input.original = Some(original);
         input
     }
 
-    /// The keys that literal keys and patterns are compared with: the record's, and any
-    /// [further ones](Header::AMQP_ROUTING_KEY).
+    /// Returns the keys that literal keys and patterns are compared with: the record's own, which
+    /// may be `None`, and any [additional ones](Header::AMQP_ROUTING_KEY).
     pub(super) fn routing_keys(&self) -> impl Iterator<Item = Option<&'r [u8]>> {
         let further = self.further_keys.get_or_init(|| {
             let headers = self.record.headers_with_roles();
@@ -95,7 +105,8 @@ impl<'r> MatchInput<'r> {
         std::iter::once(self.record.key).chain(further.iter().copied().map(Some))
     }
 
-    /// A string; bytes if it isn't UTF-8; null if there is none.
+    /// The CEL variable `key`: a string, or bytes if the key is not UTF-8, or null if the record
+    /// has none.
     pub(super) fn key(&self) -> &(dyn Val + 'r) {
         &**self.key.get_or_init(|| self.record.key.map_or_else(|| Box::new(CelNull) as _, text))
     }
@@ -115,8 +126,9 @@ impl<'r> MatchInput<'r> {
             && self.value().is_ok_and(|value| value.downcast_ref::<CelNull>().is_some())
     }
 
-    /// The message for a protocol of SNS, or else the value, as a [`Document`]. Unlike
-    /// [`value`](Self::value), it is [repaired](repair) if necessary.
+    /// Returns the body that a filter policy matches, as a [`Document`]: the record's message for
+    /// subscribers with `protocol`, or else its value. Unlike [`value`](Self::value), it is
+    /// [repaired](repair) if necessary.
     pub(super) fn body(
         &self,
         protocol: Option<SubscriberProtocol>,
@@ -135,6 +147,7 @@ impl<'r> MatchInput<'r> {
                 return borrow(message);
             }
         }
+
         let value = self.value()?;
         if value.downcast_ref::<CelNull>().is_none() {
             return Ok(value);
@@ -143,7 +156,8 @@ impl<'r> MatchInput<'r> {
         borrow(self.repaired.get_or_init(|| Json::parse_repaired(text)))
     }
 
-    /// A map; of repeated headers, the first counts.
+    /// The CEL variable `headers`: a map of all headers by name. Of repeated headers, the first
+    /// counts.
     pub(super) fn headers(&self) -> &(dyn Val + 'r) {
         let convert = || {
             let mut headers: HashMap<CelMapKey<'r>, Box<dyn Val + 'r>> = HashMap::new();
@@ -156,17 +170,20 @@ impl<'r> MatchInput<'r> {
         &**self.headers.get_or_init(convert)
     }
 
-    /// A map of the application's headers with their types, as a headers exchange of AMQP sees them.
+    /// The CEL variable `fields`: a map of the application's headers with their types, as a headers
+    /// exchange of AMQP sees them.
     pub(super) fn fields(&self) -> &(dyn Val + 'r) {
         &**self.fields.get_or_init(|| fields(self.record))
     }
 
-    /// A map of the headers that SQS shows as message attributes, without binary ones; null if there are none.
+    /// Returns the attributes that a filter policy matches, as a map without the binary ones. Null
+    /// if the record has no attributes.
     pub(super) fn attributes(&self) -> &(dyn Val + 'r) {
         &**self.attributes.get_or_init(|| attributes(self.record))
     }
 
-    /// The [size](subscriber_message_bytes) of the message for a subscribed queue.
+    /// Returns the [size](subscriber_message_bytes) of the record's message for a subscribed queue,
+    /// in bytes.
     pub(super) fn queue_message_bytes(&self) -> usize {
         *self
             .queue_message_bytes
@@ -174,7 +191,8 @@ impl<'r> MatchInput<'r> {
     }
 }
 
-/// The size of the SNS message for a protocol: its text and its attributes, without an envelope.
+/// Returns the size of the message that a subscriber with `protocol` gets for `record`, in bytes:
+/// its text and its attributes, without any JSON envelope.
 pub fn subscriber_message_bytes(record: RecordRef<'_>, protocol: SubscriberProtocol) -> usize {
     let types = data_types(record);
     let body = record.control(&protocol.message_header()).or(record.value);
@@ -188,7 +206,8 @@ pub fn subscriber_message_bytes(record: RecordRef<'_>, protocol: SubscriberProto
     bytes
 }
 
-/// The data types of the headers that have one, by header name. The first of each name wins.
+/// Returns the data type of each attribute that has one, by the attribute's name. The first of each
+/// name wins.
 fn data_types<'r>(record: RecordRef<'r>) -> HashMap<&'r str, &'r [u8]> {
     let mut types: HashMap<&'r str, &'r [u8]> = HashMap::new();
     for (role, name, value) in record.headers_with_roles() {
@@ -201,6 +220,7 @@ fn data_types<'r>(record: RecordRef<'r>) -> HashMap<&'r str, &'r [u8]> {
     types
 }
 
+/// Builds the value of [`MatchInput::fields`].
 fn fields<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
     let types = data_types(record);
     let mut map: HashMap<CelMapKey<'r>, Box<dyn Val + 'r>> = HashMap::new();
@@ -220,6 +240,8 @@ fn fields<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
             _ => add(name, field(types.get(name).copied().unwrap_or_default(), value)),
         }
     }
+
+    // AMQP clients see these headers on a dead letter.
     if let Some(history) = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode) {
         add(DeathHistory::X_DEATH, Box::new(CelNull));
         let published = record.control(Header::AMQP_EXCHANGE).unwrap_or_default();
@@ -231,7 +253,8 @@ fn fields<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
     Box::new(CelMap::from(map))
 }
 
-/// Converts a header to a number or a boolean, if it has that type.
+/// Converts a header's `value` to a number or a Boolean if `data_type` says so, and to text
+/// otherwise.
 fn field<'r>(data_type: &[u8], value: &'r [u8]) -> Box<dyn Val + 'r> {
     match data_type {
         b"Number" | b"String.boolean" => Json::parse(value).unwrap_or_else(|_| text(value)),
@@ -239,6 +262,8 @@ fn field<'r>(data_type: &[u8], value: &'r [u8]) -> Box<dyn Val + 'r> {
     }
 }
 
+/// Parses the message that `record` has for subscribers with `protocol`, or returns `None` if it
+/// has none of its own.
 fn message_for<'r>(record: RecordRef<'r>, protocol: SubscriberProtocol) -> Option<Document<'r>> {
     let name = protocol.message_header();
     let message: &'r [u8] = record.control(&name)?;
@@ -248,6 +273,7 @@ fn message_for<'r>(record: RecordRef<'r>, protocol: SubscriberProtocol) -> Optio
     })
 }
 
+/// Converts the result of parsing: invalid JSON becomes null, and too many elements are an error.
 fn to_document<'r>(parsed: serde_json::Result<Box<dyn Val + 'r>>) -> Document<'r> {
     match parsed {
         Ok(value) => Ok(value),
@@ -261,6 +287,7 @@ fn borrow<'a, 'r>(document: &'a Document<'r>) -> Result<&'a (dyn Val + 'r), TooC
     document.as_deref().map_err(|TooCostly| TooCostly)
 }
 
+/// Builds the value of [`MatchInput::attributes`].
 fn attributes<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
     let mut values: HashMap<&'r str, &'r [u8]> = HashMap::new();
     for (role, name, value) in record.headers_with_roles() {
@@ -271,6 +298,7 @@ fn attributes<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
     if values.is_empty() {
         return Box::new(CelNull);
     }
+
     let types = data_types(record);
     let mut map: HashMap<CelMapKey<'r>, Box<dyn Val + 'r>> = HashMap::new();
     for (name, value) in values {
@@ -281,7 +309,8 @@ fn attributes<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
     Box::new(CelMap::from(map))
 }
 
-/// Converts an attribute, which is a string by default. `None` if it is binary, or not of its type.
+/// Converts an attribute's `value` according to its `data_type`, where the default is a string.
+/// `None` if it is binary, or not valid for its type.
 fn attribute<'r>(data_type: &[u8], value: &'r [u8]) -> Option<Box<dyn Val + 'r>> {
     let string = str::from_utf8(value).ok()?;
     match str::from_utf8(data_type).ok()? {
@@ -295,6 +324,7 @@ fn attribute<'r>(data_type: &[u8], value: &'r [u8]) -> Option<Box<dyn Val + 'r>>
     }
 }
 
+/// Converts `bytes` to a CEL string, or to CEL bytes if they are not UTF-8.
 fn text<'r>(bytes: &'r [u8]) -> Box<dyn Val + 'r> {
     match str::from_utf8(bytes) {
         Ok(text) => Box::new(CelString::from(text)),
@@ -302,23 +332,25 @@ fn text<'r>(bytes: &'r [u8]) -> Box<dyn Val + 'r> {
     }
 }
 
-/// Converts a JSON document. Strings without escapes are borrowed.
+/// Converts a JSON document to CEL values while it is parsed. Strings without escapes are borrowed.
 ///
 /// There is no intermediate `serde_json::Value`, which would use several times as much memory.
-/// Recursion is bounded: the parser rejects more than 128 levels.
+/// Recursion is bounded, since the parser rejects more than 128 levels.
 struct Json<'r> {
-    /// The document after the last number whose text was needed.
+    /// The part of the document that follows the last number whose source text was needed.
     rest: &'r [u8],
-    /// How many numbers of `rest` the parser has read.
+    /// How many numbers in `rest` the parser has read.
     numbers: usize,
-    /// How many more array items and object members it may have.
+    /// How many more array items and object members the document may have.
     elements_left: usize,
 }
 
+/// An object's key, which is borrowed from the document unless it has escapes.
 #[derive(Deserialize)]
 struct Text<'r>(#[serde(borrow)] Cow<'r, str>);
 
 impl<'r> Json<'r> {
+    /// Parses `document`. A data error means that it has more than [`JSON_ELEMENTS_MAX`] elements.
     fn parse(document: &'r [u8]) -> serde_json::Result<Box<dyn Val + 'r>> {
         let mut parser = serde_json::Deserializer::from_slice(document);
         let mut json = Self { rest: document, numbers: 0, elements_left: *JSON_ELEMENTS_MAX };
@@ -327,8 +359,9 @@ impl<'r> Json<'r> {
         Ok(value)
     }
 
-    /// Converts a document that [`parse`](Self::parse) rejects; null if it isn't JSON. Strings are copied,
-    /// and numbers beyond 64 bits or with a fraction or an exponent are only as exact as doubles.
+    /// Parses a `document` that [`parse`](Self::parse) rejects, after a [`repair`]. Returns null if
+    /// it is not JSON. Strings are copied, and numbers beyond 64 bits or with a fraction or an
+    /// exponent are only as exact as doubles.
     fn parse_repaired(document: &[u8]) -> Document<'r> {
         let Some(repaired) = repair(document) else { return Ok(Box::new(CelNull)) };
         let mut parser = serde_json::Deserializer::from_reader(repaired.as_slice());
@@ -336,7 +369,8 @@ impl<'r> Json<'r> {
         to_document(Deserializer::<'r>::deserialize_any(&mut parser, &mut json))
     }
 
-    /// Finds the unsigned text of the number that was read last, which the parser does not provide.
+    /// Finds the source text of the number that was read last, without its sign. The parser does
+    /// not provide that.
     fn last_number(&mut self) -> Option<&'r str> {
         let mut number: &'r [u8] = &[];
         for _ in 0..std::mem::take(&mut self.numbers) {

@@ -1,8 +1,10 @@
-//! Looks up the bindings whose literal key or pattern may match a key.
+//! Looks up the bindings whose literal key or pattern may match a record's key.
 //!
-//! The *shape* of a pattern is where its literal words are: `*.eu.#` and `*.us.#` both have one in second place.
-//! The patterns of a shape are stored by the hash of these words. So a key takes one lookup per shape, however
-//! many bindings there are. The results are candidates, whose conditions are then evaluated.
+//! A pattern has words that are separated by dots, where `*` matches one word and `#` any number.
+//! The *shape* of a pattern is where its literal words are: `*.eu.#` and `*.us.#` both have one in
+//! second place. The patterns of a shape are stored in *buckets* by the hash of these words. So a
+//! key takes one lookup per shape, however many bindings there are. The results are candidates,
+//! whose conditions are then evaluated.
 
 use itertools::Itertools;
 use logmill_model::RecordConditions;
@@ -13,16 +15,18 @@ use crate::shared_map::{Counts, NestedMap, SharedMap};
 /// The positions of the literal words of a pattern.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Shape {
-    /// Those before the first `#`.
+    /// The positions of the literal words before the first `#`.
     head: Vec<usize>,
-    /// Those after the last `#`, counted from the end.
+    /// The positions of the literal words after the last `#`, counted from the end.
     tail: Vec<usize>,
-    /// Those of one run of words between two `#`, which can begin anywhere in a key.
+    /// The positions of the literal words within one run of words between two `#`, which can begin
+    /// anywhere in a key. Of several runs, this is the one with the most literal words.
     middle: Vec<usize>,
 }
 
 impl Shape {
-    /// The hash of the words at its positions, if there are enough.
+    /// Hashes the `words` of a key or pattern that are at the shape's positions. `middle` is the
+    /// words from where the middle run begins. Returns `None` if there are too few words.
     fn hash(&self, words: &[&[u8]], middle: &[&[u8]]) -> Option<u32> {
         let head = self.head.iter().map(|at| words.get(*at));
         let tail = self.tail.iter().map(|at| words.iter().nth_back(*at));
@@ -34,7 +38,8 @@ impl Shape {
     }
 }
 
-/// Where a binding is in an index. One without a condition on keys is a candidate for all.
+/// The bucket of a [`KeyIndex`] that a binding belongs in. A binding without a condition on keys
+/// has the empty shape, and so is a candidate for every key.
 #[derive(Debug)]
 pub(super) struct KeySlot {
     shape: Shape,
@@ -42,10 +47,12 @@ pub(super) struct KeySlot {
 }
 
 impl KeySlot {
+    /// Computes the bucket for a binding with these `conditions`.
     pub(super) fn new(conditions: &RecordConditions) -> Self {
         // A literal key also matches itself as a pattern.
         let pattern = conditions.key.as_deref().or(conditions.pattern.as_deref());
         let words = Vec::from_iter(words(pattern.unwrap_or_default().as_bytes()));
+
         let mut runs = words.split(|word| *word == b"#");
         let head = literals(runs.next().unwrap_or_default().iter());
         let tail = literals(runs.next_back().unwrap_or_default().iter().rev());
@@ -55,15 +62,17 @@ impl KeySlot {
     }
 }
 
+/// Returns the positions of the `words` that are not `*`.
 fn literals<'a>(words: impl Iterator<Item = &'a &'a [u8]>) -> Vec<usize> {
     words.enumerate().filter(|(_, word)| **word != b"*").map(|(at, _)| at).collect()
 }
 
-/// Named values, by the keys that they may match. Cheap to clone.
+/// An index of values `V` with names `N`, by the keys that they may match. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct KeyIndex<N: Ord, V> {
+    /// The named values, by the shape of their pattern and then by the hash of its literal words.
     buckets: NestedMap<Shape, u32, SharedMap<N, V>>,
-    /// The sizes of the buckets of each shape.
+    /// For each shape, how many of its buckets have each size.
     sizes: SharedMap<Shape, Counts<usize>>,
 }
 
@@ -74,7 +83,7 @@ impl<N: Ord, V> Default for KeyIndex<N, V> {
 }
 
 impl<N: Ord + Clone, V: Clone> KeyIndex<N, V> {
-    /// Inserts or removes a value.
+    /// Inserts `value` under `name` in the bucket of a slot, or removes that name for `None`.
     pub(super) fn set(&mut self, KeySlot { shape, hash }: &KeySlot, name: &N, value: Option<V>) {
         let mut count = |bucket: Option<&SharedMap<N, V>>, is_added| {
             let Some(bucket) = bucket else { return };
@@ -91,7 +100,7 @@ impl<N: Ord + Clone, V: Clone> KeyIndex<N, V> {
         });
     }
 
-    /// All values that match a key and perhaps others, by name.
+    /// Returns all values whose pattern matches `key`, and possibly others, ordered by name.
     pub(super) fn candidates(&self, key: &[u8]) -> Vec<(&N, &V)> {
         let words = Vec::from_iter(words(key).take(WORDS_MAX + 1));
         let mut found = Vec::new();
@@ -112,7 +121,7 @@ impl<N: Ord + Clone, V: Clone> KeyIndex<N, V> {
         found
     }
 
-    /// An upper bound for the values that match one key.
+    /// Returns an upper bound for the number of values that match any one key.
     pub(super) fn matches_max(&self) -> usize {
         let by_shape = self.sizes.iter().map(|(shape, sizes)| {
             if shape.middle.is_empty() { sizes.largest() } else { sizes.total() }

@@ -1,24 +1,28 @@
-//! Topic patterns as in RabbitMQ: words separated by dots, where `*` is one word and `#` is any number of words.
+//! Matches record keys against the topic patterns of RabbitMQ: words separated by dots, where `*`
+//! is one word and `#` is any number of words.
 //!
-//! A pattern is a set of positions in a bit mask, and each word of a key moves all of them at once. So the time
-//! depends only on the length of the key, whatever the pattern.
+//! Matching tracks a set of *positions* in a bit mask. Bit `n` means that the first `n` words of
+//! the pattern, not counting `#`, have matched. Each word of a key advances all positions at once.
+//! So the time depends only on the length of the key, whatever the pattern.
 
 use std::collections::HashMap;
 
 use super::InvalidBinding;
 
-/// Words of a pattern that are not `#`: one bit fewer than a mask has.
+/// The maximum number of words in a pattern, not counting `#`. It is one fewer than the bits of a
+/// mask.
 pub(super) const WORDS_MAX: usize = 127;
 
-/// A compiled pattern. Bit `n` of a mask stands for: the first `n` words of the pattern have matched.
+/// A compiled pattern, as bit masks of positions.
 #[derive(Debug, Default)]
 pub(crate) struct KeyPattern {
-    /// The positions that each word of the pattern leads to.
+    /// For each literal word of the pattern, the positions that matching it leads to.
     words: HashMap<Box<[u8]>, u128>,
-    /// The positions that `*` leads to.
+    /// The positions that a `*` leads to, and that any word can therefore reach.
     any_word: u128,
-    /// The positions followed by `#`, which any word may keep.
+    /// The positions that are followed by `#`, and that any word can therefore keep.
     any_words: u128,
+    /// The position at which the whole pattern has matched.
     last: u128,
 }
 
@@ -31,6 +35,7 @@ impl KeyPattern {
         if words.clone().filter(|word| *word != b"#").count() > WORDS_MAX {
             return Err(InvalidBinding::TooManyWords);
         }
+
         for word in words {
             if word == b"#" {
                 pattern.any_words |= position;
@@ -55,7 +60,7 @@ impl KeyPattern {
         let mut positions = 1_u128;
         for word in words(key.unwrap_or_default()) {
             let next = self.any_word | self.words.get(word).copied().unwrap_or(0);
-            positions = (positions << 1) & next | positions & self.any_words;
+            positions = ((positions << 1) & next) | (positions & self.any_words);
             if positions == 0 {
                 return false;
             }
@@ -64,9 +69,14 @@ impl KeyPattern {
     }
 }
 
-/// The words of a key or a pattern; none if it is empty.
+/// Splits a key or a pattern at its dots. The empty text has no words.
 pub(super) fn words(text: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
-    text.split(|byte| *byte == b'.').filter(|_| !text.is_empty())
+    let mut words = text.split(|byte| *byte == b'.');
+    if text.is_empty() {
+        // Splitting the empty text yields one empty word.
+        words.next();
+    }
+    words
 }
 
 #[cfg(test)]

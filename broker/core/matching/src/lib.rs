@@ -1,7 +1,7 @@
-//! Decides which records match, and where bindings send them.
+//! Decides which records match the conditions of a binding, and where bindings copy them.
 //!
-//! A condition is a key, a wildcard pattern, headers, an [`Expression`] or an SNS filter policy. [`bindings`] indexes
-//! them by key. **This crate performs no IO.**
+//! A condition is a literal key, a wildcard pattern, headers, an [`Expression`] or a filter policy.
+//! [`bindings`] indexes the conditions by key. **This crate performs no IO.**
 
 #![forbid(unsafe_code)]
 
@@ -28,9 +28,9 @@ pub use filter_policy::{InvalidFilterPolicy, check_filter_policy};
 pub use input::{MatchInput, subscriber_message_bytes};
 use key_pattern::{KeyPattern, WORDS_MAX};
 
-/// Headers that a binding may name.
+/// The maximum number of headers that a binding may match on.
 const HEADERS_MAX: usize = 64;
-/// The size of a literal key.
+/// The maximum size of the literal key that a binding matches, in bytes.
 const KEY_BYTES_MAX: usize = 1024;
 
 /// Why the conditions or topics of a binding are invalid.
@@ -58,7 +58,7 @@ pub enum InvalidBinding {
     Loop(TopicName),
 }
 
-/// A condition needs too much work for a record.
+/// Which of a binding's conditions needs too much work for a record.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum OverBudget {
     #[error(transparent)]
@@ -67,17 +67,20 @@ pub(crate) enum OverBudget {
     FilterPolicy,
 }
 
-/// Compiled conditions.
+/// The compiled conditions of a binding. A record matches if all that are present hold.
 #[derive(Debug)]
 pub(crate) struct Matcher {
+    /// The literal key that a record must have. The empty one also matches a record without a key.
     key: Option<String>,
     pattern: Option<KeyPattern>,
+    /// The names and values of the headers that a record must have.
     headers: Vec<(String, String)>,
-    /// Whether one of the headers is enough.
+    /// Whether one of `headers` is enough, instead of all.
     any: bool,
     expression: Option<Expression>,
     policy: Option<FilterPolicy>,
-    /// The protocol of the SNS subscriber, which selects the message body that the policy applies to.
+    /// For a subscription, the protocol of its subscriber, which selects the message body that
+    /// `policy` applies to.
     protocol: Option<SubscriberProtocol>,
 }
 
@@ -103,6 +106,7 @@ impl Matcher {
         if *any && headers.is_empty() {
             return Err(InvalidBinding::NoHeaders);
         }
+
         let pattern = pattern.as_deref().map(KeyPattern::new).transpose()?;
         let expression = expression.as_deref().map(Expression::new).transpose()?;
         let policy = filter_policy
@@ -120,7 +124,8 @@ impl Matcher {
         })
     }
 
-    /// Whether all conditions hold for a record of this topic.
+    /// Whether all conditions hold for a record of `topic`. Fails if one needs too much work,
+    /// unless another excludes the record.
     pub(crate) fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, OverBudget> {
         let has_key = input.routing_keys().any(|key| {
             self.key.as_ref().is_none_or(|wanted| wanted.as_bytes() == key.unwrap_or_default())
@@ -129,8 +134,11 @@ impl Matcher {
         if !has_key || !self.has_headers(input) {
             return Ok(false);
         }
-        let by_policy =
-            self.policy.as_ref().map_or(Ok(true), |policy| policy.matches(input, self.protocol));
+
+        let by_policy = match &self.policy {
+            Some(policy) => policy.matches(input, self.protocol),
+            None => Ok(true),
+        };
         if by_policy == Ok(false) {
             return Ok(false);
         }
@@ -141,6 +149,7 @@ impl Matcher {
         }
     }
 
+    /// Whether a record meets the condition on headers.
     fn has_headers(&self, input: &MatchInput<'_>) -> bool {
         let has = |(name, value): &(String, String)| {
             let mut headers = input.record.headers();
@@ -148,10 +157,7 @@ impl Matcher {
                 other_name == name && other_value == value.as_bytes()
             })
         };
-        match self.any {
-            true => self.headers.iter().any(has),
-            false => self.headers.iter().all(has),
-        }
+        if self.any { self.headers.iter().any(has) } else { self.headers.iter().all(has) }
     }
 }
 

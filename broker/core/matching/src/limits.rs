@@ -2,15 +2,21 @@
 
 use std::sync::LazyLock;
 
-/// Bindings in a row that a record may pass in one commit. Celery's delayed delivery chains 28 exchanges.
+/// The maximum number of bindings in a row that a record may pass in one commit. Celery's delayed
+/// delivery chains 28 exchanges.
 pub const ROUTE_DEPTH_MAX: u8 = 32;
 
-/// Batches at once that one router handles, or that are read from disk for one filter.
+/// The maximum number of batches that one router or binding handles at once, or that are read from
+/// disk for one filter at once.
 pub const BATCHES_MAX: usize = 4;
-/// Size of an expression, in bytes. The whole subscribe request is limited to 4 KiB.
+/// The maximum size of an expression, in bytes. It must fit into a subscribe request, which is
+/// limited to 4 KiB.
 pub const EXPRESSION_BYTES_MAX: usize = 3 << 10;
-/// Elements of a value that is parsed as JSON, at any depth. Each takes up to 90 bytes, and all cores
-/// together may use a quarter of the memory. From 3 GiB per core, that admits the largest record.
+/// The maximum number of array items and object members, at any depth, in a record value that is
+/// parsed as JSON.
+///
+/// Each takes up to 90 bytes, and all cores together may use a quarter of the machine's memory.
+/// With at least 3 GiB per core, that admits the largest record.
 pub(crate) static JSON_ELEMENTS_MAX: LazyLock<usize> = LazyLock::new(|| {
     const MIN: usize = 1 << 20;
     if cfg!(test) {
@@ -20,5 +26,5 @@ pub(crate) static JSON_ELEMENTS_MAX: LazyLock<usize> = LazyLock::new(|| {
     let bytes_per_core = logmill_platform::current().memory_bytes() as usize / 4 / cores;
     (bytes_per_core / 90).max(MIN)
 });
-/// How deeply an expression may be nested.
+/// The maximum depth of an expression's syntax tree.
 pub(crate) const EXPRESSION_DEPTH_MAX: usize = 48;

@@ -1,9 +1,10 @@
-//! Rewrites the parts of a valid JSON document that `serde_json` rejects, so that a filter policy can match the
-//! rest. Pure.
+//! Rewrites the parts of a valid JSON document that `serde_json` rejects, so that a filter policy
+//! can match the rest.
 
 use serde::de::IgnoredAny;
 
-/// The levels that are kept. The parser accepts one more.
+/// The number of nesting levels that a repaired document keeps. The parser accepts one more, for
+/// the `[]` that replaces deeper values.
 const DEPTH_MAX: usize = 126;
 
 /// Replaces unpaired surrogates with U+FFFD, numbers beyond the range of a double with the nearest one, and
@@ -32,7 +33,8 @@ pub(super) fn repair(document: &[u8]) -> Option<Vec<u8>> {
     Some(repaired)
 }
 
-/// The size of the string or unsigned number that a text starts with; otherwise 1.
+/// Returns the length in bytes of the string or unsigned number that `text` starts with, or 1 for
+/// any other character. `None` if `text` is empty, or its string does not end.
 fn token_bytes(text: &[u8]) -> Option<usize> {
     match text.first()? {
         b'"' => {
@@ -49,6 +51,8 @@ fn token_bytes(text: &[u8]) -> Option<usize> {
     }
 }
 
+/// Appends the JSON string literal `rest` to `repaired`, with each escape of an unpaired surrogate
+/// replaced by U+FFFD.
 fn push_string(mut rest: &[u8], repaired: &mut Vec<u8>) -> Option<()> {
     while let Some(at) = rest.iter().position(|byte| *byte == b'\\') {
         let (plain, escape) = rest.split_at(at);
@@ -66,7 +70,8 @@ fn push_string(mut rest: &[u8], repaired: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// The value of the escape `\uXXXX` that a text starts with.
+/// Returns the UTF-16 code unit of the escape `\uXXXX` that `text` starts with, or `None` if it
+/// starts otherwise.
 fn code_unit(text: &[u8]) -> Option<u16> {
     let digits = text.strip_prefix(b"\\u")?.get(..4)?;
     u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()

@@ -9,28 +9,28 @@ use rpds::RedBlackTreeMapSync;
 #[derive(Clone, PartialEq, Eq, derive_more::Deref)]
 pub struct SharedMap<K: Ord, V>(RedBlackTreeMapSync<K, V>);
 
-/// A map for each key that has any entries.
+/// A map of maps, which has no entry for a key whose inner map would be empty.
 pub type NestedMap<K, N, V> = SharedMap<K, SharedMap<N, V>>;
 
-/// How often each key occurs, if it does.
+/// A multiset: how often each key occurs. A key that does not occur has no entry.
 pub type Counts<K> = SharedMap<K, usize>;
 
 impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
-    /// Returns the previous value.
+    /// Inserts `value`, and returns the previous value of `key`, if any.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         let old = self.get(&key).cloned();
         self.0.insert_mut(key, value);
         old
     }
 
-    /// Returns the previous value.
+    /// Removes `key`, and returns its value, if it had one.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         let old = self.get(key).cloned()?;
         self.0.remove_mut(key);
         Some(old)
     }
 
-    /// Inserts or removes a value, and returns the previous one.
+    /// Inserts `value`, or removes `key` for `None`. Returns the previous value, if any.
     pub fn set(&mut self, key: &K, value: Option<V>) -> Option<V> {
         match value {
             Some(value) => self.insert(key.clone(), value),
@@ -38,7 +38,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         }
     }
 
-    /// Changes a value, or the default if there is none. Keeps it only if `change` returns true.
+    /// Calls `change` with the value of `key`, or with the default if there is none. The map then
+    /// has that value only if `change` returns true.
     pub fn update(&mut self, key: &K, change: impl FnOnce(&mut V) -> bool)
     where
         V: Default,
@@ -57,7 +58,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 }
 
 impl<K: Ord + Clone, N: Ord + Clone, V: Clone> NestedMap<K, N, V> {
-    /// Inserts or removes an entry in the map of a key.
+    /// Inserts `value` under `name` in the inner map of `key`, or removes that name for `None`.
     pub fn set_in(&mut self, key: &K, name: &N, value: Option<V>) {
         self.update(key, |entries| {
             entries.set(name, value);
@@ -65,7 +66,7 @@ impl<K: Ord + Clone, N: Ord + Clone, V: Clone> NestedMap<K, N, V> {
         });
     }
 
-    /// The entries in the map of a key, in ascending order.
+    /// Returns the entries in the inner map of `key`, in ascending order.
     pub fn iter_in<'a>(
         &'a self,
         key: &K,
@@ -75,7 +76,7 @@ impl<K: Ord + Clone, N: Ord + Clone, V: Clone> NestedMap<K, N, V> {
 }
 
 impl<K: Ord + Clone> Counts<K> {
-    /// Adds or removes one occurrence.
+    /// Adds one occurrence of `key` if `is_added` is set, and otherwise removes one.
     pub fn count(&mut self, key: &K, is_added: bool) {
         self.update(key, |count| {
             *count = if is_added { *count + 1 } else { count.saturating_sub(1) };
@@ -85,12 +86,12 @@ impl<K: Ord + Clone> Counts<K> {
 }
 
 impl Counts<usize> {
-    /// The largest number that occurs, or 0.
+    /// Returns the largest number that occurs, or 0 if none does.
     pub fn largest(&self) -> usize {
         self.last().map_or(0, |(number, _)| *number)
     }
 
-    /// The sum of all occurrences.
+    /// Returns the sum of all numbers, counting each as often as it occurs.
     pub fn total(&self) -> usize {
         self.iter().map(|(number, count)| number * count).sum()
     }

@@ -1,8 +1,11 @@
-//! Restricts parsed expressions to bounded time and little memory.
+//! Restricts parsed CEL expressions to bounded time and little memory.
 //!
 //! No value may be larger than the record or constant that it comes from. So lists contain only
 //! constants, `+` adds only numbers, and `map` and `filter` are unavailable. Without loops, an
-//! expression then reads the record once per node at most. Loops get calls that count their [cost].
+//! expression then reads the record at most once per node of its syntax tree.
+//!
+//! Loops, such as `exists`, are rewritten: their operands are wrapped in calls that count their
+//! [cost].
 
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, SourceInfo, operators};
@@ -12,7 +15,9 @@ use super::sets::Sets;
 use crate::limits::EXPRESSION_DEPTH_MAX;
 use crate::number;
 
+/// The variables that describe a record.
 const NAMES: [&str; 5] = ["key", "headers", "fields", "value", "topic"];
+/// The named functions that an expression may call.
 const FUNCTIONS: [&str; 10] = [
     "size",
     "contains",
@@ -25,7 +30,8 @@ const FUNCTIONS: [&str; 10] = [
     "double",
     "bool",
 ];
-/// Operators and functions whose result isn't a boolean.
+/// The operators and functions whose result is never a Boolean, and which so cannot be the
+/// outermost one of an expression.
 const NEVER_BOOLEAN: [&str; 12] = [
     operators::ADD,
     operators::SUBSTRACT,
@@ -41,8 +47,9 @@ const NEVER_BOOLEAN: [&str; 12] = [
     "double",
 ];
 
-/// The invalid node of an expression, and the reason.
+/// Why an expression is not allowed.
 pub(super) struct Invalid {
+    /// The ID of the offending node of the syntax tree.
     pub(super) id: u64,
     pub(super) why: String,
 }
@@ -50,13 +57,17 @@ pub(super) struct Invalid {
 /// What the evaluation of an expression needs.
 #[derive(Debug, Default)]
 pub(super) struct Summary {
+    /// Whether the expression reads the variable `value`, for which the record must be parsed as
+    /// JSON.
     pub(super) uses_value: bool,
     pub(super) has_loops: bool,
-    /// The size of the expression. A long constant counts as several nodes.
+    /// The number of nodes in the expression's syntax tree. A long constant counts as several
+    /// nodes.
     pub(super) nodes: u32,
 }
 
-/// Validates an expression, and makes its loops count their cost. Also returns the sets that have replaced its lists.
+/// Validates a parsed `expression`, and rewrites it so that its loops count their cost. Returns its
+/// summary, and the sets that have replaced its constant lists.
 pub(super) fn check(
     expression: &mut IdedExpr,
     positions: &SourceInfo,
@@ -72,6 +83,7 @@ pub(super) fn check(
         let why = "the result must be true or false; use a comparison".to_owned();
         return Err(Invalid { id: expression.id, why });
     }
+
     let mut check = Check {
         positions,
         summary: Summary::default(),
@@ -82,6 +94,7 @@ pub(super) fn check(
     Ok((check.summary, check.sets))
 }
 
+/// The state of one pass over a syntax tree, which validates and rewrites it.
 struct Check<'a> {
     positions: &'a SourceInfo,
     summary: Summary,
@@ -91,6 +104,7 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
+    /// Validates and rewrites `node` and its children. `depth` is the number of its ancestors.
     fn visit(&mut self, node: &mut IdedExpr, depth: usize) -> Result<(), Invalid> {
         let id = node.id;
         let depth = depth + 1;
@@ -98,6 +112,7 @@ impl Check<'_> {
         if depth > EXPRESSION_DEPTH_MAX {
             return invalid("expression is nested too deeply");
         }
+
         self.summary.nodes += 1;
         match &mut node.expr {
             Expr::Literal(literal) => {
@@ -113,10 +128,10 @@ impl Check<'_> {
             Expr::Call(call) => self.visit_call(id, call, depth),
             Expr::Comprehension(each) => self.visit_loop(id, each, depth),
             Expr::List(list) => {
-                match list.elements.iter().all(|element| matches!(element.expr, Expr::Literal(_))) {
-                    true => list.elements.iter_mut().try_for_each(|element| self.visit(element, 0)),
-                    false => invalid("a list must contain only constants"),
+                if !list.elements.iter().all(|element| matches!(element.expr, Expr::Literal(_))) {
+                    return invalid("a list must contain only constants");
                 }
+                list.elements.iter_mut().try_for_each(|element| self.visit(element, 0))
             }
             Expr::Map(_) | Expr::Struct(_) | Expr::Unspecified => {
                 invalid("expressions cannot create maps")
@@ -124,6 +139,8 @@ impl Check<'_> {
         }
     }
 
+    /// Checks that the identifier `name` in the node `id` is a variable of the record, of a loop,
+    /// or of CEL itself.
     fn check_name(&mut self, id: u64, name: &str) -> Result<(), Invalid> {
         if name.starts_with('@') || self.variables.iter().any(|variable| variable == name) {
             return Ok(());
@@ -136,18 +153,22 @@ impl Check<'_> {
         Err(Invalid { id, why })
     }
 
+    /// Validates a call of a function or operator, and replaces arithmetic and `in` with this
+    /// crate's own functions.
     fn visit_call(&mut self, id: u64, call: &mut CallExpr, depth: usize) -> Result<(), Invalid> {
         let name = call.func_name.as_str();
         if name.starts_with(char::is_alphabetic) && !FUNCTIONS.contains(&name) {
             let why = format!("unknown function {name}; expected one of {}", FUNCTIONS.join(", "));
             return Err(Invalid { id, why });
         }
+
         if matches!(name, "int" | "uint")
             && let [IdedExpr { expr: Expr::Call(argument), .. }] = &mut call.args[..]
             && argument.func_name == operators::DIVIDE
         {
             number::QUOTIENT.clone_into(&mut argument.func_name);
         }
+
         // CEL cannot negate an unsigned integer, so `-x` becomes `0 - x`.
         let is_negation = name == operators::NEGATE;
         if is_negation {
@@ -180,6 +201,7 @@ impl Check<'_> {
         Ok(())
     }
 
+    /// Validates a loop, and makes it pay for all its iterations before it starts.
     fn visit_loop(
         &mut self,
         id: u64,
@@ -190,23 +212,26 @@ impl Check<'_> {
             let why = "map and filter are not available; use exists, all or exists_one".to_owned();
             return Err(Invalid { id, why });
         }
+
         self.visit(&mut each.iter_range, depth)?;
         self.variables.push(each.iter_var.clone());
         let nodes_before = self.summary.nodes;
         self.visit(&mut each.loop_cond, depth)?;
         self.visit(&mut each.loop_step, depth)?;
         self.variables.pop();
+
         let body_nodes = i64::from(self.summary.nodes - nodes_before);
         let body_nodes = IdedExpr { id, expr: Expr::Literal(LiteralValue::Int(body_nodes.into())) };
         wrap(&mut each.iter_range, cost::ITERATE, Some(body_nodes));
-        // Free for a boolean, but gives each iteration a chance to yield.
+        // Scanning a Boolean costs nothing, but the call gives each iteration a chance to yield.
         wrap(&mut each.loop_cond, cost::SCAN, None);
         self.summary.has_loops = true;
         Ok(())
     }
 }
 
-/// Makes a call in a loop pay for the operands whose size determines its work.
+/// Wraps each operand of a `call` in a loop whose size determines the call's work, so that
+/// evaluating it spends the corresponding steps.
 fn charge_operands(call: &mut CallExpr) {
     use operators::{EQUALS, GREATER, GREATER_EQUALS, IN, INDEX, LESS, LESS_EQUALS, NOT_EQUALS};
 

@@ -1,11 +1,13 @@
 //! Limits the work of an expression's loops by counting steps, so that its result depends only on
 //! the record, and never on the load of the machine.
 //!
-//! The budget admits two passes of the whole expression over each element of the record's value.
-//! So a single pass fits at any size, while loops that multiply each other do not.
+//! An *element* is a JSON value at any depth, or 64 bytes of text. A *node* is one of the
+//! expression's syntax tree. The budget admits two passes of the whole expression over each element
+//! of the record's value. So a single pass fits at any size, while loops that multiply each other
+//! do not.
 //!
-//! `check.rs` wraps operands in the functions of this module. Each spends steps, and returns its
-//! operand unchanged. A loop pays for all its iterations before it starts.
+//! `check.rs` wraps operands in the CEL functions of this module. Each spends steps, and returns
+//! its operand unchanged. A loop pays for all its iterations before it starts.
 //!
 //! A long expression may still take seconds for a large record, so the functions also let other
 //! work [take the core](yield_with).
@@ -21,23 +23,27 @@ use cel::{Env, ExecutionError};
 use super::TooCostly;
 use crate::number::{Function, Number};
 
-/// The steps to evaluate one node of an expression, or to copy one element. Comparing an element takes one.
+/// The steps that it costs to evaluate one node of an expression, or to copy one element. Comparing
+/// an element costs one step.
 const NODE_STEPS: u64 = 8;
 /// The bytes of text that count as one element.
 pub(super) const ELEMENT_BYTES: usize = 64;
-/// The nodes that any expression may evaluate for a record: about 10 ms of work.
+/// The number of node evaluations that any expression may make for any record, which is about 10 ms
+/// of work.
 const NODES_MIN: u64 = 100_000;
-/// A long expression may evaluate at most this many further nodes, or [`NODES_PER_ELEMENT_MAX`] if that is more.
+/// The cap on the node evaluations that two passes over a record may add to [`NODES_MIN`]. It
+/// matters only for long expressions.
 const NODES_MAX: u64 = 1 << 26;
+/// The node evaluations per element that raise the cap [`NODES_MAX`] for a very large record.
 const NODES_PER_ELEMENT_MAX: u64 = 32;
 
-/// The calls of this module's functions between two yields.
+/// The number of calls of this module's CEL functions between two yields.
 const CALLS_PER_YIELD: u32 = 64;
-/// A paused evaluation keeps its parsed value in memory, so one on a larger value does not yield. This
-/// covers every record of the default maximum size.
+/// The number of elements of a value beyond which its evaluation never yields, because a paused
+/// evaluation keeps its parsed value in memory. Every record of the default maximum size has fewer.
 const YIELDING_ELEMENTS_MAX: u64 = 1 << 20;
 
-// No expression can contain the names of these functions.
+// The following constants name CEL functions. No expression can contain these names, since they start with `@`.
 
 /// Pays for a loop over its first operand. The second is the number of nodes in the loop's body.
 pub(super) const ITERATE: &str = "@iterate";
@@ -58,8 +64,11 @@ thread_local! {
     /// The steps that the running evaluation has left; `None` once it has exceeded them. CEL passes
     /// no context to a function.
     static REMAINING: Cell<Option<u64>> = const { Cell::new(None) };
+    /// The function that lets other work run on this thread's core.
     static YIELD: Cell<fn()> = const { Cell::new(|| ()) };
+    /// Whether the value of the running evaluation is small enough to yield.
     static MAY_YIELD: Cell<bool> = const { Cell::new(false) };
+    /// The calls of this module's CEL functions since the last yield.
     static CALLS: Cell<u32> = const { Cell::new(0) };
 }
 
@@ -68,6 +77,7 @@ pub fn yield_with(yield_now: fn()) {
     YIELD.set(yield_now);
 }
 
+/// Counts one call, and yields after every [`CALLS_PER_YIELD`] of them, if the evaluation may.
 fn yield_if_due() {
     CALLS.set((CALLS.get() + 1) % CALLS_PER_YIELD);
     if CALLS.get() == 0 && MAY_YIELD.get() {
@@ -75,7 +85,8 @@ fn yield_if_due() {
     }
 }
 
-/// Runs the evaluation of an expression of `nodes` nodes, on a value of `elements` [elements](count_elements).
+/// Calls `evaluate` with the budget of steps for an expression of `nodes` nodes on a value of
+/// `elements` [elements](count_elements). Fails if it has exceeded that budget.
 pub(super) fn limit<T>(
     nodes: u64,
     elements: u64,
@@ -91,6 +102,7 @@ pub(super) fn limit<T>(
     }
 }
 
+/// Adds this module's functions to the CEL environment.
 pub(super) fn declare_functions(env: &mut Env) {
     let functions: [(&str, usize, Function); 7] = [
         (ITERATE, 2, |operands| {
@@ -147,7 +159,8 @@ fn is_member(item: &(dyn Val + '_), container: &(dyn Val + '_)) -> Result<bool, 
     }
 }
 
-/// Spends the `steps` of the first operand, and returns it.
+/// Deducts from the budget the `steps` that the first of the `operands` costs, and returns that
+/// operand. Fails if the budget is used up.
 fn spend<'b, 'v>(
     mut operands: Vec<CowVal<'b, 'v>>,
     steps: impl FnOnce(&(dyn Val + 'v)) -> u64,
@@ -163,7 +176,8 @@ fn spend<'b, 'v>(
     }
 }
 
-/// The size of a value: itself, its items and members at any depth, and their texts.
+/// Returns the size of a value in elements: itself, its items and members at any depth, and one
+/// more for each [`ELEMENT_BYTES`] of their texts.
 pub(super) fn count_elements(value: &(dyn Val + '_)) -> u64 {
     let mut count = 1 + text_elements(value);
     if let Some(list) = value.downcast_ref::<CelList<'_>>() {
@@ -178,19 +192,23 @@ pub(super) fn count_elements(value: &(dyn Val + '_)) -> u64 {
     count
 }
 
-/// The steps to copy a value. Lists and maps allocate for each element, so theirs cost more than a text's.
+/// Returns the steps that copying `value` costs. Lists and maps allocate for each element, so their
+/// elements cost more than those of a text.
 fn steps_to_copy(value: &(dyn Val + '_)) -> u64 {
     let steps_per_element = if count_items(value) > 0 { NODE_STEPS } else { 1 };
     count_elements(value) * steps_per_element
 }
 
-/// The number of iterations of a loop over a value.
+/// Returns the number of iterations of a loop over `range`, which is 0 unless that is a list or a
+/// map.
 fn count_items(range: &(dyn Val + '_)) -> u64 {
     let items = range.downcast_ref::<CelList<'_>>().map(|list| list.inner().len());
     let members = range.downcast_ref::<CelMap<'_>>().map(|map| map.inner().len());
     items.or(members).unwrap_or(0) as u64
 }
 
+/// Returns the elements that the length of a string or byte string counts as, and 0 for any other
+/// value.
 fn text_elements(value: &(dyn Val + '_)) -> u64 {
     let string = value.downcast_ref::<CelString<'_>>().map(|string| string.inner().len());
     let bytes = value.downcast_ref::<CelBytes<'_>>().map(|bytes| bytes.inner().len());

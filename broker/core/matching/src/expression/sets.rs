@@ -11,7 +11,8 @@ use cel::common::ast::{Expr, LiteralValue};
 use cel::common::types::{CelMap, CelMapKey, CelNull};
 use cel::common::value::Val;
 
-/// The start of a set's variable name, which its index completes. No expression can contain an `@`.
+/// The prefix of a set's variable name, which is followed by its index. No expression can contain
+/// an `@`.
 const NAME_PREFIX: &str = "@set";
 
 /// The sets of one expression. CEL has no such type, so each is a map whose values are null.
@@ -34,13 +35,14 @@ impl Sets {
         Some(length)
     }
 
-    /// The set that has this variable name, if any.
+    /// Returns the set with the variable name `name`, if there is one.
     pub(super) fn get(&self, name: &str) -> Option<&CelMap<'static>> {
         let index: usize = name.strip_prefix(NAME_PREFIX)?.parse().ok()?;
         self.0.get(index)
     }
 }
 
+/// Converts a constant to a map key, or returns `None` if its type cannot be one.
 fn to_key(element: &Expr) -> Option<CelMapKey<'static>> {
     match element {
         Expr::Literal(LiteralValue::Boolean(boolean)) => Some(CelMapKey::Bool(*boolean)),

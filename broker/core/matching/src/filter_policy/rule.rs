@@ -1,4 +1,5 @@
-//! The elements of a filter policy's arrays: exact values and operators.
+//! The rules of a filter policy, which are the elements of its arrays: exact values such as `"eu"`,
+//! and operators such as `{"prefix": "eu-"}`.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -26,7 +27,7 @@ pub(super) const OPERATORS: [&str; 8] = [
 /// The maximum number of wildcards in one pattern.
 const WILDCARDS_MAX: usize = 3;
 
-/// A value of a record that is neither an object nor an array.
+/// A JSON value in a record that is neither an object nor an array.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Scalar<'a> {
     Null,
@@ -36,6 +37,8 @@ pub(super) enum Scalar<'a> {
 }
 
 impl<'a> Scalar<'a> {
+    /// Converts a value of a parsed record. Anything that is not a string, Boolean or number
+    /// becomes null.
     pub(super) fn new(value: &'a dyn Val) -> Self {
         if let Some(text) = value.downcast_ref::<CelString<'_>>() {
             Self::Text(text.inner())
@@ -46,12 +49,13 @@ impl<'a> Scalar<'a> {
         }
     }
 
+    /// The length of a text in bytes, and 0 for any other scalar.
     pub(super) fn text_bytes(self) -> usize {
         if let Self::Text(text) = self { text.len() } else { 0 }
     }
 }
 
-/// A condition on the values at one path.
+/// A condition on all values that a record has at one path.
 #[derive(Debug)]
 pub(super) enum Rule {
     /// Holds if there is no value.
@@ -61,8 +65,8 @@ pub(super) enum Rule {
 }
 
 impl Rule {
-    /// Compiles the elements of an array. Its exact strings and numbers become one rule, as do the strings
-    /// that it compares without case.
+    /// Compiles the elements of a policy's array, any of which may match. For speed, all its exact
+    /// strings and numbers become one rule, as do all strings that it compares without case.
     pub(super) fn merged(items: &[Value]) -> Result<Vec<Self>, InvalidFilterPolicy> {
         let mut rules = Vec::new();
         let mut texts: HashSet<String> = HashSet::new();
@@ -78,6 +82,7 @@ impl Rule {
                 rule => rules.push(rule),
             }
         }
+
         if !texts.is_empty() || !numbers.is_empty() {
             rules.push(Self::Present(Test::OneOf { texts, numbers }));
         }
@@ -87,6 +92,7 @@ impl Rule {
         Ok(rules)
     }
 
+    /// Compiles one element of a policy's array.
     fn new(rule: &Value) -> Result<Self, InvalidFilterPolicy> {
         let test = match rule {
             Value::Null => Test::Null,
@@ -101,6 +107,7 @@ impl Rule {
         Ok(Self::Present(test))
     }
 
+    /// Whether the rule holds for the `values` that a record has at its path.
     pub(super) fn matches(&self, values: &[Scalar<'_>]) -> bool {
         match self {
             Self::Absent => values.is_empty(),
@@ -109,7 +116,8 @@ impl Rule {
     }
 }
 
-/// The operator of an object, and its operand.
+/// Returns the operator and the operand of a rule that is an object. Fails unless the object has
+/// exactly one member.
 fn operation(fields: &Map<String, Value>) -> Result<(&str, &Value), InvalidFilterPolicy> {
     match fields.iter().next() {
         Some((operator, operand)) if fields.len() == 1 => Ok((operator.as_str(), operand)),
@@ -117,30 +125,34 @@ fn operation(fields: &Map<String, Value>) -> Result<(&str, &Value), InvalidFilte
     }
 }
 
-/// A condition on one value. Its time is linear in the size of the value.
+/// A condition on one value. The time to evaluate it is linear in the size of the value.
 #[derive(Debug)]
 pub(super) enum Test {
     Null,
     Bool(bool),
-    /// The numbers are [`bits`].
+    /// Equals one of these strings or numbers. Each number is stored as its [`bits`].
     OneOf {
         texts: HashSet<String>,
         numbers: HashSet<u64>,
     },
-    /// Neither null nor the empty string.
+    /// Any value except null and the empty string.
     Exists,
+    /// Any value except null that fails the inner test.
     AnythingBut(Box<Self>),
+    /// A number within this lower and upper bound.
     Range(Bound<f64>, Bound<f64>),
     Prefix(String),
     Suffix(String),
-    /// In lowercase.
+    /// A string whose lowercase form is one of these.
     IgnoringCase(HashSet<String>),
-    /// The literal parts around the wildcards.
+    /// A string that consists of these literal parts, with any text between them.
     Wildcard(Vec<String>),
+    /// A string that is an IP address in this network.
     Cidr(IpNet),
 }
 
 impl Test {
+    /// Compiles the rule `{operator: operand}`.
     fn new(operator: &str, operand: &Value) -> Result<Self, InvalidFilterPolicy> {
         match (operator, operand) {
             ("exists", Value::Bool(true)) => Ok(Self::Exists),
@@ -163,7 +175,7 @@ impl Test {
         }
     }
 
-    /// The operand of `anything-but`.
+    /// Compiles the operand of `anything-but` to the test that a value must fail.
     fn excluded(operand: &Value) -> Result<Self, InvalidFilterPolicy> {
         match operand {
             Value::Object(fields) => match operation(fields)? {
@@ -178,6 +190,7 @@ impl Test {
         }
     }
 
+    /// Compiles a test for equality with any of `values`, which must be strings or numbers.
     fn one_of(values: &[Value]) -> Result<Self, InvalidFilterPolicy> {
         let mut texts = HashSet::new();
         let mut numbers = HashSet::new();
@@ -191,7 +204,8 @@ impl Test {
         Ok(Self::OneOf { texts, numbers })
     }
 
-    /// The operand of `numeric`.
+    /// Compiles the operand of `numeric`, which alternates comparison operators and numbers, such
+    /// as `[">", 0, "<=", 5]`.
     fn range(terms: &[Value]) -> Result<Self, InvalidFilterPolicy> {
         use Bound::{Excluded, Included, Unbounded};
 
@@ -236,7 +250,8 @@ impl Test {
     }
 }
 
-/// The representation of a number, which is the same for both zeros.
+/// Returns the bits of `number` for use as a hash key. They are the same for positive and negative
+/// zero.
 fn bits(number: f64) -> u64 {
     if number == 0.0 { 0 } else { number.to_bits() }
 }
@@ -249,7 +264,8 @@ fn lowercase(text: &str) -> String {
     text.chars().flat_map(char::to_lowercase).collect()
 }
 
-/// Splits a pattern at each `*`. A backslash escapes `*` and itself.
+/// Splits a wildcard pattern into the literal parts around each `*`. A backslash escapes `*` and
+/// itself.
 fn split_pattern(pattern: &str) -> Result<Vec<String>, InvalidFilterPolicy> {
     let mut parts = Vec::new();
     let mut part = String::new();
@@ -274,7 +290,7 @@ fn split_pattern(pattern: &str) -> Result<Vec<String>, InvalidFilterPolicy> {
     Ok(parts)
 }
 
-/// Whether a text consists of these parts, with anything between them.
+/// Whether `text` consists of these `parts` in order, with anything between them.
 fn has_parts(text: &str, parts: &[String]) -> bool {
     let [first, middle @ .., last] = parts else { return parts.iter().any(|only| only == text) };
     let inner = text.strip_prefix(first.as_str()).and_then(|rest| rest.strip_suffix(last.as_str()));
