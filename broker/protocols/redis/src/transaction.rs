@@ -14,7 +14,7 @@ use logmill_model::{Offset, Right, Timestamp};
 use logmill_service::{AtomicWrite, ErrorCode, Permission};
 use tokio::time::sleep;
 
-use crate::command::{Add, Command, Expire, GroupCommand, KeyCommand, NewId, StreamCommand, Write};
+use crate::command::{Command, Expire, GroupCommand, KeyCommand, NewId, StreamCommand, Write};
 use crate::error::{Error, Result};
 use crate::group::Group;
 use crate::limits::{APPEND_TRIES_MAX, REQUEST_BYTES_MAX};
