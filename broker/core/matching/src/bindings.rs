@@ -49,7 +49,8 @@ pub struct Binding {
     /// For a subscription of a queue, the queue that each destination is for.
     queues: HashMap<TopicName, DeploymentName>,
     is_subscription: bool,
-    /// For a subscription, the name by which the gateway's clients know its topic. The policies of queues refer to that.
+    /// For a subscription, the name by which the gateway's clients know its topic. The policies of
+    /// queues refer to that.
     fan_out_topic: Option<String>,
     /// What happens to the records of its source that no binding matches.
     unrouted: Unrouted,
@@ -207,7 +208,8 @@ struct Step<'a> {
     /// The name of the binding or exchange that sends the record there.
     name: &'a DeploymentName,
     to: &'a TopicName,
-    /// The binding that has matched the record; `None` if the topic is an alternate for unrouted records.
+    /// The binding that has matched the record; `None` if the topic is an alternate for unrouted
+    /// records.
     matched: Option<&'a Binding>,
 }
 
@@ -358,8 +360,9 @@ fn key_in_queue(
     Some(Idempotency::key_in_queue(scope, id).into_bytes())
 }
 
-/// Returns the headers to set on the copy of `record` that `binding` makes for the topic `to`, when earlier bindings
-/// have set `before`. A subscription also adapts the record's idempotency key to the queue of that topic.
+/// Returns the headers to set on the copy of `record` that `binding` makes for the topic `to`, when
+/// earlier bindings have set `before`. A subscription also adapts the record's idempotency key to
+/// the queue of that topic.
 fn headers_for(
     routes: &dyn Routes,
     before: &ConstantHeaders,
@@ -435,7 +438,8 @@ pub fn destinations_until<'a>(
     input: &MatchInput<'_>,
     is_last: &dyn Fn(&TopicName) -> bool,
 ) -> Destinations<'a> {
-    // The index in `found` of each destination, by its topic, and by its subscription if it has a copy of its own.
+    // The index in `found` of each destination, by its topic, and by its subscription if it has a
+    // copy of its own.
     let mut known: HashMap<(&TopicName, Option<&DeploymentName>), usize> =
         HashMap::from([((source, None), 0)]);
     let own = Destination {

@@ -69,7 +69,8 @@ impl ConstantHeaders {
         Ok(Self::from_record(Record { headers, ..Record::default() }))
     }
 
-    /// For a subscription, adds the header that names its only source and its `subscriber`. Changes nothing for `None`.
+    /// For a subscription, adds the header that names its only source and its `subscriber`. Changes
+    /// nothing for `None`.
     pub(super) fn with_subscriber(
         mut self,
         sources: &[TopicName],

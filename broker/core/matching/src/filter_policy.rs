@@ -255,8 +255,8 @@ impl Node {
             Self::Leaf { path, rules } => {
                 let mut values = Vec::new();
                 collect(document, Some(path.as_str()), &mut values, budget)?;
-                // The steps are charged before any rule runs, so the result does not depend on the order of a
-                // map's entries.
+                // The steps are charged before any rule runs, so the result does not depend on the
+                // order of a map's entries.
                 let steps: usize = values.iter().map(|value| steps_for(value.text_bytes())).sum();
                 budget.spend(steps * rules.len())?;
                 Ok(rules.iter().any(|rule| rule.matches(&values)))

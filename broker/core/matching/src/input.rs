@@ -111,7 +111,8 @@ impl<'r> MatchInput<'r> {
         &**self.key.get_or_init(|| self.record.key.map_or_else(|| Box::new(CelNull) as _, text))
     }
 
-    /// The record's value, parsed as JSON. [`Document`] describes the result for invalid and oversized values.
+    /// The record's value, parsed as JSON. [`Document`] describes the result for invalid and
+    /// oversized values.
     pub(super) fn value(&self) -> Result<&(dyn Val + 'r), TooCostly> {
         if let Some(original) = self.original {
             return original.shared_value();
@@ -277,7 +278,8 @@ fn message_for<'r>(record: RecordRef<'r>, protocol: SubscriberProtocol) -> Optio
 fn to_document<'r>(parsed: serde_json::Result<Box<dyn Val + 'r>>) -> Document<'r> {
     match parsed {
         Ok(value) => Ok(value),
-        // `serde_json` classifies a visitor's errors as data errors, and `Json` fails only at `JSON_ELEMENTS_MAX`.
+        // `serde_json` classifies a visitor's errors as data errors, and `Json` fails only at
+        // `JSON_ELEMENTS_MAX`.
         Err(error) if error.is_data() => Err(TooCostly),
         Err(_) => Ok(Box::new(CelNull)),
     }

@@ -1,6 +1,6 @@
 //! Numbers in expressions. JSON has one number type and CEL has three, so each value is given one
-//! canonical type: whole numbers within 64 bits are integers, and all others are doubles. Arithmetic
-//! accepts any mix, and is exact while operands and result are integers.
+//! canonical type: whole numbers within 64 bits are integers, and all others are doubles.
+//! Arithmetic accepts any mix, and is exact while operands and result are integers.
 
 use cel::common::ast::{LiteralValue, operators};
 use cel::common::types::{self, CelDouble, CelInt, CelUInt};
@@ -25,7 +25,8 @@ impl From<i128> for Number {
         if let Ok(number) = u64::try_from(whole) {
             return Self::UInt(number);
         }
-        // CEL compares an integer with a double by rounding it, so stay clear of the rounded limits.
+        // CEL compares an integer with a double by rounding it, so stay clear of the rounded
+        // limits.
         if whole < 0 {
             Self::Double((whole as f64).min((i64::MIN as f64).next_down()))
         } else {

@@ -4,8 +4,8 @@ use std::fmt;
 
 use rpds::RedBlackTreeMapSync;
 
-/// A persistent map with the methods of a `BTreeMap`. A clone takes constant time, and a change copies only the
-/// path to its key.
+/// A persistent map with the methods of a `BTreeMap`. A clone takes constant time, and a change
+/// copies only the path to its key.
 #[derive(Clone, PartialEq, Eq, derive_more::Deref)]
 pub struct SharedMap<K: Ord, V>(RedBlackTreeMapSync<K, V>);
 

@@ -34,8 +34,8 @@ fn matches(conditions: &RecordConditions, record: &Record) -> bool {
     pattern.is_none_or(|pattern| matches_words(&words(pattern), &words(key))) && found >= wanted
 }
 
-/// Direct, fanout and topic bindings, with and without headers: 20,000 random cases; with `LOGMILL_SOAK`, a million, and
-/// as many more as fit into its seconds.
+/// Direct, fanout and topic bindings, with and without headers: 20,000 random cases; with
+/// `LOGMILL_SOAK`, a million, and as many more as fit into its seconds.
 #[test]
 fn a_matcher_agrees_with_a_simple_one() {
     let seconds = std::env::var("LOGMILL_SOAK").map_or(0, |text| text.parse::<u64>().unwrap());

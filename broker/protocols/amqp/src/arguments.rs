@@ -42,7 +42,8 @@ pub(crate) const QUORUM: &str = "amqp-quorum";
 const CONSUMER_TIMEOUT: &str = "amqp-consumer-timeout-ms";
 /// The prefix of the annotations and labels with the arguments that RabbitMQ does not define.
 const UNKNOWN_PREFIX: &str = "amqp.argument.";
-/// The name prefixes of the arguments of queues and consumers that RabbitMQ defines, and Logmill lacks.
+/// The name prefixes of the arguments of queues and consumers that RabbitMQ defines, and Logmill
+/// lacks.
 const UNSUPPORTED: [&str; 7] = [
     "x-credit",
     "x-delayed-retry-",
@@ -55,8 +56,8 @@ const UNSUPPORTED: [&str; 7] = [
 /// The shortest `x-expires` that takes effect, in milliseconds; a shorter one is raised to this.
 /// RabbitMQ also promises only that an unused queue lasts at least as long as requested.
 const EXPIRES_MS_MIN: u64 = 1000;
-/// The shortest consumer timeout, in milliseconds. RabbitMQ checks only once a minute, so consumers that
-/// work there may have a timeout that no client could meet.
+/// The shortest consumer timeout, in milliseconds. RabbitMQ checks only once a minute, so consumers
+/// that work there may have a timeout that no client could meet.
 const CONSUMER_TIMEOUT_MS_MIN: u64 = 1000;
 /// The highest `x-delivery-limit`. That argument counts redeliveries, so it is one less than the
 /// number of attempts.
@@ -188,8 +189,9 @@ fn is_unsupported(name: &str) -> bool {
     UNSUPPORTED.iter().any(|start| name.starts_with(start))
 }
 
-/// Returns the name and the value of the annotation or label that stores an application's own argument, or `None`
-/// unless its name starts with `x-`. A value that has no text form, such as a table, is stored as empty.
+/// Returns the name and the value of the annotation or label that stores an application's own
+/// argument, or `None` unless its name starts with `x-`. A value that has no text form, such as a
+/// table, is stored as empty.
 fn stored_argument(name: &str, value: &AMQPValue) -> Option<(String, String)> {
     if !name.starts_with("x-") {
         return None;

@@ -66,7 +66,8 @@ pub(crate) struct Connection {
     settlements: Vec<Settlement>,
     /// The submitted settlements. Each task returns its channel number and its result.
     settling: JoinSet<(u16, Result<()>)>,
-    /// For each queue with nacks in flight, a receiver that closes when the latest of them has completed.
+    /// For each queue with nacks in flight, a receiver that closes when the latest of them has
+    /// completed.
     pending_nacks: BTreeMap<DeploymentName, oneshot::Receiver<()>>,
     deadline_timer: DeadlineTimer,
     /// The tasks of the running consumers.
@@ -187,7 +188,8 @@ impl Connection {
     /// connection, or with a connection error.
     async fn run(&mut self, frames: &mut Frames<impl AsyncRead + Unpin>) -> Result<CloseKind> {
         let mut forced = Box::pin(forced(self.caller.clone()));
-        // Only the time in which the loop waits for bytes counts, so backpressure never looks like silence.
+        // Only the time in which the loop waits for bytes counts, so backpressure never looks like
+        // silence.
         let silence_max = self.negotiated.heartbeat.map_or(Duration::MAX, |interval| 2 * interval);
         let mut busy_since = Instant::now();
         loop {
@@ -384,7 +386,8 @@ impl Connection {
     /// Removes the channels with these `numbers`: cancels their consumers, completes their buffered
     /// work, and returns their unacknowledged messages to the queues.
     async fn remove_channels(&mut self, numbers: &[u16]) {
-        // Consumers are canceled first, or the settlements would free prefetch capacity for more deliveries.
+        // Consumers are canceled first, or the settlements would free prefetch capacity for more
+        // deliveries.
         for number in numbers {
             self.cancel_all(*number).await;
         }

@@ -28,8 +28,8 @@ pub(crate) struct Lease {
     pub(crate) id: LeaseId,
 }
 
-/// Wakes a connection no later than the earliest deadline of its deliveries. Settlements do not change it, so
-/// it may expire when nothing is overdue.
+/// Wakes a connection no later than the earliest deadline of its deliveries. Settlements do not
+/// change it, so it may expire when nothing is overdue.
 #[derive(Clone, Default)]
 pub(crate) struct DeadlineTimer(watch::Sender<Option<Instant>>);
 
@@ -68,7 +68,8 @@ impl DeadlineTimer {
 pub(crate) struct DeliveryOptions {
     /// Whether the broker acknowledges each message itself, once it is in the send buffer.
     pub(crate) no_ack: bool,
-    /// Whether the queue was declared as a quorum queue, whose redeliveries have the header `x-delivery-count`.
+    /// Whether the queue was declared as a quorum queue, whose redeliveries have the header
+    /// `x-delivery-count`.
     pub(crate) is_quorum: bool,
     /// How long each delivery may stay unacknowledged; `None` is no limit.
     pub(crate) timeout: Option<Duration>,
@@ -227,8 +228,8 @@ impl Consumer {
                     writable().await;
                 }
                 if !no_ack && !sender.unacked.borrow().has_capacity() {
-                    // The channel's global prefetch count is used up. The consumer keeps only the credit that its own
-                    // acknowledgments will free.
+                    // The channel's global prefetch count is used up. The consumer keeps only the
+                    // credit that its own acknowledgments will free.
                     let credit = sender.credit(prefetch, no_ack);
                     let held = u32::try_from(session.unsettled_count()).unwrap_or(u32::MAX);
                     session.set_credit(Credit { records: credit.records.min(held) });
@@ -263,8 +264,8 @@ impl Consumer {
         }
     }
 
-    /// Adds a `basic.deliver` for each of the leased `records` to the send buffer. Releases those that cannot be
-    /// delivered after all.
+    /// Adds a `basic.deliver` for each of the leased `records` to the send buffer. Releases those
+    /// that cannot be delivered after all.
     async fn deliver(&self, records: &[(LeaseId, QueuedRecord)]) -> Result<()> {
         let Self { tag, options, session, sender, .. } = self;
         let DeliveryOptions { no_ack, is_quorum, timeout } = options;
@@ -306,8 +307,8 @@ impl Consumer {
 }
 
 /// Settles up to 1,000 leases durably. AMQP has no response that could report a failure, so failed
-/// settlements are retried for [`RETRY_TIMEOUT`](limits::RETRY_TIMEOUT). The leases of a deleted queue count
-/// as settled.
+/// settlements are retried for [`RETRY_TIMEOUT`](limits::RETRY_TIMEOUT). The leases of a deleted
+/// queue count as settled.
 pub(crate) async fn settle(
     caller: &Caller,
     session: &QueueSession,

@@ -58,7 +58,8 @@ impl Code {
         }
     }
 
-    /// Creates an error with this code. The code determines whether it closes the channel or the connection.
+    /// Creates an error with this code. The code determines whether it closes the channel or the
+    /// connection.
     pub(crate) fn error(self, text: impl Into<String>) -> Error {
         Error { code: self, text: text.into(), method: (0, 0), is_fatal: self.describe().is_fatal }
     }

@@ -58,7 +58,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Self { reader, buffer: BytesMut::new(), read_bytes: READ_BYTES_MIN, bytes_max }
     }
 
-    /// Reads more bytes. Returns false at the end of the stream, or after a read error. Cancellation safe.
+    /// Reads more bytes. Returns false at the end of the stream, or after a read error.
+    /// Cancellation safe.
     pub(crate) async fn fill(&mut self) -> bool {
         self.buffer.reserve(self.read_bytes);
         let read = self.reader.read_buf(&mut self.buffer).await.unwrap_or(0);

@@ -50,8 +50,9 @@ pub(crate) struct Negotiated {
     pub(crate) accepts_cancel: bool,
     /// Whether the client accepts `connection.blocked`.
     pub(crate) accepts_blocked: bool,
-    /// Whether the client expects a per-consumer prefetch count to apply to running consumers. Celery expects
-    /// that from any server that is not named RabbitMQ, and otherwise stalls on tasks with a countdown.
+    /// Whether the client expects a per-consumer prefetch count to apply to running consumers.
+    /// Celery expects that from any server that is not named RabbitMQ, and otherwise stalls on
+    /// tasks with a countdown.
     pub(crate) adjusts_consumers: bool,
 }
 

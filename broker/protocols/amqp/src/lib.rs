@@ -1,5 +1,5 @@
-//! AMQP 0-9-1 on the service layer of Logmill. Where the specification leaves a choice, or RabbitMQ 3.10
-//! departs from it, this crate follows RabbitMQ.
+//! AMQP 0-9-1 on the service layer of Logmill. Where the specification leaves a choice, or RabbitMQ
+//! 3.10 departs from it, this crate follows RabbitMQ.
 //!
 //! | Concern | File |
 //! |---|---|

@@ -28,7 +28,8 @@ pub(crate) const BUFFERED_DESTINATIONS_MAX: usize = 64;
 /// The maximum number of a connection's message batches that are not durable yet. The same limit
 /// applies to its batches of acknowledgments.
 pub(crate) const IN_FLIGHT_MAX: usize = 16;
-/// The longest TTL of a message, and idle time of a queue, in milliseconds: ten years, as in RabbitMQ.
+/// The longest TTL of a message, and idle time of a queue, in milliseconds: ten years, as in
+/// RabbitMQ.
 pub(crate) const EXPIRY_MS_MAX: u64 = 315_360_000_000;
 /// How many *native exchanges* a connection remembers having declared, in order to reject queues
 /// with their names. A native exchange is an ordinary topic that acts as an exchange.
@@ -40,8 +41,8 @@ pub(crate) const UNSENT_DELIVERY_BYTES_MAX: usize = 256 * 1024;
 pub(crate) const UNSENT_DELIVERY_WAIT: Duration = Duration::from_millis(500);
 /// A connection is not read while its send buffer has this many bytes, not counting deliveries.
 pub(crate) const UNSENT_REPLY_BYTES_MAX: usize = 1024 * 1024;
-/// How long a publish or settlement is retried after a transient error. A blocked connection retries without
-/// a limit.
+/// How long a publish or settlement is retried after a transient error. A blocked connection
+/// retries without a limit.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between the retries of a receive or a settlement, and the shortest one for a publish.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -171,8 +171,8 @@ fn admit(visitor: &Visitor, service: &Service, account: &Account) -> Result<(), 
     visitor.admit(service, account).map_err(|error| Code::NotAllowed.error(error.to_string()))
 }
 
-/// Discards frames until the client closes its socket. Some clients, such as amqplib, keep writing buffered
-/// frames after their `connection.close`, and would fail before they read the response.
+/// Discards frames until the client closes its socket. Some clients, such as amqplib, keep writing
+/// buffered frames after their `connection.close`, and would fail before they read the response.
 async fn linger(frames: &mut Frames<impl AsyncRead + Unpin>) {
     let closed = async {
         while frames.fill().await {

@@ -103,7 +103,8 @@ impl Message<'_> {
             headers.push(Header::new(Header::AMQP_PRIORITY, priority.to_string()));
         }
 
-        // Consumers get the properties as published, except for the real name of a reply queue, and without `BCC`.
+        // Consumers get the properties as published, except for the real name of a reply queue, and
+        // without `BCC`.
         let published = properties;
         if properties.0[REPLY_TO] == Some(DIRECT_REPLY_TO.as_bytes()) {
             let missing = || Code::PreconditionFailed.error("fast reply consumer does not exist");
@@ -215,9 +216,9 @@ pub(crate) struct Rendered<'a> {
     pub(crate) body: &'a [u8],
 }
 
-/// Renders any record as a message. The properties are the published bytes, unless the record has gained
-/// headers, was dead-lettered, or has a key that is not a valid routing key. `delivery_count` is the value for
-/// the header `x-delivery-count`, if the message should have one.
+/// Renders any record as a message. The properties are the published bytes, unless the record has
+/// gained headers, was dead-lettered, or has a key that is not a valid routing key.
+/// `delivery_count` is the value for the header `x-delivery-count`, if the message should have one.
 pub(crate) fn render(record: &Record, delivery_count: Option<u32>) -> Rendered<'_> {
     let history = DeathHistory::from_record(record);
     let published = record.control(Header::AMQP_EXCHANGE).map(|name| String::from_utf8_lossy(name));

@@ -1,8 +1,8 @@
 //! The outgoing bytes of a connection.
 //!
-//! Adding frames never blocks, so they are sent in the order in which they were added. For backpressure, a
-//! task waits for capacity before it does work that results in frames. The frames that accumulate during one
-//! write are sent together in the next.
+//! Adding frames never blocks, so they are sent in the order in which they were added. For
+//! backpressure, a task waits for capacity before it does work that results in frames. The frames
+//! that accumulate during one write are sent together in the next.
 
 use std::io;
 use std::time::Duration;
@@ -68,7 +68,8 @@ impl SendBuffer {
         self.0.send_modify(|unsent| unsent.heartbeat = idle_time);
     }
 
-    /// Discards frames that are added from now on. The stream is shut down once the buffered frames are sent.
+    /// Discards frames that are added from now on. The stream is shut down once the buffered frames
+    /// are sent.
     pub(crate) fn close(&self) {
         self.0.send_modify(|unsent| unsent.is_closed = true);
     }
@@ -83,8 +84,8 @@ impl SendBuffer {
         self.wait(|unsent| !unsent.is_closed && unsent.bytes.len() < max).await;
     }
 
-    /// Waits until more requests may be read. Buffered deliveries do not count, because the client may be
-    /// unable to read them before it has sent its acknowledgments.
+    /// Waits until more requests may be read. Buffered deliveries do not count, because the client
+    /// may be unable to read them before it has sent its acknowledgments.
     pub(crate) async fn wait_for_reply_capacity(&self) {
         let max = limits::UNSENT_REPLY_BYTES_MAX;
         self.wait(|unsent| unsent.is_closed || unsent.bytes.len() - unsent.delivery_bytes < max)

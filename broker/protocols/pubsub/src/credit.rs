@@ -1,10 +1,12 @@
 //! The flow control of `StreamingPull`.
 //!
-//! A client limits the number and the size of its stream's *outstanding* messages: those that it has received and not
-//! yet acknowledged or rejected. The room that is left under these limits is the stream's *credit*.
+//! A client limits the number and the size of its stream's *outstanding* messages: those that it
+//! has received and not yet acknowledged or rejected. The room that is left under these limits is
+//! the stream's *credit*.
 //!
-//! Clients settle messages through separate calls, on any connection. So one table has the outstanding messages of all
-//! streams. A message stops counting when it is settled, when its acknowledgment deadline passes, or when its stream ends.
+//! Clients settle messages through separate calls, on any connection. So one table has the
+//! outstanding messages of all streams. A message stops counting when it is settled, when its
+//! acknowledgment deadline passes, or when its stream ends.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -69,8 +71,8 @@ impl Table {
         self.holders.insert(delivery, (stream, until));
     }
 
-    /// Stops counting a message, and wakes its stream. Returns that stream and the message's size in bytes, or `None` if
-    /// the message was not outstanding.
+    /// Stops counting a message, and wakes its stream. Returns that stream and the message's size
+    /// in bytes, or `None` if the message was not outstanding.
     fn remove(&mut self, delivery: Delivery) -> Option<(StreamId, usize)> {
         let (stream, until) = self.holders.remove(&delivery)?;
         let outstanding = self.streams.get_mut(&stream)?;
@@ -82,8 +84,8 @@ impl Table {
 }
 
 impl Credits {
-    /// Gives the outstanding message with this lease the new deadline `until`, or stops counting it for `None`. Does
-    /// nothing if the message is not outstanding.
+    /// Gives the outstanding message with this lease the new deadline `until`, or stops counting it
+    /// for `None`. Does nothing if the message is not outstanding.
     pub(crate) fn update(&self, lease: &LeaseId, until: Option<Timestamp>) {
         let mut table = self.0.lock();
         let Some((stream, bytes)) = table.remove(lease.into()) else { return };
@@ -92,7 +94,8 @@ impl Credits {
         }
     }
 
-    /// Registers a stream with its limits on outstanding messages and bytes. A limit of 0 or less means no limit.
+    /// Registers a stream with its limits on outstanding messages and bytes. A limit of 0 or less
+    /// means no limit.
     pub(crate) fn open(self: &Arc<Self>, messages_max: i64, bytes_max: i64) -> Credit {
         let limit = |max: i64| match usize::try_from(max) {
             Ok(max) if max > 0 => max,
@@ -115,14 +118,17 @@ pub(crate) struct Credit {
     stream: StreamId,
     /// The client's limit on outstanding messages; `usize::MAX` if it has set none.
     messages_max: usize,
-    /// The client's limit on the total size of outstanding messages, in bytes; `usize::MAX` if it has set none.
+    /// The client's limit on the total size of outstanding messages, in bytes; `usize::MAX` if it
+    /// has set none.
     bytes_max: usize,
-    /// Notified when the stream may have gained credit, so that [`available`](Self::available) is worth calling again.
+    /// Notified when the stream may have gained credit, so that [`available`](Self::available) is
+    /// worth calling again.
     pub(crate) freed: Arc<Notify>,
 }
 
 impl Credit {
-    /// Returns how many more messages the stream may get, after forgetting those whose deadline has passed by `now`.
+    /// Returns how many more messages the stream may get, after forgetting those whose deadline has
+    /// passed by `now`.
     ///
     /// If it may get none, the error is the earliest deadline of its outstanding messages.
     pub(crate) fn available(&self, now: Timestamp) -> Result<usize, Timestamp> {
@@ -139,8 +145,9 @@ impl Credit {
         }
     }
 
-    /// Counts a leased message of `bytes` as outstanding until the deadline `until`. Call this before sending the
-    /// message, since the client may settle it at once. A stream without limits counts nothing.
+    /// Counts a leased message of `bytes` as outstanding until the deadline `until`. Call this
+    /// before sending the message, since the client may settle it at once. A stream without limits
+    /// counts nothing.
     pub(crate) fn take(&self, lease: &LeaseId, until: Timestamp, bytes: usize) {
         if self.messages_max == usize::MAX && self.bytes_max == usize::MAX {
             return;

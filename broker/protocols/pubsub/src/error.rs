@@ -4,7 +4,8 @@ use logmill_model::WebhookSettings;
 use logmill_service::{Fault, metrics};
 use tonic::{Code, Status};
 
-/// The attribute of a push configuration that allows a private or loopback address, like `--allow-private`.
+/// The attribute of a push configuration that allows a private or loopback address, like
+/// `--allow-private`.
 pub(crate) const ALLOW_PRIVATE: &str = "x-logmill-allow-private";
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -62,7 +63,8 @@ impl From<Fault> for Error {
             | E::TopicReplaced => Code::NotFound,
             E::TopicExists => Code::AlreadyExists,
             E::QuotaExceeded | E::TopicFull | E::DiskFull => Code::ResourceExhausted,
-            // Clients retry these. Delivery is at least once, so that is also right for an unknown outcome.
+            // Clients retry these. Delivery is at least once, so that is also right for an unknown
+            // outcome.
             E::RightsChanged
             | E::ShuttingDown
             | E::NotOwner

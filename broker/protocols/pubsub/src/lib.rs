@@ -1,7 +1,8 @@
-//! The [gRPC API of Google Cloud Pub/Sub](https://cloud.google.com/pubsub/docs/reference/rpc) on the service layer of
-//! Logmill.
+//! The [gRPC API of Google Cloud Pub/Sub](https://cloud.google.com/pubsub/docs/reference/rpc) on
+//! the service layer of Logmill.
 //!
-//! A topic is a topic with one partition, a pull subscription is a queue, and a push subscription is a webhook.
+//! A topic is a topic with one partition, a pull subscription is a queue, and a push subscription
+//! is a webhook.
 //!
 //! | Concern | File |
 //! |---|---|

@@ -51,9 +51,11 @@ pub(crate) const FILTER_GROUPS_MAX: usize = 32;
 /// The messages of a `PublishRequest` are split into commits of at most this size, unless a single
 /// message is larger.
 pub(crate) const COMMIT_BYTES: usize = logmill_model::limits::COMMIT_BYTES / 2;
-/// A `PullResponse` gets no further messages once it has this size. By default, gRPC clients accept 4 MiB.
+/// A `PullResponse` gets no further messages once it has this size. By default, gRPC clients accept
+/// 4 MiB.
 pub(crate) const PULL_BYTES: usize = 2 * 1024 * 1024;
-/// How long a `Pull` waits for a message, and how often an idle `StreamingPull` counts as a use of its subscription.
+/// How long a `Pull` waits for a message, and how often an idle `StreamingPull` counts as a use of
+/// its subscription.
 pub(crate) const PULL_WAIT: Duration = Duration::from_secs(10);
 /// The maximum number of unacknowledged messages that the broker tracks for all `StreamingPull`
 /// calls with flow control. Beyond it, a stream gets more messages only while it has none

@@ -1,6 +1,8 @@
-//! Converts between messages and records, and between the times of Protocol Buffers and milliseconds.
+//! Converts between messages and records, and between the times of Protocol Buffers and
+//! milliseconds.
 //!
-//! The data is the value, the attributes are headers that the broker never interprets, and the ordering key is the key.
+//! The data is the value, the attributes are headers that the broker never interprets, and the
+//! ordering key is the key.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

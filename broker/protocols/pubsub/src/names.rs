@@ -1,4 +1,5 @@
-//! Parses the names of Pub/Sub topics and subscriptions, maps them to Logmill names, and paginates their lists.
+//! Parses the names of Pub/Sub topics and subscriptions, maps them to Logmill names, and paginates
+//! their lists.
 //!
 //! | Resource | Logmill name |
 //! |---|---|
@@ -32,7 +33,8 @@ pub(crate) struct Name {
     pub(crate) id: String,
 }
 
-/// How a subscription delivers its messages, which determines the type and the name of its deployment.
+/// How a subscription delivers its messages, which determines the type and the name of its
+/// deployment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeliveryType {
     /// Clients pull from a queue.

@@ -15,7 +15,8 @@ use crate::api::PubsubMessage;
 use crate::api::push_config::Wrapper;
 use crate::{message, settings};
 
-/// Creates the format of the webhooks of push subscriptions. A broker needs it even while its Pub/Sub listener is off.
+/// Creates the format of the webhooks of push subscriptions. A broker needs it even while its
+/// Pub/Sub listener is off.
 #[derive(Debug, Clone, Copy)]
 pub struct PushFormatFactory;
 

@@ -30,7 +30,8 @@ impl Subscription {
         let topic = Name::topic(&settings.topic).ok()?;
         let delivery =
             if spec.webhook().is_some() { DeliveryType::Push } else { DeliveryType::Pull };
-        // Anyone who may deploy can write the annotation, so it counts only if it matches the name and the source.
+        // Anyone who may deploy can write the annotation, so it counts only if it matches the name
+        // and the source.
         let is_genuine =
             deployment == name.to_deployment(delivery) && spec.on == [topic.to_topic()];
         is_genuine.then_some(Self { name, topic, deployment, settings })
@@ -70,9 +71,8 @@ impl Subscription {
     }
 }
 
-/// Adds the retention of `topic` to a subscription's `settings`, or names the topic `_deleted-topic_`, as Pub/Sub
-/// does, if
-/// that topic was deleted.
+/// Adds the retention of `topic` to a subscription's `settings`, or names the topic
+/// `_deleted-topic_`, as Pub/Sub does, if that topic was deleted.
 fn with_topic(mut settings: api::Subscription, topic: Option<&Topic>) -> api::Subscription {
     match topic.filter(|topic| !topic.is_hidden()) {
         Some(topic) => {
@@ -126,8 +126,8 @@ pub(crate) async fn create(
         }
         let topic = Topic::open(&topology, &Name::topic(&requested.topic)?, Right::Deploy).await?;
 
-        // A subscription that the caller cannot see may have the name. A pull and a push subscription are different
-        // deployments, but cannot share one either.
+        // A subscription that the caller cannot see may have the name. A pull and a push
+        // subscription are different deployments, but cannot share one either.
         if deployments.iter().any(|deployment| topology.is_taken(deployment)) {
             if name.project != Name::topic(&requested.topic)?.project {
                 caller.authorize(

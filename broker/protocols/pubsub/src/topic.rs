@@ -22,7 +22,8 @@ use crate::names::Name;
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct TopicSettings {
-    /// The `message_retention_duration` that the client has set, in milliseconds. The topic may keep messages longer.
+    /// The `message_retention_duration` that the client has set, in milliseconds. The topic may
+    /// keep messages longer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) requested_retention_ms: Option<u64>,
     /// The topic's Pub/Sub labels.
@@ -31,7 +32,8 @@ pub(crate) struct TopicSettings {
 }
 
 impl TopicSettings {
-    /// How long the topic keeps messages, in milliseconds: the requested time, but at least [`RETENTION_MS_DEFAULT`].
+    /// How long the topic keeps messages, in milliseconds: the requested time, but at least
+    /// [`RETENTION_MS_DEFAULT`].
     pub(crate) fn retention_ms(&self) -> u64 {
         self.requested_retention_ms.unwrap_or(0).max(RETENTION_MS_DEFAULT)
     }

@@ -1,7 +1,7 @@
 //! Creates, describes, changes and deletes topics.
 //!
-//! The subscriptions of a deleted topic keep their messages. So a topic that has any is only hidden: it is
-//! [draining](TopicLifetime::Draining).
+//! The subscriptions of a deleted topic keep their messages. So a topic that has any is only
+//! hidden: it is [draining](TopicLifetime::Draining).
 
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
@@ -92,8 +92,8 @@ pub(crate) async fn list(
     Ok(api::ListTopicsResponse { topics, next_page_token })
 }
 
-/// Returns the Pub/Sub name of a topic. Unless a Pub/Sub client has created the topic, the name is known only if it needs
-/// no escapes.
+/// Returns the Pub/Sub name of a topic. Unless a Pub/Sub client has created the topic, the name is
+/// known only if it needs no escapes.
 fn name_of(topic: &TopicName, record: &TopicRecord) -> Option<Name> {
     let name = record.gateway.as_ref().map(|gateway| gateway.name.clone()).or_else(|| {
         let (project, id) = topic.as_str().split_once("..")?.1.split_once("..")?;

@@ -59,8 +59,9 @@ impl EntryId {
         Self { ms: append_ts.0, sequence: offset.0 }
     }
 
-    /// Returns the ID of the `record` at `offset`: the one that its client has chosen, or else the generated one. `topic`
-    /// is the [identity](logmill_model::internal::TopicRecord::identity) of its topic.
+    /// Returns the ID of the `record` at `offset`: the one that its client has chosen, or else the
+    /// generated one. `topic` is the [identity](logmill_model::internal::TopicRecord::identity) of
+    /// its topic.
     pub(crate) fn from_record(
         record: &impl RecordView,
         topic: u64,

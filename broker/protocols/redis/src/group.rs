@@ -58,7 +58,8 @@ impl Group {
         let Some(stream) = Stream::find(cx.topology, &name.key, Right::Consume).await? else {
             return Ok(None);
         };
-        // Without this check, a missing queue would count as one on a topic of its name, and be forbidden.
+        // Without this check, a missing queue would count as one on a topic of its name, and be
+        // forbidden.
         let settings = cx.topology.subscriber(&name.queue()).await?;
         if !settings.is_some_and(|settings| is_group_of(&stream, &settings)) {
             return Ok(None);

@@ -197,7 +197,8 @@ struct Consumer {
     activity: Option<Activity>,
 }
 
-/// Returns the consumers of the group with the leases in `table`, by name: those that have pending entries or were seen.
+/// Returns the consumers of the group with the leases in `table`, by name: those that have pending
+/// entries or were seen.
 fn consumers(cx: &Context<'_>, table: &LeaseTable) -> BTreeMap<String, Consumer> {
     let mut all = BTreeMap::new();
     for (name, activity) in cx.shared.consumers.in_group(table.queue) {

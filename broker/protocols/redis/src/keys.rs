@@ -90,8 +90,8 @@ async fn list(cx: &Context<'_>) -> Result<Vec<(String, Stream)>> {
     Ok(streams.collect())
 }
 
-/// Deletes a stream with its groups in one commit, and returns whether it existed. Fails while a module or another
-/// deployment uses its topic.
+/// Deletes a stream with its groups in one commit, and returns whether it existed. Fails while a
+/// module or another deployment uses its topic.
 async fn delete(cx: &Context<'_>, key: &str) -> Result<bool> {
     let attempt = |caller: Caller| async move {
         let topology = caller.topology()?;
@@ -125,12 +125,13 @@ pub(crate) async fn expire(cx: &Context<'_>, change: &Expire) -> Result<bool> {
         return set_expiry(cx, expiry).await;
     }
 
-    // With `ExpireIf::Later`, the change cannot shorten the stream's life, so the service does not audit it.
+    // With `ExpireIf::Later`, the change cannot shorten the stream's life, so the service does not
+    // audit it.
     if set_expiry(cx, TopicExpiry { only: vec![ExpireIf::Later], ..expiry }).await? {
         return Ok(true);
     }
-    // If the stream still exists, it has this expiry already, or a concurrent command has set a later
-    // one. The result is as if that command had followed this one.
+    // If the stream still exists, it has this expiry already, or a concurrent command has set a
+    // later one. The result is as if that command had followed this one.
     let current = Stream::find(cx.topology, &change.key, Right::Admin).await?;
     Ok(current.is_some_and(|current| current.record.id == stream.record.id))
 }

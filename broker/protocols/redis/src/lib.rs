@@ -1,4 +1,5 @@
-//! Redis Streams on the service layer of Logmill, over RESP2 and RESP3. Replies and error texts follow Redis 7.2.
+//! Redis Streams on the service layer of Logmill, over RESP2 and RESP3. Replies and error texts
+//! follow Redis 7.2.
 //!
 //! A stream is a topic with one partition, and a consumer group is a queue with unlimited leases.
 //!

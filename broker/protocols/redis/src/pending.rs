@@ -219,8 +219,8 @@ impl Selected {
     }
 }
 
-/// Runs `XCLAIM` or `XAUTOCLAIM`, which transfer idle pending entries to another consumer. Both acknowledge the
-/// discarded entries that they find.
+/// Runs `XCLAIM` or `XAUTOCLAIM`, which transfer idle pending entries to another consumer. Both
+/// acknowledge the discarded entries that they find.
 pub(crate) async fn claim(
     cx: &mut Context<'_>,
     group: &Group,
@@ -274,7 +274,8 @@ pub(crate) async fn claim(
             None => TransferAttempt::Next,
         },
     };
-    // Another consumer may have been faster, so the reply has only the entries that this command has changed.
+    // Another consumer may have been faster, so the reply has only the entries that this command
+    // has changed.
     let acked = group.ack(&discarded.offsets, None).await?;
     let deleted = discarded.into_changed(acked);
     let transferred = group.change(&idle.offsets, None, claim.min_idle_ms, &transfer).await?;

@@ -216,7 +216,8 @@ impl Reading {
                 _ => pending::deliver(cx, &group, consumer, count, acks_at_once).await,
             };
             match entries {
-                // The entries of the other streams are delivered by now. The next read reports the error.
+                // The entries of the other streams are delivered by now. The next read reports the
+                // error.
                 Err(_) if !found.is_empty() => break,
                 // Workers recreate a group on `NOGROUP`, so report a concurrent deletion as that.
                 Err(error) => return Group::open(cx, &name).await.and(Err(error)),

@@ -91,8 +91,9 @@ impl Context<'_> {
         self.entry(id, record)
     }
 
-    /// Waits for the memory for another item of the reply, and fails if the reply has reached its maximum size. This is
-    /// for commands whose client would mistake a truncated reply for the whole.
+    /// Waits for the memory for another item of the reply, and fails if the reply has reached its
+    /// maximum size. This is for commands whose client would mistake a truncated reply for the
+    /// whole.
     pub(crate) async fn require_room(&mut self) -> Result<()> {
         self.output.reserve().await;
         if self.output.has_room() {

@@ -21,8 +21,8 @@ pub(crate) struct Stream {
     pub(crate) record: Arc<TopicRecord>,
 }
 
-/// Returns the name of the topic for the stream `key`. That is the key itself if it is a valid topic name without the
-/// prefix `stream..`, and `stream..ESCAPED_KEY` otherwise.
+/// Returns the name of the topic for the stream `key`. That is the key itself if it is a valid
+/// topic name without the prefix `stream..`, and `stream..ESCAPED_KEY` otherwise.
 pub(crate) fn topic_name(key: &str) -> TopicName {
     let has_prefix = key.split_once("..").is_some_and(|(kind, _)| kind == KIND);
     match key.parse() {

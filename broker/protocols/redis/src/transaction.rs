@@ -286,11 +286,13 @@ async fn change_existing_expiry(cx: &Context<'_>, change: &Expire) -> Result<Opt
     if keys::expire(cx, change).await? {
         return Ok(Some(Reply::Integer(1)));
     }
-    // Either its condition does not hold, or the stream has just expired and the commit may create it again.
+    // Either its condition does not hold, or the stream has just expired and the commit may create
+    // it again.
     Ok(has_expiry().await?.then_some(Reply::Integer(0)))
 }
 
-/// The writes of a transaction that is ready to commit. Commands are identified by their index in the transaction.
+/// The writes of a transaction that is ready to commit. Commands are identified by their index in
+/// the transaction.
 #[derive(Default)]
 struct Staged<'a> {
     /// The `XADD`s, by key.

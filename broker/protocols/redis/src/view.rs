@@ -137,7 +137,8 @@ impl View {
                 let growth = READ_AHEAD_GROWTH.min(READ_BYTES / self.loaded_bytes.max(1));
                 let ahead = self.loaded.start.distance_to(self.loaded.end) * growth as u64;
                 if ahead > 0 && end == self.loaded.start {
-                    // This continues a backward scan, so it reads a growing number of entries before the loaded ones.
+                    // This continues a backward scan, so it reads a growing number of entries
+                    // before the loaded ones.
                     let from = Offset(end.0.saturating_sub(ahead)).max(self.start());
                     self.load(from, self.loaded_bytes.max(1) * growth * 2).await?;
                 } else {
@@ -197,8 +198,8 @@ impl View {
         }
     }
 
-    /// Returns the offset of the entry with `id` as a range of length 1, even if it is discarded. If there is no such
-    /// entry, the range is empty, and lies where the entry would be.
+    /// Returns the offset of the entry with `id` as a range of length 1, even if it is discarded.
+    /// If there is no such entry, the range is empty, and lies where the entry would be.
     pub(crate) async fn find(&mut self, id: EntryId) -> Result<Range<Offset>> {
         let mut low = self.start();
         let mut high = self.end();
@@ -227,8 +228,8 @@ impl View {
             return Ok(place(&entry));
         }
 
-        // No entry's ID is later than its append time, so the search can start at the ID's time. From there on, it is an
-        // exponential search.
+        // No entry's ID is later than its append time, so the search can start at the ID's time.
+        // From there on, it is an exponential search.
         let appended = self.reader.offset(0, StartPosition::Time(Timestamp(id.ms))).await?;
         low = appended.clamp(low, high);
         let mut step = 0;

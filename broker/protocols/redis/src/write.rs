@@ -64,8 +64,8 @@ pub(crate) struct Added {
     pub(crate) offset: Option<Offset>,
 }
 
-/// Runs `XADD`s with one commit per stream, and returns the reply to each, in order. A command that is rejected does not
-/// affect the others.
+/// Runs `XADD`s with one commit per stream, and returns the reply to each, in order. A command that
+/// is rejected does not affect the others.
 pub(crate) async fn add_all(cx: &Context<'_>, adds: &[Add]) -> Vec<Reply> {
     let mut by_key = BTreeMap::<&str, StreamAdds<'_>>::new();
     for (index, add) in adds.iter().enumerate() {
@@ -178,7 +178,8 @@ async fn prepare(
     let found = Stream::find(cx.topology, &adds[0].key, Right::Produce).await?;
     let may_trim = found.as_ref().is_none_or(|stream| stream.record.policy.allow_discards);
 
-    // An explicit ID must precede its append. If the client's clock is slightly ahead, waiting achieves that.
+    // An explicit ID must precede its append. If the client's clock is slightly ahead, waiting
+    // achieves that.
     let explicit_ms = adds.iter().filter_map(|add| explicit_ms(add.id));
     let ahead_ms = explicit_ms.map(|ms| cx.now().ms_until(Timestamp(ms).plus_ms(1)));
     if let Some(ms) = ahead_ms.filter(|ms| (1..=CLOCK_SKEW_MS).contains(ms)).max() {
@@ -296,7 +297,8 @@ impl Submitted<'_> {
         };
 
         let mut replies = Vec::new();
-        // The trim options of the added entries, each with the end of the entries that it applies to.
+        // The trim options of the added entries, each with the end of the entries that it applies
+        // to.
         let mut trims = Vec::new();
         // The index of the reply and the new ID of each command in `trims`.
         let mut trimming = Vec::new();

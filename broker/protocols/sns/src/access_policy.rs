@@ -1,7 +1,8 @@
 //! The attribute `Policy` of an SNS topic, which is an access policy in the IAM policy language.
 //!
-//! All tokens belong to the broker's only account, of which every account ID is an alias, and their grants control
-//! access. So a statement that allows actions to an account needs no enforcement, and no other kind can be enforced.
+//! All tokens belong to the broker's only account, of which every account ID is an alias, and their
+//! grants control access. So a statement that allows actions to an account needs no enforcement,
+//! and no other kind can be enforced.
 
 use logmill_sqs::{ACCOUNT, allows_only_accounts};
 use serde_json::{Value, json};
@@ -20,7 +21,8 @@ const ACTIONS: [&str; 8] = [
     "ListSubscriptionsByTopic",
     "Publish",
 ];
-/// The maximum length of the `Label` of `AddPermission`, which becomes the ID of a statement, in bytes.
+/// The maximum length of the `Label` of `AddPermission`, which becomes the ID of a statement, in
+/// bytes.
 const LABEL_BYTES_MAX: usize = 100;
 
 /// Returns the JSON of the policy that AWS gives a new topic.
@@ -46,8 +48,8 @@ pub(crate) fn check(policy: &str) -> Result<(), Error> {
     Err(Error::parameter("Policy", reason))
 }
 
-/// Returns `policy` with a new statement that allows `actions` on `topic` to `accounts`, as `AddPermission` does.
-/// `label` becomes the statement's ID, and must be new.
+/// Returns `policy` with a new statement that allows `actions` on `topic` to `accounts`, as
+/// `AddPermission` does. `label` becomes the statement's ID, and must be new.
 pub(crate) fn with_permission(
     policy: &str,
     topic: &TopicArn,
@@ -108,7 +110,8 @@ fn root(account: &str) -> String {
     format!("arn:aws:iam::{account}:root")
 }
 
-/// Converts `values` to a JSON string if there is exactly one, and to an array otherwise, as AWS writes policies.
+/// Converts `values` to a JSON string if there is exactly one, and to an array otherwise, as AWS
+/// writes policies.
 fn one_or_list(mut values: Vec<String>) -> Value {
     if values.len() == 1 { values.remove(0).into() } else { values.into() }
 }

@@ -1,4 +1,5 @@
-//! The entry point of the SNS API, which decodes a request and dispatches it by the name of its operation.
+//! The entry point of the SNS API, which decodes a request and dispatches it by the name of its
+//! operation.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,11 +18,12 @@ use crate::{Error, Kind};
 /// The only version of the SNS API, which a request may name in its parameter `Version`.
 const VERSION: &str = "2010-03-31";
 
-/// The future of an operation. Its output is the content of the response's result element, or `None` if the response
-/// has no such element.
+/// The future of an operation. Its output is the content of the response's result element, or
+/// `None` if the response has no such element.
 type Work<'a> = Pin<Box<dyn Future<Output = Result<Option<Xml>, Error>> + Send + 'a>>;
 
-/// The handler of an operation that changes a topic or subscription. It may be called again after a conflict.
+/// The handler of an operation that changes a topic or subscription. It may be called again after a
+/// conflict.
 type Change = for<'a> fn(&'a Context<'a>, Form) -> Work<'a>;
 
 /// Handles SNS requests on the owner of the controller shard. All durable state is in the engine.
@@ -52,7 +54,8 @@ impl Request {
     /// Decodes the URL-encoded parameters in the query and in the body of an HTTP request.
     ///
     /// # Errors
-    /// If the parameters are malformed, repeated or more than 4,096, or name no action or another API version.
+    /// If the parameters are malformed, repeated or more than 4,096, or name no action or another
+    /// API version.
     pub fn decode(query: &str, body: &[u8]) -> Result<Self, Error> {
         let mut form = Form::default();
         form.decode(query.as_bytes())?;
@@ -80,7 +83,8 @@ impl Response {
 }
 
 impl Api {
-    /// Handles the request of an authenticated client. The client's `url` must be that of the SNS API.
+    /// Handles the request of an authenticated client. The client's `url` must be that of the SNS
+    /// API.
     ///
     /// # Errors
     /// The SNS error to return to the client.
@@ -110,9 +114,9 @@ impl Api {
         })
     }
 
-    /// Handles a request without credentials, which must be the `SubscribeURL` or the `UnsubscribeURL` of a message.
-    /// The secret in such a link authenticates the request. `shard` is the controller shard, and `url` is the URL of
-    /// the SNS API.
+    /// Handles a request without credentials, which must be the `SubscribeURL` or the
+    /// `UnsubscribeURL` of a message. The secret in such a link authenticates the request. `shard`
+    /// is the controller shard, and `url` is the URL of the SNS API.
     ///
     /// # Errors
     /// The SNS error to return to the client.
@@ -150,8 +154,8 @@ impl Api {
     }
 }
 
-/// Calls `run`, and calls it again whenever a concurrent change has invalidated the topics or subscriptions that it has
-/// read.
+/// Calls `run`, and calls it again whenever a concurrent change has invalidated the topics or
+/// subscriptions that it has read.
 fn retry_on_conflict(client: &Client, form: Form, run: Change) -> Work<'_> {
     Box::pin(client.caller.retry_on_conflict(move |caller| {
         let client = Client { caller, ..client.clone() };
@@ -160,7 +164,8 @@ fn retry_on_conflict(client: &Client, form: Form, run: Change) -> Work<'_> {
     }))
 }
 
-/// Returns the handler of the changing operation named `action`, or the error for an unknown operation.
+/// Returns the handler of the changing operation named `action`, or the error for an unknown
+/// operation.
 fn change(action: &str) -> Result<Change, Error> {
     Ok(match action {
         "CreateTopic" => |cx, form| with_result(topics::create(cx, form)),

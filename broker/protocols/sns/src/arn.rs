@@ -1,7 +1,7 @@
 //! The Amazon Resource Names (ARNs) of topics, subscriptions and queues.
 //!
-//! A broker has one account and no regions. So an ARN in a response names the client's region, and any account in a
-//! request is read as the broker's.
+//! A broker has one account and no regions. So an ARN in a response names the client's region, and
+//! any account in a request is read as the broker's.
 
 use std::fmt;
 
@@ -46,7 +46,8 @@ impl TopicArn {
         Ok(Self { region: region.to_owned(), name: name.to_owned() })
     }
 
-    /// Parses `text` as the ARN of a topic. `parameter` is the request parameter to name in an error.
+    /// Parses `text` as the ARN of a topic. `parameter` is the request parameter to name in an
+    /// error.
     pub(crate) fn parse(parameter: &str, text: &str) -> Result<Self, Error> {
         let (region, name) = split(text, "sns").ok_or_else(|| {
             let reason =
@@ -108,8 +109,8 @@ impl fmt::Display for SubscriptionArn {
     }
 }
 
-/// Parses `text` as the ARN of an SQS queue, and returns the queue's name. `parameter` is the request parameter to name
-/// in an error.
+/// Parses `text` as the ARN of an SQS queue, and returns the queue's name. `parameter` is the
+/// request parameter to name in an error.
 pub(crate) fn parse_queue(parameter: &str, text: &str) -> Result<DeploymentName, Error> {
     split(text, "sqs").and_then(|(_, name)| name.parse().ok()).ok_or_else(|| {
         let reason = format!("must be arn:aws:sqs:REGION:ACCOUNT:QUEUE, got {:?}", excerpt(text));

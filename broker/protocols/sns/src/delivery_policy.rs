@@ -1,6 +1,7 @@
-//! The [delivery policies](https://docs.aws.amazon.com/sns/latest/dg/sns-message-delivery-retries.html) of SNS topics
-//! and HTTP subscriptions. They set the retries, the rate limit and the content type of requests, and are converted to
-//! the settings of each subscription's webhook.
+//! The [delivery
+//! policies](https://docs.aws.amazon.com/sns/latest/dg/sns-message-delivery-retries.html) of SNS
+//! topics and HTTP subscriptions. They set the retries, the rate limit and the content type of
+//! requests, and are converted to the settings of each subscription's webhook.
 
 use std::num::NonZeroU32;
 
@@ -27,7 +28,8 @@ pub(crate) struct TopicDelivery {
     http: Defaults,
 }
 
-/// The object `http` in a topic's delivery policy: the values for HTTP subscriptions that set none of their own.
+/// The object `http` in a topic's delivery policy: the values for HTTP subscriptions that set none
+/// of their own.
 #[skip_serializing_none]
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
@@ -54,8 +56,8 @@ pub(crate) struct Delivery {
 
 /// The retry policy in a delivery policy. Absent fields have the defaults of AWS.
 ///
-/// Retries have four phases: without a delay, with the minimum delay, with a delay that rises to the maximum, and with
-/// the maximum delay.
+/// Retries have four phases: without a delay, with the minimum delay, with a delay that rises to
+/// the maximum, and with the maximum delay.
 #[skip_serializing_none]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
@@ -64,7 +66,8 @@ struct Retry {
     min_delay_target: Option<u32>,
     /// The maximum delay before a retry, in seconds.
     max_delay_target: Option<u32>,
-    /// The number of retries in all phases. Those that the other counts leave over have a rising delay.
+    /// The number of retries in all phases. Those that the other counts leave over have a rising
+    /// delay.
     num_retries: Option<u32>,
     num_max_delay_retries: Option<u32>,
     num_no_delay_retries: Option<u32>,
@@ -108,8 +111,8 @@ impl TopicDelivery {
         json!(self)
     }
 
-    /// Returns the topic's `EffectiveDeliveryPolicy`: this policy, with AWS's defaults for any absent retry and request
-    /// settings.
+    /// Returns the topic's `EffectiveDeliveryPolicy`: this policy, with AWS's defaults for any
+    /// absent retry and request settings.
     pub(crate) fn effective(&self) -> Self {
         let Delivery { healthy_retry_policy, request_policy, .. } = self.apply_to(None);
         let http = Defaults {
@@ -120,8 +123,8 @@ impl TopicDelivery {
         Self { http }
     }
 
-    /// Returns the effective policy of a subscription whose own policy is `own`. Each part comes from that policy, or
-    /// else from the topic's policy, or else from AWS's defaults.
+    /// Returns the effective policy of a subscription whose own policy is `own`. Each part comes
+    /// from that policy, or else from the topic's policy, or else from AWS's defaults.
     pub(crate) fn apply_to(&self, own: Option<&Delivery>) -> Delivery {
         let defaults = &self.http;
         let own = match own {
@@ -168,15 +171,16 @@ impl Delivery {
         self.retries().map(drop)
     }
 
-    /// Returns the maximum number of attempts, including the first, and the delays between them. Fails if the retry
-    /// policy is invalid.
+    /// Returns the maximum number of attempts, including the first, and the delays between them.
+    /// Fails if the retry policy is invalid.
     pub(crate) fn retries(&self) -> Result<(u32, Backoff), Error> {
         let delays = self.healthy_retry_policy.unwrap_or_default().delays_ms()?;
         let attempts = u32::try_from(delays.len() + 1).unwrap_or(1);
         Ok((attempts, if delays.is_empty() { Backoff::default() } else { Backoff::List(delays) }))
     }
 
-    /// Returns this policy, changed to describe the webhook with these `settings` wherever the two differ.
+    /// Returns this policy, changed to describe the webhook with these `settings` wherever the two
+    /// differ.
     pub(crate) fn with_webhook(mut self, settings: &DeploymentSpec) -> Self {
         if let Some(actual) = settings.delivery()
             && self.retries().ok() != Some((actual.max_attempts, actual.backoff.clone()))
@@ -245,7 +249,8 @@ impl Retry {
         }
     }
 
-    /// Returns the delay before each retry, in milliseconds. Fails if the delays or the counts are out of range.
+    /// Returns the delay before each retry, in milliseconds. Fails if the delays or the counts are
+    /// out of range.
     fn delays_ms(self) -> Result<Vec<u64>, Error> {
         let all = self.with_defaults();
         let min = all.min_delay_target.unwrap_or_default();
@@ -281,8 +286,8 @@ impl Retry {
 }
 
 impl BackoffFunction {
-    /// Returns the value number `step`, counted from 0, of `steps` values that rise from `min` to `max` along this
-    /// curve. AWS documents only the shapes of the curves, and no formulas.
+    /// Returns the value number `step`, counted from 0, of `steps` values that rise from `min` to
+    /// `max` along this curve. AWS documents only the shapes of the curves, and no formulas.
     fn at(self, step: u32, steps: u32, min: f64, max: f64) -> f64 {
         let step = f64::from(step);
         let last = f64::from(steps.max(2) - 1);

@@ -1,5 +1,5 @@
-//! Inspects the URL of an HTTP subscription: its host, and the credentials for basic authentication (RFC 7617) that it
-//! may have, as in `https://user:password@host/`.
+//! Inspects the URL of an HTTP subscription: its host, and the credentials for basic authentication
+//! (RFC 7617) that it may have, as in `https://user:password@host/`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -35,7 +35,8 @@ pub(crate) fn without_credentials(url: &str) -> String {
     }
 }
 
-/// Returns the value of the `Authorization` header for the credentials in `url`, or `None` if it has none.
+/// Returns the value of the `Authorization` header for the credentials in `url`, or `None` if it
+/// has none.
 pub(crate) fn authorization(url: &str) -> Option<String> {
     let credentials = split(url)?.credentials;
     let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
@@ -53,8 +54,9 @@ pub(crate) fn masked(endpoint: &str) -> String {
     endpoint.to_owned()
 }
 
-/// Whether `url` appears to have a password with an unescaped `/`, `\`, `?` or `#`. Such a character ends the authority
-/// early, so that the start of the password is read as an invalid port.
+/// Whether `url` appears to have a password with an unescaped `/`, `\`, `?` or `#`. Such a
+/// character ends the authority early, so that the start of the password is read as an invalid
+/// port.
 pub(crate) fn has_unescaped_password(url: &str) -> bool {
     let Some((_, rest)) = url.split_once("://") else { return false };
     let Some((authority, path)) = rest.split_once(DELIMITERS) else { return false };

@@ -93,7 +93,8 @@ impl Error {
         Self { kind, text: text.into() }
     }
 
-    /// The error for an invalid parameter. Its text starts as in AWS, because some clients match on that.
+    /// The error for an invalid parameter. Its text starts as in AWS, because some clients match on
+    /// that.
     pub(crate) fn parameter(name: &str, reason: impl Display) -> Self {
         Self::new(Kind::BadParameter, format!("Invalid parameter: {name}: {reason}"))
     }

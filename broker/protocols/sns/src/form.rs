@@ -1,7 +1,8 @@
 //! The parameters of a request in the AWS query protocol, which is a URL-encoded form.
 //!
-//! A handler *takes* each parameter that it supports, which removes it from the form. It then calls [`Form::finish`]
-//! before it has any effect, so that an unsupported parameter is rejected instead of ignored.
+//! A handler *takes* each parameter that it supports, which removes it from the form. It then calls
+//! [`Form::finish`] before it has any effect, so that an unsupported parameter is rejected instead
+//! of ignored.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use percent_encoding::percent_decode;
 
 use crate::Error;
 
-/// The maximum number of parameters in a request. A full batch with ten attributes per message has about 360.
+/// The maximum number of parameters in a request. A full batch with ten attributes per message has
+/// about 360.
 const PARAMETERS_MAX: usize = 4096;
 
 /// The parameters of a request, or the fields of one list item, that a handler has not taken yet.
@@ -17,7 +19,8 @@ const PARAMETERS_MAX: usize = 4096;
 pub(crate) struct Form(BTreeMap<String, String>);
 
 impl Form {
-    /// Adds the URL-encoded parameters in `encoded`. Fails if one is repeated or not UTF-8, or if there are too many.
+    /// Adds the URL-encoded parameters in `encoded`. Fails if one is repeated or not UTF-8, or if
+    /// there are too many.
     pub(crate) fn decode(&mut self, encoded: &[u8]) -> Result<(), Error> {
         for pair in encoded.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {
             if self.0.len() == PARAMETERS_MAX {
@@ -62,8 +65,9 @@ impl Form {
         }
     }
 
-    /// Takes the list or map `name`, whose parameters are `{name}.{kind}.{index}.{field}`, and returns a form with the
-    /// fields of each item, ordered by index. An item that is a plain value has one field with an empty name.
+    /// Takes the list or map `name`, whose parameters are `{name}.{kind}.{index}.{field}`, and
+    /// returns a form with the fields of each item, ordered by index. An item that is a plain value
+    /// has one field with an empty name.
     pub(crate) fn items(&mut self, name: &str, kind: &str) -> Result<Vec<Self>, Error> {
         // Clients encode an empty list as its name with an empty value.
         if self.get(name) == Some("") {
@@ -102,8 +106,8 @@ impl Form {
         self.pairs("Tags", "member", ["Key", "Value"])
     }
 
-    /// Takes the [items](Self::items) of `name` as a map. `key` and `value` are the names of the two fields of an item.
-    /// Fails if a key is missing or repeated.
+    /// Takes the [items](Self::items) of `name` as a map. `key` and `value` are the names of the
+    /// two fields of an item. Fails if a key is missing or repeated.
     fn pairs(
         &mut self,
         name: &str,
@@ -127,7 +131,8 @@ impl Form {
     }
 }
 
-/// Parses `true` or `false` in any letter case, as AWS does. `name` is the parameter to name in an error.
+/// Parses `true` or `false` in any letter case, as AWS does. `name` is the parameter to name in an
+/// error.
 pub(crate) fn parse_bool(name: &str, text: &str) -> Result<bool, Error> {
     let invalid =
         |_| Error::parameter(name, format!("must be true or false, got {:?}", excerpt(text)));

@@ -1,4 +1,5 @@
-//! The Amazon SNS API on top of the service layer, so that AWS SDKs can fan messages out to queues and URLs.
+//! The Amazon SNS API on top of the service layer, so that AWS SDKs can fan messages out to queues
+//! and URLs.
 //!
 //! | Concern | File |
 //! |---|---|
@@ -12,8 +13,9 @@
 //! | request handlers | `requests/`, one file per area |
 //! | errors | `error.rs` |
 //!
-//! This crate uses no sockets: [`Api`] maps forms to XML. It shares signatures, message attributes and its
-//! [`Client`](logmill_sqs::Client) with `logmill_sqs`, which also renders and signs the messages that subscribers get.
+//! This crate uses no sockets: [`Api`] maps forms to XML. It shares signatures, message attributes
+//! and its [`Client`](logmill_sqs::Client) with `logmill_sqs`, which also renders and signs the
+//! messages that subscribers get.
 
 #![forbid(unsafe_code)]
 

@@ -21,7 +21,8 @@ const SUBJECT_CHARACTERS_MAX: usize = 100;
 #[derive(Debug)]
 pub(crate) struct Message {
     text: String,
-    /// The `MessageStructure`. With `json`, the text is a JSON object with a message for each protocol.
+    /// The `MessageStructure`. With `json`, the text is a JSON object with a message for each
+    /// protocol.
     structure: Option<String>,
     subject: Option<String>,
     attributes: BTreeMap<String, MessageAttribute>,
@@ -30,7 +31,8 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Takes the parameters of a message from a `Publish` request, or from one entry of `PublishBatch`.
+    /// Takes the parameters of a message from a `Publish` request, or from one entry of
+    /// `PublishBatch`.
     pub(crate) fn take(form: &mut Form) -> Result<Self, Error> {
         let mut attributes = BTreeMap::new();
         for entry in form.items("MessageAttributes", "entry")? {
@@ -99,8 +101,8 @@ impl Message {
         Ok(Record { key: self.group.map(Bytes::from), value, headers, create_ts: now })
     }
 
-    /// Validates the group ID and the deduplication ID, and returns the key by which a FIFO topic, and then each FIFO
-    /// queue, detects a duplicate. Returns `None` for a standard topic.
+    /// Validates the group ID and the deduplication ID, and returns the key by which a FIFO topic,
+    /// and then each FIFO queue, detects a duplicate. Returns `None` for a standard topic.
     fn idempotency_key(&self, topic: &Topic) -> Result<Option<String>, Error> {
         const GROUP: &str = "MessageGroupId";
         const ID: &str = "MessageDeduplicationId";
@@ -125,7 +127,8 @@ impl Message {
                 return Err(Error::parameter(ID, reason));
             }
         };
-        // A space is a safe separator, since neither ID has one. The copy for a queue gets that queue's scope instead.
+        // A space is a safe separator, since neither ID has one. The copy for a queue gets that
+        // queue's scope instead.
         Ok(Some(if topic.deduplicates_per_group() { format!("{group} {id}") } else { id }))
     }
 }
@@ -139,8 +142,9 @@ pub(crate) fn identity_headers(topic: &Topic, id: &str) -> Vec<Header> {
     headers
 }
 
-/// Parses a message whose `MessageStructure` is `json`. Returns its `default` text, and adds the text for each
-/// supported protocol to `headers`. As AWS specifies, other keys and values that are not strings have no effect.
+/// Parses a message whose `MessageStructure` is `json`. Returns its `default` text, and adds the
+/// text for each supported protocol to `headers`. As AWS specifies, other keys and values that are
+/// not strings have no effect.
 fn split_by_protocol(json: &str, headers: &mut Vec<Header>) -> Result<String, Error> {
     const NAME: &str = "Message Structure";
     let texts: Map<String, Value> =
@@ -160,8 +164,8 @@ fn split_by_protocol(json: &str, headers: &mut Vec<Header>) -> Result<String, Er
     text("default").ok_or_else(|| Error::parameter(NAME, "the key default must have a string"))
 }
 
-/// Parses one entry of `MessageAttributes`, and returns its name and value. SNS validates an attribute more strictly
-/// than SQS does.
+/// Parses one entry of `MessageAttributes`, and returns its name and value. SNS validates an
+/// attribute more strictly than SQS does.
 fn read_attribute(mut entry: Form) -> Result<(String, MessageAttribute), Error> {
     let name = entry.require("Name")?;
     let describe =

@@ -34,9 +34,11 @@ impl<'a> Context<'a> {
         Ok(Self { client, topology: client.caller.topology()? })
     }
 
-    /// Applies the `commands` of a request in one commit, and words any error in terms of the SNS API.
+    /// Applies the `commands` of a request in one commit, and words any error in terms of the SNS
+    /// API.
     async fn apply(&self, commands: Vec<Command>) -> Result<(), Error> {
-        // The deploy of a subscription's webhook reverts native changes, also those of its secret headers.
+        // The deploy of a subscription's webhook reverts native changes, also those of its secret
+        // headers.
         let accepted = commands.iter().filter_map(|command| match command {
             Command::DeployWithTopics(deploy, _) => Some(ImpactKey {
                 kind: ImpactKind::ReplacesSecret,
@@ -56,24 +58,25 @@ impl<'a> Context<'a> {
         self.client.caller.identity().home().now()
     }
 
-    /// Takes the ARN of a topic from `parameter`. Fails if it is missing or invalid, or names another region than the
-    /// client's.
+    /// Takes the ARN of a topic from `parameter`. Fails if it is missing or invalid, or names
+    /// another region than the client's.
     fn topic_arn(&self, form: &mut Form, parameter: &str) -> Result<TopicArn, Error> {
         let arn = TopicArn::parse(parameter, &form.require(parameter)?)?;
         arn.require_region(&self.client.region)?;
         Ok(arn)
     }
 
-    /// Takes the parameter `SubscriptionArn`. Fails if it is missing or invalid, or names another region than the
-    /// client's.
+    /// Takes the parameter `SubscriptionArn`. Fails if it is missing or invalid, or names another
+    /// region than the client's.
     fn subscription_arn(&self, form: &mut Form) -> Result<SubscriptionArn, Error> {
         let arn = SubscriptionArn::parse(&form.require("SubscriptionArn")?)?;
         arn.topic.require_region(&self.client.region)?;
         Ok(arn)
     }
 
-    /// Looks up an SNS topic, and returns `None` if there is none. Any right on the topic is enough. If the client has
-    /// none, the error names the right `needed`, which the request requires next.
+    /// Looks up an SNS topic, and returns `None` if there is none. Any right on the topic is
+    /// enough. If the client has none, the error names the right `needed`, which the request
+    /// requires next.
     async fn find_topic(&self, arn: &TopicArn, needed: Right) -> Result<Option<Topic>, Error> {
         let name = arn.topic();
         let record = unless_missing(self.topology.topic_for(&name, Some(needed)).await)?;
@@ -95,8 +98,9 @@ impl<'a> Context<'a> {
         })
     }
 
-    /// Looks up a subscription and its topic, and returns `None` if either is missing. The topic comes first, so that a
-    /// client without a right on it is denied whether or not the subscription exists.
+    /// Looks up a subscription and its topic, and returns `None` if either is missing. The topic
+    /// comes first, so that a client without a right on it is denied whether or not the
+    /// subscription exists.
     async fn find_subscription(
         &self,
         arn: &SubscriptionArn,
@@ -109,22 +113,23 @@ impl<'a> Context<'a> {
         Ok(found.map(|subscription| (topic, subscription)))
     }
 
-    /// Like [`find_subscription`](Self::find_subscription), but fails if the subscription does not exist.
+    /// Like [`find_subscription`](Self::find_subscription), but fails if the subscription does not
+    /// exist.
     async fn subscription(&self, arn: &SubscriptionArn) -> Result<(Topic, Subscription), Error> {
         let missing = || Error::new(Kind::NotFound, format!("subscription {arn} does not exist"));
         self.find_subscription(arn).await?.ok_or_else(missing)
     }
 
-    /// Returns the subscriptions of `topic` that the client may see, or those of all topics for `None`. They are
-    /// ordered by the names of their bindings.
+    /// Returns the subscriptions of `topic` that the client may see, or those of all topics for
+    /// `None`. They are ordered by the names of their bindings.
     async fn subscriptions(&self, topic: Option<&TopicName>) -> Result<Vec<Subscription>, Error> {
         let bindings = self.topology.bindings(topic).await?;
         let region = &self.client.region;
         Ok(bindings.iter().filter_map(|binding| self.read_subscription(region, binding)).collect())
     }
 
-    /// Converts `binding` to a subscription for a client in `region`. Returns `None` if it is no subscription, or one
-    /// that was not confirmed in time and that the engine has yet to delete.
+    /// Converts `binding` to a subscription for a client in `region`. Returns `None` if it is no
+    /// subscription, or one that was not confirmed in time and that the engine has yet to delete.
     fn read_subscription(&self, region: &str, binding: &Binding) -> Option<Subscription> {
         Subscription::from_binding(region, binding)
             .filter(|found| !found.endpoint.has_expired(self.now()))
@@ -138,7 +143,8 @@ fn new_id() -> Result<String, Error> {
     Ok(logmill_model::as_uuid(&random))
 }
 
-/// The position of a page in a list: the key of the last entry of the previous page, or `None` for the first page.
+/// The position of a page in a list: the key of the last entry of the previous page, or `None` for
+/// the first page.
 struct Page(Option<String>);
 
 impl Page {
@@ -150,7 +156,8 @@ impl Page {
         key.map(|key| Self(Some(key))).ok_or_else(invalid)
     }
 
-    /// Returns this page of `entries`, which must be sorted by `key`, and the `NextToken` if more entries follow.
+    /// Returns this page of `entries`, which must be sorted by `key`, and the `NextToken` if more
+    /// entries follow.
     fn select<T>(&self, entries: Vec<T>, key: impl Fn(&T) -> String) -> (Vec<T>, Option<String>) {
         let mut rest = entries
             .into_iter()

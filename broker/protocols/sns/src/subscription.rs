@@ -1,12 +1,12 @@
 //! SNS subscriptions and their attributes, and how they are stored. This module performs no IO.
 //!
-//! Each subscription is a *binding*: a deployment that copies the records of the SNS topic to another topic. The
-//! binding of a queue subscription copies to the queue's topic. The binding of an HTTP subscription copies to a
-//! dedicated topic, which a *webhook* deployment reads and sends to the URL. It copies nothing until the subscription
-//! is confirmed.
+//! Each subscription is a *binding*: a deployment that copies the records of the SNS topic to
+//! another topic. The binding of a queue subscription copies to the queue's topic. The binding of
+//! an HTTP subscription copies to a dedicated topic, which a *webhook* deployment reads and sends
+//! to the URL. It copies nothing until the subscription is confirmed.
 //!
-//! A *native change* is one that an operator has made to the webhook without the SNS API, such as with `logmill
-//! webhook`.
+//! A *native change* is one that an operator has made to the webhook without the SNS API, such as
+//! with `logmill webhook`.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,8 @@ const DELIVERY: &str = "DeliveryPolicy";
 pub(crate) struct Subscription {
     /// The subscription's ARN, in the region of the client that has looked it up.
     pub(crate) arn: SubscriptionArn,
-    /// The region of the client that created the subscription. The ARNs in delivered messages name this region.
+    /// The region of the client that created the subscription. The ARNs in delivered messages name
+    /// this region.
     pub(crate) region: String,
     pub(crate) protocol: SubscriberProtocol,
     /// The topic that the binding copies to: the queue's topic, or the one that the webhook reads.
@@ -60,7 +61,8 @@ pub(crate) struct Subscription {
 /// The attributes of a subscription that a client can set.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Attributes {
-    /// `RawMessageDelivery`: whether the subscriber gets the text of a message without the JSON envelope.
+    /// `RawMessageDelivery`: whether the subscriber gets the text of a message without the JSON
+    /// envelope.
     is_raw: bool,
     /// The JSON of the `FilterPolicy`, as the client has written it.
     filter_policy: Option<String>,
@@ -71,7 +73,8 @@ pub(crate) struct Attributes {
     delivery: Option<Delivery>,
 }
 
-/// The attribute `RedrivePolicy` of a subscription, which names the queue for undeliverable messages.
+/// The attribute `RedrivePolicy` of a subscription, which names the queue for undeliverable
+/// messages.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct RedrivePolicy {
@@ -79,8 +82,8 @@ struct RedrivePolicy {
 }
 
 impl Attributes {
-    /// Sets the attributes in `changes`, and validates the result. The empty value removes any policy, and `{}` also
-    /// removes a filter policy.
+    /// Sets the attributes in `changes`, and validates the result. The empty value removes any
+    /// policy, and `{}` also removes a filter policy.
     pub(crate) fn set(&mut self, changes: &BTreeMap<String, String>) -> Result<(), Error> {
         for (name, value) in changes {
             let policy = Some(value).filter(|value| !value.is_empty());
@@ -108,8 +111,8 @@ impl Attributes {
         self.dead_letter_queue().map(drop)
     }
 
-    /// Whether setting the `requested` attributes would change nothing, however their JSON is formatted. Fails if they
-    /// are invalid.
+    /// Whether setting the `requested` attributes would change nothing, however their JSON is
+    /// formatted. Fails if they are invalid.
     pub(crate) fn is_unchanged_by(
         &self,
         requested: &BTreeMap<String, String>,
@@ -126,8 +129,8 @@ impl Attributes {
         Ok(normalize(changed) == normalize(self.clone()))
     }
 
-    /// Returns the queue that the `RedrivePolicy` names, or `None` without such a policy. Fails if the policy is
-    /// malformed.
+    /// Returns the queue that the `RedrivePolicy` names, or `None` without such a policy. Fails if
+    /// the policy is malformed.
     pub(crate) fn dead_letter_queue(&self) -> Result<Option<DeploymentName>, Error> {
         let Some(text) = &self.redrive_policy else { return Ok(None) };
         let policy: RedrivePolicy =
@@ -135,7 +138,8 @@ impl Attributes {
         parse_queue(REDRIVE, &policy.dead_letter_target_arn).map(Some)
     }
 
-    /// Rejects attributes that do not fit the subscription's endpoint, which is `queue`, or a URL if that is `None`.
+    /// Rejects attributes that do not fit the subscription's endpoint, which is `queue`, or a URL
+    /// if that is `None`.
     pub(crate) fn check_endpoint(&self, queue: Option<&DeploymentName>) -> Result<(), Error> {
         if queue.is_some() && self.delivery.is_some() {
             return Err(Error::parameter(
@@ -157,8 +161,8 @@ impl Attributes {
 }
 
 impl Subscription {
-    /// Reads the subscription that `binding` stores, for a client in `region`. Returns `None` if the binding is not a
-    /// subscription.
+    /// Reads the subscription that `binding` stores, for a client in `region`. Returns `None` if
+    /// the binding is not a subscription.
     pub(crate) fn from_binding(region: &str, binding: &Binding) -> Option<Self> {
         let FanOutSubscription { subscriber, dead_letters, endpoint, .. } =
             *binding.subscription.clone()?;
@@ -193,7 +197,8 @@ impl Subscription {
             annotations.insert(format!("{PREFIX}{DELIVERY}"), policy.to_json().to_string());
         }
 
-        // For a queue, the binding itself falls back to the dead-letter queue. For a URL, the webhook writes to it.
+        // For a queue, the binding itself falls back to the dead-letter queue. For a URL, the
+        // webhook writes to it.
         let mut queues = Vec::new();
         if let Ok(Some(queue)) = self.queue() {
             queues.push(queue);
@@ -221,8 +226,9 @@ impl Subscription {
         }
     }
 
-    /// Returns the request that creates or updates the webhook of an HTTP subscription. `defaults` is the delivery
-    /// policy of its topic, and `credentials` is the encrypted `Authorization` header to send, if any.
+    /// Returns the request that creates or updates the webhook of an HTTP subscription. `defaults`
+    /// is the delivery policy of its topic, and `credentials` is the encrypted `Authorization`
+    /// header to send, if any.
     pub(crate) fn to_webhook(
         &self,
         defaults: &TopicDelivery,
@@ -262,7 +268,8 @@ impl Subscription {
         Ok(DeployRequest { complete: true, ..DeployRequest::webhook(name, target, patch) })
     }
 
-    /// Returns the recipient that the subscription's messages are rendered for, in the region in which it was created.
+    /// Returns the recipient that the subscription's messages are rendered for, in the region in
+    /// which it was created.
     pub(crate) fn subscriber(&self) -> FanOutSubscriber {
         let topic = TopicArn { region: self.region.clone(), ..self.arn.topic.clone() };
         FanOutSubscriber {
@@ -285,7 +292,8 @@ impl Subscription {
         parse_queue("Endpoint", &self.endpoint.address).map(Some)
     }
 
-    /// Returns the token that confirms the subscription: the 32 hexadecimal digits of its ID, followed by its secret.
+    /// Returns the token that confirms the subscription: the 32 hexadecimal digits of its ID,
+    /// followed by its secret.
     pub(crate) fn token(&self) -> String {
         format!("{}{}", self.arn.id.replace('-', ""), self.endpoint.secret)
     }
@@ -295,7 +303,8 @@ impl Subscription {
         !self.is_queue() && bool::from(self.token().as_bytes().ct_eq(token.as_bytes()))
     }
 
-    /// Returns the `SubscriptionArn` for list responses, which is a placeholder unless the subscription is confirmed.
+    /// Returns the `SubscriptionArn` for list responses, which is a placeholder unless the
+    /// subscription is confirmed.
     pub(crate) fn listed_arn(&self) -> String {
         match self.endpoint.state {
             SubscriptionState::Confirmed => self.arn.to_string(),
@@ -312,20 +321,22 @@ impl Subscription {
         });
     }
 
-    /// Returns the URL of the subscription's `webhook` if a native change has made it differ from the subscribed URL.
+    /// Returns the URL of the subscription's `webhook` if a native change has made it differ from
+    /// the subscribed URL.
     pub(crate) fn changed_url<'a>(&self, webhook: Option<&'a DeploymentSpec>) -> Option<&'a str> {
         let url = &webhook?.webhook()?.url;
         (*url != without_credentials(&self.endpoint.address)).then_some(url.as_str())
     }
 
-    /// Returns the endpoint that messages actually go to, with any password masked. `webhook` is the settings of the
-    /// subscription's webhook, if known.
+    /// Returns the endpoint that messages actually go to, with any password masked. `webhook` is
+    /// the settings of the subscription's webhook, if known.
     pub(crate) fn shown_endpoint(&self, webhook: Option<&DeploymentSpec>) -> String {
         masked(self.changed_url(webhook).unwrap_or(&self.endpoint.address))
     }
 
-    /// Returns the subscription's attributes, and its delivery policy with the topic's `defaults` filled in. Where a
-    /// native change has made its `webhook` differ from that policy, the results describe the webhook.
+    /// Returns the subscription's attributes, and its delivery policy with the topic's `defaults`
+    /// filled in. Where a native change has made its `webhook` differ from that policy, the results
+    /// describe the webhook.
     pub(crate) fn settings_in_effect(
         &self,
         defaults: &TopicDelivery,
@@ -378,8 +389,8 @@ impl Subscription {
     }
 }
 
-/// Returns the ARN of the subscription of `topic` that a confirmation token names. This does not verify the token's
-/// secret.
+/// Returns the ARN of the subscription of `topic` that a confirmation token names. This does not
+/// verify the token's secret.
 pub(crate) fn arn_from_token(topic: TopicArn, token: &str) -> Result<SubscriptionArn, Error> {
     let digits = token.get(..32).and_then(|digits| hex::decode(digits).ok());
     let id = logmill_model::as_uuid(&digits.ok_or_else(invalid_token)?);

@@ -47,18 +47,21 @@ struct Settings {
     /// The normalized JSON of the attribute `DeliveryPolicy`.
     delivery_policy: Option<String>,
     signature_version: Option<SignatureVersion>,
-    /// Whether a FIFO topic uses the hash of a message as its deduplication ID, if the publisher provides none.
+    /// Whether a FIFO topic uses the hash of a message as its deduplication ID, if the publisher
+    /// provides none.
     #[serde(skip_serializing_if = "is_default")]
     content_based_deduplication: bool,
     throughput_scope: Option<ThroughputScope>,
-    /// Whether a client has set the attribute `TracingConfig` to `PassThrough`, its only supported value.
+    /// Whether a client has set the attribute `TracingConfig` to `PassThrough`, its only supported
+    /// value.
     #[serde(skip_serializing_if = "is_default")]
     tracing_pass_through: bool,
     #[serde(skip_serializing_if = "is_default")]
     tags: BTreeMap<String, String>,
 }
 
-/// The attribute `SignatureVersion` of a topic: the hash function with which its messages are signed.
+/// The attribute `SignatureVersion` of a topic: the hash function with which its messages are
+/// signed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum SignatureVersion {
     /// Version 1, the default.
@@ -67,7 +70,8 @@ enum SignatureVersion {
     Sha256,
 }
 
-/// The attribute `FifoThroughputScope` of a topic: the messages among which a deduplication ID is unique.
+/// The attribute `FifoThroughputScope` of a topic: the messages among which a deduplication ID is
+/// unique.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum ThroughputScope {
     /// All messages of the topic, which is the default.
@@ -82,7 +86,8 @@ impl Topic {
         Self { arn, settings: Settings::default() }
     }
 
-    /// Reads the Logmill topic `name` for a client in `region`. Returns `None` if it is not an SNS topic.
+    /// Reads the Logmill topic `name` for a client in `region`. Returns `None` if it is not an SNS
+    /// topic.
     pub(crate) fn from_record(
         region: &str,
         name: &TopicName,
@@ -91,8 +96,8 @@ impl Topic {
         Self::from_stored(region, name.as_str(), record.gateway.as_ref()?)
     }
 
-    /// The inverse of [`to_stored`](Self::to_stored). Returns `None` unless the stored SNS name maps to the Logmill
-    /// topic `name`.
+    /// The inverse of [`to_stored`](Self::to_stored). Returns `None` unless the stored SNS name
+    /// maps to the Logmill topic `name`.
     fn from_stored(region: &str, name: &str, stored: &GatewayTopic) -> Option<Self> {
         let arn = TopicArn::new(region, &stored.name).ok()?;
         if arn.topic().as_str() != name {
@@ -101,13 +106,14 @@ impl Topic {
         Some(Self { arn, settings: stored.decode_settings() })
     }
 
-    /// Returns the SNS name, attributes and tags in the form in which the Logmill topic stores them.
+    /// Returns the SNS name, attributes and tags in the form in which the Logmill topic stores
+    /// them.
     pub(crate) fn to_stored(&self) -> GatewayTopic {
         GatewayTopic::with_settings(&self.arn.name, &self.settings)
     }
 
-    /// Returns the policy of the Logmill topic. A standard topic only routes its messages, and a FIFO topic stores them
-    /// for as long as it detects their duplicates.
+    /// Returns the policy of the Logmill topic. A standard topic only routes its messages, and a
+    /// FIFO topic stores them for as long as it detects their duplicates.
     pub(crate) fn storage(&self) -> TopicPolicy {
         let window = self.arn.is_fifo().then_some(DEDUPE_WINDOW_MS);
         TopicPolicy {
@@ -118,7 +124,8 @@ impl Topic {
         }
     }
 
-    /// Validates and sets the attribute `name`. For most attributes, the empty value restores the default.
+    /// Validates and sets the attribute `name`. For most attributes, the empty value restores the
+    /// default.
     pub(crate) fn set(&mut self, name: &str, value: &str) -> Result<(), Error> {
         let must_be = |choices: &str| Err(Error::parameter(name, format!("must be {choices}")));
         let settings = &mut self.settings;
@@ -163,7 +170,8 @@ impl Topic {
         Ok(())
     }
 
-    /// Returns the attributes for `GetTopicAttributes`, including defaults, but without the counts of subscriptions.
+    /// Returns the attributes for `GetTopicAttributes`, including defaults, but without the counts
+    /// of subscriptions.
     pub(crate) fn effective_attributes(&self) -> Result<BTreeMap<String, String>, Error> {
         let settings = &self.settings;
         let mut attributes = BTreeMap::new();
@@ -201,7 +209,8 @@ impl Topic {
         Ok(attributes)
     }
 
-    /// Returns the JSON of the topic's access policy, which is AWS's default policy unless a client has set one.
+    /// Returns the JSON of the topic's access policy, which is AWS's default policy unless a client
+    /// has set one.
     pub(crate) fn policy(&self) -> String {
         self.settings.policy.clone().unwrap_or_else(|| access_policy::default_policy(&self.arn))
     }
@@ -231,7 +240,8 @@ impl Topic {
         self.settings.tags.iter().map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
-    /// Adds `tags`, and replaces those with the same keys. Fails for an invalid tag, or more than [`TAGS_MAX`] in total.
+    /// Adds `tags`, and replaces those with the same keys. Fails for an invalid tag, or more than
+    /// [`TAGS_MAX`] in total.
     pub(crate) fn add_tags(&mut self, tags: &BTreeMap<String, String>) -> Result<(), Error> {
         for (key, value) in tags {
             if !(1..=128).contains(&key.chars().count()) || value.chars().count() > 256 {
@@ -255,8 +265,8 @@ impl Topic {
     }
 }
 
-/// Rejects an attribute that the broker does not implement, unless AWS defines it and `value` disables its feature.
-/// Terraform sends such values although nothing is configured.
+/// Rejects an attribute that the broker does not implement, unless AWS defines it and `value`
+/// disables its feature. Terraform sends such values although nothing is configured.
 fn check_unsupported_attribute(name: &str, value: &str) -> Result<(), Error> {
     let is_sample_rate = name.ends_with("FeedbackSampleRate");
     let is_known = ["KmsMasterKeyId", "ArchivePolicy"].contains(&name)

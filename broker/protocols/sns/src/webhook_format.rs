@@ -14,7 +14,8 @@ use logmill_sqs::{Notification, NotificationRenderer};
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=UTF-8");
 /// The `User-Agent` of Amazon SNS, which some receivers check.
 const AGENT: HeaderValue = HeaderValue::from_static("Amazon Simple Notification Service Agent");
-/// The error for a webhook that claims to be a subscriber's, but lacks the name, source or settings of one.
+/// The error for a webhook that claims to be a subscriber's, but lacks the name, source or settings
+/// of one.
 const NOT_A_SUBSCRIPTION: &str = "only the SNS API can create a webhook that sends SNS messages";
 
 /// Creates the format of the webhooks of HTTP and HTTPS subscriptions.
@@ -44,8 +45,9 @@ impl WebhookFormatFactory for SubscriberFormatFactory {
         let SubscriberWebhook { subscriber, api_url } =
             *target.subscriber.clone().ok_or(NOT_A_SUBSCRIPTION)?;
 
-        // The webhook signs for the subscriber's topic, so its name and source must derive from that topic's name.
-        // Only a token with a grant that covers them can then deploy the webhook or produce to its source.
+        // The webhook signs for the subscriber's topic, so its name and source must derive from
+        // that topic's name. Only a token with a grant that covers them can then deploy the webhook
+        // or produce to its source.
         let belongs_to_topic =
             *webhook == subscriber.webhook() && spec.on == [subscriber.webhook_topic()];
         if !belongs_to_topic || target.format.is_some() {

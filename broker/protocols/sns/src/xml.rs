@@ -13,7 +13,8 @@ pub(crate) const NAMESPACE: &str = "http://sns.amazonaws.com/doc/2010-03-31/";
 pub(crate) struct Xml(String);
 
 impl Xml {
-    /// Appends the element `name` with the escaped `text`. Characters that XML cannot express become U+FFFD.
+    /// Appends the element `name` with the escaped `text`. Characters that XML cannot express
+    /// become U+FFFD.
     pub(crate) fn text(self, name: &str, text: &str) -> Self {
         let text = text.replace(|character| !logmill_sqs::is_xml_character(character), "\u{fffd}");
         self.element(name, &escape(text.as_str()))
@@ -41,7 +42,8 @@ impl Xml {
         self.child(name, &list)
     }
 
-    /// Appends the element `name`, with an `entry` element that has a `key` and a `value` for each of `entries`.
+    /// Appends the element `name`, with an `entry` element that has a `key` and a `value` for each
+    /// of `entries`.
     pub(crate) fn map(self, name: &str, entries: &BTreeMap<String, String>) -> Self {
         let mut map = Self::default();
         for (key, value) in entries {

@@ -46,7 +46,8 @@ struct Statement {
     /// The accounts, ARNs or services that the statement applies to, or `*`. Never empty.
     principals: Vec<String>,
     actions: Vec<String>,
-    /// The ARN patterns in the statement's `Resource`; `None` if it has none, and so covers any queue.
+    /// The ARN patterns in the statement's `Resource`; `None` if it has none, and so covers any
+    /// queue.
     resources: Option<Vec<String>>,
     /// The values of the statement's condition on `aws:SourceArn`, if it has one.
     source_arns: Option<Vec<String>>,
@@ -83,9 +84,11 @@ impl Statement {
         Some(statement)
     }
 
-    /// Adds the condition that compares `key` with `values` by `operator`. Returns `None` if it is not supported.
+    /// Adds the condition that compares `key` with `values` by `operator`. Returns `None` if it is
+    /// not supported.
     fn add_condition(&mut self, operator: &str, key: &str, values: Vec<String>) -> Option<()> {
-        // A message from SNS has exactly one value for each source key, so these qualifiers have no effect.
+        // A message from SNS has exactly one value for each source key, so these qualifiers have no
+        // effect.
         let operator =
             operator.trim_start_matches("ForAnyValue:").trim_start_matches("ForAllValues:");
         match operator.trim_end_matches("IfExists") {
@@ -111,15 +114,16 @@ impl Statement {
         is_supported.then_some(())
     }
 
-    /// Whether each principal of the statement is an account, or is limited to accounts by a condition.
+    /// Whether each principal of the statement is an account, or is limited to accounts by a
+    /// condition.
     fn allows_only_accounts(&self) -> bool {
         self.principals.iter().all(|principal| {
             is_account_principal(principal) || (principal == "*" && self.has_account_condition)
         })
     }
 
-    /// Returns the name patterns of the SNS topics that the statement allows to send to `queue`, or `None` if the
-    /// statement is not supported in the policy of that queue.
+    /// Returns the name patterns of the SNS topics that the statement allows to send to `queue`, or
+    /// `None` if the statement is not supported in the policy of that queue.
     fn sns_topics(&self, queue: &str) -> Option<Vec<&str>> {
         if !self.covers_queue(queue)? {
             return Some(Vec::new());
@@ -143,8 +147,8 @@ impl Statement {
         }
     }
 
-    /// Whether the statement's `Resource` includes `queue`. `None` if that is unknown, because a resource is not a
-    /// supported ARN of queues.
+    /// Whether the statement's `Resource` includes `queue`. `None` if that is unknown, because a
+    /// resource is not a supported ARN of queues.
     fn covers_queue(&self, queue: &str) -> Option<bool> {
         let Some(resources) = &self.resources else { return Some(true) };
         let mut is_known = !resources.is_empty();
@@ -160,7 +164,8 @@ impl Statement {
     }
 }
 
-/// Parses all statements of a JSON policy. Returns `None` if the policy is malformed, or has a statement that is not supported.
+/// Parses all statements of a JSON policy. Returns `None` if the policy is malformed, or has a
+/// statement that is not supported.
 fn parse_statements(policy: &str) -> Option<Vec<Statement>> {
     let policy: Value = serde_json::from_str(policy).ok()?;
     items(policy.get("Statement")?).iter().map(Statement::parse).collect()
@@ -172,10 +177,12 @@ pub fn allows_only_accounts(policy: &str) -> bool {
     parse_statements(policy).is_some_and(|all| all.iter().all(Statement::allows_only_accounts))
 }
 
-/// Parses the JSON `Policy` attribute of the queue named `queue`, and returns the SNS topics that may send to it.
+/// Parses the JSON `Policy` attribute of the queue named `queue`, and returns the SNS topics that
+/// may send to it.
 ///
 /// # Errors
-/// [`UnsupportedPolicy`] unless each statement allows SNS topics or accounts, or is for other queues.
+/// [`UnsupportedPolicy`] unless each statement allows SNS topics or accounts, or is for other
+/// queues.
 pub fn parse_queue_policy(policy: &str, queue: &str) -> Result<QueuePolicy, UnsupportedPolicy> {
     let statements = parse_statements(policy).ok_or(UNSUPPORTED)?;
     let mut topic_patterns = Vec::new();
@@ -186,8 +193,9 @@ pub fn parse_queue_policy(policy: &str, queue: &str) -> Result<QueuePolicy, Unsu
     Ok(QueuePolicy { topic_patterns })
 }
 
-/// Returns the resource name in the ARN pattern `arn`, which may contain `*`. `None` unless the pattern is supported
-/// and covers `service`. Its region and account are ignored, because all of them have the same topics and queues.
+/// Returns the resource name in the ARN pattern `arn`, which may contain `*`. `None` unless the
+/// pattern is supported and covers `service`. Its region and account are ignored, because all of
+/// them have the same topics and queues.
 fn name_pattern<'a>(arn: &'a str, service: &str) -> Option<&'a str> {
     let mut parts: Vec<&str> = arn.split(':').collect();
     // A final wildcard also matches the omitted parts, as in `arn:aws:sns:*`.
@@ -220,7 +228,8 @@ fn is_account_principal(principal: &str) -> bool {
     account.len() == ACCOUNT_DIGITS && account.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Returns the elements of a JSON array, or else the value itself, since a policy may have one value in place of a list.
+/// Returns the elements of a JSON array, or else the value itself, since a policy may have one
+/// value in place of a list.
 fn items(value: &Value) -> &[Value] {
     value.as_array().map_or_else(|| std::slice::from_ref(value), Vec::as_slice)
 }

@@ -139,7 +139,8 @@ fn separators(json: &[u8]) -> usize {
     count
 }
 
-/// Returns the empty JSON object as the response to an operation without a result, unless that failed.
+/// Returns the empty JSON object as the response to an operation without a result, unless that
+/// failed.
 fn done(outcome: Result<(), Error>) -> Result<Vec<u8>, Error> {
     outcome.map(|()| b"{}".to_vec())
 }

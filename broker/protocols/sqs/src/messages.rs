@@ -76,7 +76,8 @@ pub(crate) struct Prepared {
 struct MessageKeys {
     /// The `MessageGroupId`, which becomes the record's key. Optional in a standard queue.
     group: Option<String>,
-    /// The record's idempotency key, which contains the deduplication ID. `None` in a standard queue.
+    /// The record's idempotency key, which contains the deduplication ID. `None` in a standard
+    /// queue.
     idempotency_key: Option<String>,
 }
 
@@ -127,7 +128,8 @@ impl NewMessage {
         Ok(Prepared { record, sent })
     }
 
-    /// Validates the message's group ID and deduplication ID for `queue`, and derives the record's keys from them.
+    /// Validates the message's group ID and deduplication ID for `queue`, and derives the record's
+    /// keys from them.
     fn keys(&self, handle: &Handle, queue: &Queue) -> Result<MessageKeys, Error> {
         let group = self.message_group_id.clone();
         let id = self.message_deduplication_id.clone();
@@ -160,7 +162,8 @@ impl NewMessage {
             queue.settings.queue().is_some_and(|queue| queue.dedupe_scope == DedupeScope::Key);
         let scope = is_per_group.then_some(group.as_str());
         let mut key = Idempotency::key_in_queue(scope, &id);
-        // The topic may still remember the IDs from before the queue was purged or replaced. They must not match.
+        // The topic may still remember the IDs from before the queue was purged or replaced. They
+        // must not match.
         if let Some(emptied) = handle.emptied_ts() {
             key = format!("{key}{}{}", Idempotency::AFTER, emptied.0);
         }
@@ -301,8 +304,8 @@ pub(crate) struct Received<'a> {
 }
 
 impl Received<'_> {
-    /// Converts a leased record of `topic` to a message with the `wanted` attributes. `topic_id_of` returns the ID of
-    /// the topic with a given name.
+    /// Converts a leased record of `topic` to a message with the `wanted` attributes. `topic_id_of`
+    /// returns the ID of the topic with a given name.
     pub(crate) fn message(
         &self,
         topic: &str,
@@ -343,8 +346,8 @@ impl Received<'_> {
         }
     }
 
-    /// Returns the `wanted` system attributes of a message. For a dead letter, `source_arn` is the ARN of the queue in
-    /// which it failed.
+    /// Returns the `wanted` system attributes of a message. For a dead letter, `source_arn` is the
+    /// ARN of the queue in which it failed.
     fn system_attributes(
         &self,
         queued: &QueuedRecord,
@@ -359,7 +362,8 @@ impl Received<'_> {
             key.map(|key| Idempotency::deduplication_id(&key, group.as_deref()).to_owned());
         let is_fifo = self.queue.is_fifo();
 
-        // The time of the first receive is not stored. Most attempts fail when their lease expires, so this estimates it.
+        // The time of the first receive is not stored. Most attempts fail when their lease expires,
+        // so this estimates it.
         let first_receive = match first_failed_ts {
             Some(failed) => Timestamp(failed.0.saturating_sub(self.visibility_ms)).max(*append_ts),
             None => self.now,

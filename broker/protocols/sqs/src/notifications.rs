@@ -1,4 +1,5 @@
-//! Converts the records that an SNS subscription has copied to a queue to the messages that AWS would deliver.
+//! Converts the records that an SNS subscription has copied to a queue to the messages that AWS
+//! would deliver.
 
 pub(crate) mod renderer;
 pub(crate) mod signer;

@@ -40,7 +40,8 @@ const MESSAGE_SIZE: &str = "MaximumMessageSize";
 const DEDUPE_SCOPE: &str = "DeduplicationScope";
 const POLICY: &str = "Policy";
 pub(crate) const RETENTION: &str = "MessageRetentionPeriod";
-/// The value of `DeduplicationScope` with which a deduplication ID is unique only within its message group.
+/// The value of `DeduplicationScope` with which a deduplication ID is unique only within its
+/// message group.
 const PER_GROUP: &str = "messageGroup";
 
 /// The retention periods that SQS can express, in seconds.
@@ -243,7 +244,8 @@ impl Attributes {
             match name.as_str() {
                 VISIBILITY => {
                     patch.lease_ms = Some(self.lease_ms());
-                    // A lease lasts at least a second, so only an annotation can record a timeout of 0.
+                    // A lease lasts at least a second, so only an annotation can record a timeout
+                    // of 0.
                     let annotation = if number == 0 { value } else { None };
                     patch.annotations.insert(format!("{PREFIX}{name}"), annotation);
                 }
@@ -252,7 +254,8 @@ impl Attributes {
                     patch.delay_ms = Some(if is_fifo(queue) { number * 1000 } else { 0 });
                     patch.default_delay_ms = Some(if is_fifo(queue) { 0 } else { number * 1000 });
                 }
-                // The topic of a FIFO queue keeps messages for its whole dedupe window, so the queue must expire them.
+                // The topic of a FIFO queue keeps messages for its whole dedupe window, so the
+                // queue must expire them.
                 RETENTION if is_fifo(queue) => {
                     let retention_ms = number * 1000;
                     let ttl_ms = (retention_ms < DEDUPE_WINDOW_MS).then_some(retention_ms);

@@ -172,7 +172,8 @@ impl Signature {
     }
 }
 
-/// Joins all values of the header `name` with commas, after trimming each and collapsing its runs of whitespace.
+/// Joins all values of the header `name` with commas, after trimming each and collapsing its runs
+/// of whitespace.
 fn canonical_header_value(headers: &HeaderMap, name: &str) -> String {
     let trimmed = |value: &HeaderValue| {
         let text = String::from_utf8_lossy(value.as_bytes());

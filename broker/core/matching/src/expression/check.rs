@@ -241,7 +241,8 @@ fn charge_operands(call: &mut CallExpr) {
         }
     };
     match (call.func_name.as_str(), &mut call.args[..]) {
-        // A test for equality copies at most its right operand, and the loop has paid for its constants.
+        // A test for equality copies at most its right operand, and the loop has paid for its
+        // constants.
         (EQUALS | NOT_EQUALS, [_, right]) if is_constant(right) => {}
         // CEL copies operands of different types into an error, so even a comparison with a number
         // may take as long as its larger operand.

@@ -43,7 +43,8 @@ const CALLS_PER_YIELD: u32 = 64;
 /// evaluation keeps its parsed value in memory. Every record of the default maximum size has fewer.
 const YIELDING_ELEMENTS_MAX: u64 = 1 << 20;
 
-// The following constants name CEL functions. No expression can contain these names, since they start with `@`.
+// The following constants name CEL functions. No expression can contain these names, since they
+// start with `@`.
 
 /// Pays for a loop over its first operand. The second is the number of nodes in the loop's body.
 pub(super) const ITERATE: &str = "@iterate";
@@ -135,7 +136,8 @@ pub(super) fn declare_functions(env: &mut Env) {
             Ok(CowVal::owned(CelBool::from(is_member)))
         }),
         (IS_IN_SET, 2, |operands| {
-            // The lookup fails for a value that cannot be a map's key, such as null. No set contains one.
+            // The lookup fails for a value that cannot be a map's key, such as null. No set
+            // contains one.
             let is_member = is_member(operands[0].as_ref(), operands[1].as_ref()).unwrap_or(false);
             Ok(CowVal::owned(CelBool::from(is_member)))
         }),
@@ -146,7 +148,8 @@ pub(super) fn declare_functions(env: &mut Env) {
     }
 }
 
-/// Evaluates `item in container` in linear time. CEL itself would copy the item once for each number in a list.
+/// Evaluates `item in container` in linear time. CEL itself would copy the item once for each
+/// number in a list.
 fn is_member(item: &(dyn Val + '_), container: &(dyn Val + '_)) -> Result<bool, ExecutionError> {
     if let Some(list) = container.downcast_ref::<CelList<'_>>() {
         let size = count_elements(item);

@@ -1,8 +1,9 @@
 //! Turns the constant lists that loops search into hash sets.
 //!
-//! CEL builds a list each time that it evaluates one, and searches it item by item. In a loop such as
-//! `value.items.exists(item, item.sku in ['a', 'b', …])`, that work is multiplied by the size of the record.
-//! A set is built once, when the expression is compiled, and a lookup costs the same for any number of constants.
+//! CEL builds a list each time that it evaluates one, and searches it item by item. In a loop such
+//! as `value.items.exists(item, item.sku in ['a', 'b', …])`, that work is multiplied by the size of
+//! the record. A set is built once, when the expression is compiled, and a lookup costs the same
+//! for any number of constants.
 
 use std::collections::HashMap;
 
@@ -20,8 +21,9 @@ const NAME_PREFIX: &str = "@set";
 pub(super) struct Sets(Vec<CelMap<'static>>);
 
 impl Sets {
-    /// If `node` is a list of strings, integers and booleans, which are the types of a map's keys, moves
-    /// it into a set and replaces it by that set's variable. Returns the length of the list if it did.
+    /// If `node` is a list of strings, integers and booleans, which are the types of a map's keys,
+    /// moves it into a set and replaces it by that set's variable. Returns the length of the list
+    /// if it did.
     pub(super) fn replace_list(&mut self, node: &mut IdedExpr) -> Option<u32> {
         let Expr::List(list) = &node.expr else { return None };
         let mut members: HashMap<_, Box<dyn Val>> = HashMap::new();

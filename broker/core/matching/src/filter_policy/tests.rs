@@ -233,7 +233,8 @@ fn the_budget_does_not_matter_if_the_expression_excludes_the_record() {
 #[test]
 fn a_body_that_is_too_large_to_parse_does_not_count_as_a_mismatch() {
     let ones = "1,".repeat(*crate::limits::JSON_ELEMENTS_MAX);
-    // `serde_json` rejects `1e400` as out of range, so that body reaches the limit in `Json::parse_repaired` instead.
+    // `serde_json` rejects `1e400` as out of range, so that body reaches the limit in
+    // `Json::parse_repaired` instead.
     for number in ["1", "1e400"] {
         let body = format!(r#"{{"k":1,"items":[{number},{ones}1]}}"#);
         assert_eq!(on_body(r#"{"k":[1]}"#, &body), Err(OverBudget::FilterPolicy), "{number}");

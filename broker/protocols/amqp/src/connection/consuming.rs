@@ -33,8 +33,8 @@ pub(super) struct ConsumerExit {
 }
 
 impl Channel {
-    /// Cancels the consumer `tag`, if there is one, and returns once it delivers nothing more. Its deliveries can still be
-    /// settled.
+    /// Cancels the consumer `tag`, if there is one, and returns once it delivers nothing more. Its
+    /// deliveries can still be settled.
     pub(super) async fn cancel(&mut self, tag: &ShortString) {
         if let Some(subscription) = self.unsubscribe(tag) {
             subscription.control.send_modify(|control| control.is_canceled = true);
@@ -130,8 +130,8 @@ impl Connection {
         let mut consumer = Consumer { tag: tag.clone(), options, session, sender, control };
         self.consumers.spawn(async move {
             let result = Box::pin(consumer.run()).await;
-            // Logged here, because the connection ignores the result of a canceled consumer. A forced close
-            // stops all consumers, and is logged once for the connection.
+            // Logged here, because the connection ignores the result of a canceled consumer. A
+            // forced close stops all consumers, and is logged once for the connection.
             if let Err(error) = &result
                 && error.code != Code::ConnectionForced
             {
@@ -153,8 +153,8 @@ impl Connection {
         }
     }
 
-    /// Handles the end of a consumer's task. Unless the client has canceled the consumer, this reports its end to the
-    /// client, with `basic.cancel` or by closing its channel.
+    /// Handles the end of a consumer's task. Unless the client has canceled the consumer, this
+    /// reports its end to the client, with `basic.cancel` or by closing its channel.
     pub(super) fn handle_consumer_exit(&mut self, exit: ConsumerExit) {
         let ConsumerExit { channel: number, tag, result } = exit;
         let Some(channel) = self.channels.get_mut(&number) else { return };

@@ -15,8 +15,8 @@ fn unexpected() -> Error {
     Code::CommandInvalid.error("a client cannot send this method on a channel")
 }
 
-/// Removes CR and LF from the names in the methods that change the topology. As in RabbitMQ, the other
-/// methods use a name as it is.
+/// Removes CR and LF from the names in the methods that change the topology. As in RabbitMQ, the
+/// other methods use a name as it is.
 fn strip_line_breaks(method: &mut AMQPClass) {
     use exchange::AMQPMethod as E;
     use queue::AMQPMethod as Q;

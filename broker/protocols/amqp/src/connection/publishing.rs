@@ -331,8 +331,8 @@ impl Connection {
 
         let queue = if exchange.is_empty() { routing_key } else { "" };
         let address = self.address(exchange, queue)?;
-        // Behind the default exchange, each key in `CC` or `BCC` names another queue. Any other exchange finds the queues
-        // of all keys with its bindings.
+        // Behind the default exchange, each key in `CC` or `BCC` names another queue. Any other
+        // exchange finds the queues of all keys with its bindings.
         let mut further = BTreeSet::new();
         if exchange.is_empty() {
             for key in message::further_keys(&record) {
@@ -408,8 +408,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Submits the buffered messages, which fixes their order in the log. A [`PendingBatch`] then waits until
-    /// they are durable.
+    /// Submits the buffered messages, which fixes their order in the log. A [`PendingBatch`] then
+    /// waits until they are durable.
     pub(super) async fn produce(&mut self) {
         let Batch { mut messages, groups, bytes, .. } = std::mem::take(&mut self.batch);
         // This permit may hold the budget's only reserve, for which the batch would wait forever.
@@ -420,8 +420,8 @@ impl Connection {
             self.confirm_batch(completed).await;
         }
 
-        // Twice the size, because the records are kept besides their encoding in case the commit must be
-        // retried.
+        // Twice the size, because the records are kept besides their encoding in case the commit
+        // must be retried.
         let mut memory = self.caller.identity().requests().permit();
         if !memory.try_grow(2 * bytes, 0) {
             self.confirm_pending().await;
@@ -515,8 +515,8 @@ impl Connection {
         }
     }
 
-    /// Fails the channels of rejected messages that a `basic.nack` cannot report: those without confirms,
-    /// those that are too large, and those with a fatal error.
+    /// Fails the channels of rejected messages that a `basic.nack` cannot report: those without
+    /// confirms, those that are too large, and those with a fatal error.
     fn fail_unconfirmed(&mut self, messages: &[Publication]) {
         for message in messages {
             if let Outcome::Rejected(error) = &message.outcome

@@ -72,8 +72,8 @@ impl Connection {
         result
     }
 
-    /// Excludes the time since `busy_since` from consumer timeouts, if the connection has stalled. It was not
-    /// read in that time, so acknowledgments may be waiting in the socket.
+    /// Excludes the time since `busy_since` from consumer timeouts, if the connection has stalled.
+    /// It was not read in that time, so acknowledgments may be waiting in the socket.
     pub(super) fn postpone_deadlines(&self, busy_since: Instant) {
         let now = Instant::now();
         let stall = now.duration_since(busy_since);
@@ -89,8 +89,8 @@ impl Connection {
         }
     }
 
-    /// Fails the channels with a delivery that has exceeded its `x-consumer-timeout`, and schedules the next
-    /// check for the others.
+    /// Fails the channels with a delivery that has exceeded its `x-consumer-timeout`, and schedules
+    /// the next check for the others.
     pub(super) fn fail_overdue(&mut self) {
         let now = Instant::now();
         let mut overdue = Vec::new();
@@ -114,8 +114,8 @@ impl Connection {
         }
     }
 
-    /// Requeues the unacknowledged messages of a closed channel, so that the client's next method finds them.
-    /// If that fails, they are requeued shortly afterward, when their sessions close.
+    /// Requeues the unacknowledged messages of a closed channel, so that the client's next method
+    /// finds them. If that fails, they are requeued shortly afterward, when their sessions close.
     pub(super) async fn requeue_all(&mut self, sender: &ChannelSender) {
         let mut may_requeue = !self.caller.identity().home().is_stopping();
         loop {
@@ -147,8 +147,8 @@ impl Connection {
         }
     }
 
-    /// Tells each session which of its leases are about to be settled. Their prefetch capacity is then already free for
-    /// the buffered messages, which are submitted before the settlements.
+    /// Tells each session which of its leases are about to be settled. Their prefetch capacity is
+    /// then already free for the buffered messages, which are submitted before the settlements.
     pub(super) fn announce_settlements(&self) {
         for run in self.settlements.chunk_by(|a, b| Arc::ptr_eq(&a.lease.session, &b.lease.session))
         {
@@ -157,8 +157,8 @@ impl Connection {
         }
     }
 
-    /// Submits the buffered settlements. The requests run concurrently, except that those with nacks run one
-    /// at a time for each queue.
+    /// Submits the buffered settlements. The requests run concurrently, except that those with
+    /// nacks run one at a time for each queue.
     pub(super) async fn submit_settlements(&mut self) {
         self.pending_nacks.retain(|_, last| last.try_recv() == Err(TryRecvError::Empty));
         let settlements = std::mem::take(&mut self.settlements);
@@ -200,13 +200,14 @@ impl Connection {
     }
 }
 
-/// Whether a disposition requeues or dead-letters the message. Clients can observe the order of those.
+/// Whether a disposition requeues or dead-letters the message. Clients can observe the order of
+/// those.
 fn is_nack(disposition: &Disposition) -> bool {
     !matches!(disposition, Disposition::Ack)
 }
 
-/// Groups settlements into requests of one session each, ordered by their first settlement. The settlements
-/// for which `is_ordered` is true keep their order within each queue.
+/// Groups settlements into requests of one session each, ordered by their first settlement. The
+/// settlements for which `is_ordered` is true keep their order within each queue.
 fn by_session(
     settlements: impl IntoIterator<Item = Settlement>,
     is_ordered: fn(&Disposition) -> bool,

@@ -179,7 +179,8 @@ mod tests {
         }
     }
 
-    /// Publishes a message on a new connection. Returns whether it was confirmed, and the connection's error.
+    /// Publishes a message on a new connection. Returns whether it was confirmed, and the
+    /// connection's error.
     async fn publish(caller: &Caller, exchange: &str) -> (bool, Option<Code>) {
         let publish = basic::Publish {
             exchange: short(exchange),

@@ -109,8 +109,8 @@ impl VirtualHost {
         Ok(())
     }
 
-    /// Finds an exchange. A caller without any right on its name does not learn whether it exists: the denial
-    /// names the `needed` right.
+    /// Finds an exchange. A caller without any right on its name does not learn whether it exists:
+    /// the denial names the `needed` right.
     pub(super) async fn exchange(
         &self,
         name: &str,

@@ -23,7 +23,8 @@ pub(crate) struct QueueCounts {
     pub(crate) consumers: u64,
 }
 
-/// Whether a queue was declared as a quorum queue, whose redeliveries have the header `x-delivery-count`.
+/// Whether a queue was declared as a quorum queue, whose redeliveries have the header
+/// `x-delivery-count`.
 pub(crate) fn is_quorum(queue: &QueueState) -> bool {
     queue.settings.annotations.contains_key(arguments::QUORUM)
 }

@@ -119,7 +119,8 @@ impl Arguments {
         })
     }
 
-    /// Reads the name of a consumer, which must not be empty, and must fit the name of a queue's worker.
+    /// Reads the name of a consumer, which must not be empty, and must fit the name of a queue's
+    /// worker.
     pub(super) fn consumer(&mut self) -> Result<String> {
         let max = QueuePoll::WORKER_BYTES_MAX;
         let name = self.name()?;

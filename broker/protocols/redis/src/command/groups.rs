@@ -101,7 +101,8 @@ pub(super) fn ack(args: &mut Arguments) -> Result<Ack> {
     Ok(Ack { name: name(args)?, ids: args.all(Arguments::id)? })
 }
 
-/// Parses the ID after which a group continues. Returns `None` for `$`, which is the end of the stream.
+/// Parses the ID after which a group continues. Returns `None` for `$`, which is the end of the
+/// stream.
 fn position(args: &mut Arguments) -> Result<Option<EntryId>> {
     if args.skip("$") {
         Ok(None)

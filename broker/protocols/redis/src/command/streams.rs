@@ -150,7 +150,8 @@ fn optional_trim(args: &mut Arguments) -> Result<Option<Trim>> {
     Ok(Some(Trim { threshold, limit: if limit == 0 { u64::MAX } else { limit } }))
 }
 
-/// Parses the arguments of `XRANGE` or `XREVRANGE` that follow the key. The latter names its upper bound first.
+/// Parses the arguments of `XRANGE` or `XREVRANGE` that follow the key. The latter names its upper
+/// bound first.
 pub(super) fn range(args: &mut Arguments, direction: Direction) -> Result<StreamCommand> {
     let ids = match direction {
         Direction::Forward => (args.start()?, args.end()?),

@@ -1,8 +1,8 @@
 //! The confirmation of HTTP subscriptions, and the links in their messages.
 //!
-//! An HTTP endpoint gets messages only once it has confirmed its subscription, usually by visiting the `SubscribeURL`
-//! in a confirmation request. Each later message has an `UnsubscribeURL`. Requests for these links have no credentials,
-//! so a secret in the link authenticates them.
+//! An HTTP endpoint gets messages only once it has confirmed its subscription, usually by visiting
+//! the `SubscribeURL` in a confirmation request. Each later message has an `UnsubscribeURL`.
+//! Requests for these links have no credentials, so a secret in the link authenticates them.
 
 use std::sync::Arc;
 
@@ -35,8 +35,8 @@ pub(super) async fn request(
     send(cx, topic, subscription, SubscriberMessageType::SubscriptionConfirmation, text).await
 }
 
-/// Sends a confirmation message of type `kind` to a subscription's endpoint, by producing it directly to the topic that
-/// the subscription's webhook reads.
+/// Sends a confirmation message of type `kind` to a subscription's endpoint, by producing it
+/// directly to the topic that the subscription's webhook reads.
 async fn send(
     cx: &Context<'_>,
     topic: &Topic,
@@ -80,13 +80,14 @@ pub(crate) async fn confirm(cx: &Context<'_>, mut form: Form) -> Result<Xml, Err
     Ok(Xml::default().text("SubscriptionArn", &subscription.arn.to_string()))
 }
 
-/// Handles `Unsubscribe` through the link in a message. Any reader of the message may have sent the request, so the
-/// subscription is only deactivated, and the endpoint gets a link that restores it.
+/// Handles `Unsubscribe` through the link in a message. Any reader of the message may have sent the
+/// request, so the subscription is only deactivated, and the endpoint gets a link that restores it.
 pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
     let (topic, mut subscription) = cx.subscription(&arn).await?;
-    // A request with `AuthenticateOnUnsubscribe` may have confirmed the subscription since the link was checked.
+    // A request with `AuthenticateOnUnsubscribe` may have confirmed the subscription since the link
+    // was checked.
     if subscription.endpoint.is_authenticated {
         return Err(unsigned());
     }
@@ -105,7 +106,8 @@ pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), E
     send(cx, &topic, &subscription, SubscriberMessageType::UnsubscribeConfirmation, text).await
 }
 
-/// Returns the error for an `UnsubscribeURL` that is not accepted. It does not reveal whether the subscription exists.
+/// Returns the error for an `UnsubscribeURL` that is not accepted. It does not reveal whether the
+/// subscription exists.
 fn unsigned() -> Error {
     let text = "the subscription does not exist, or only a signed request can unsubscribe it";
     Error::new(Kind::Denied, text)
@@ -147,8 +149,8 @@ impl LinkRequest<'_> {
         self.authenticate(&arn, is_open)?.ok_or_else(unsigned)
     }
 
-    /// Returns a client that may act only on the subscription `arn`, if that exists and `accepts` returns true for it.
-    /// Otherwise returns `None`.
+    /// Returns a client that may act only on the subscription `arn`, if that exists and `accepts`
+    /// returns true for it. Otherwise returns `None`.
     fn authenticate(
         &self,
         arn: &SubscriptionArn,

@@ -1,4 +1,5 @@
-//! Handles `Publish` and `PublishBatch`. A request returns once the copies for all subscriptions are durable.
+//! Handles `Publish` and `PublishBatch`. A request returns once the copies for all subscriptions
+//! are durable.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -15,26 +16,29 @@ use crate::topic::Topic;
 use crate::xml::Xml;
 use crate::{Error, Kind};
 
-/// The smallest sequence number of a FIFO topic's message. It makes all of them have 20 digits, as in AWS.
+/// The smallest sequence number of a FIFO topic's message. It makes all of them have 20 digits, as
+/// in AWS.
 const SEQUENCE_START: u64 = 10_000_000_000_000_000_000;
 /// How many sequence numbers each millisecond of the clock is worth.
 const SEQUENCES_PER_MS: u64 = 1_000_000;
 
 /// Issues the sequence numbers of the messages of FIFO topics.
 ///
-/// Each subscriber's copy of a message must contain the number, so it cannot be an offset, which is assigned later. It
-/// is derived from the shard's clock, which keeps advancing across restarts and failovers.
+/// Each subscriber's copy of a message must contain the number, so it cannot be an offset, which is
+/// assigned later. It is derived from the shard's clock, which keeps advancing across restarts and
+/// failovers.
 #[derive(Default)]
 pub(crate) struct Sequencer {
     /// The last sequence number that was issued, for any topic.
     last: Mutex<u64>,
-    /// A lock for each FIFO topic with a request in progress. A request holds it from numbering its messages until
-    /// their order in the log is fixed, so that the two orders agree.
+    /// A lock for each FIFO topic with a request in progress. A request holds it from numbering its
+    /// messages until their order in the log is fixed, so that the two orders agree.
     topics: Mutex<HashMap<TopicName, Weak<tokio::sync::Mutex<()>>>>,
 }
 
 impl Sequencer {
-    /// Returns a sequence number that is greater than all earlier ones, and at least the one for the time `now`.
+    /// Returns a sequence number that is greater than all earlier ones, and at least the one for
+    /// the time `now`.
     fn next(&self, now: Timestamp) -> u64 {
         let mut last = self.last.lock();
         let by_time = SEQUENCE_START.saturating_add(now.0.saturating_mul(SEQUENCES_PER_MS));
@@ -42,7 +46,8 @@ impl Sequencer {
         *last
     }
 
-    /// Returns the lock that orders the requests to `topic`, and creates it if no request is using one.
+    /// Returns the lock that orders the requests to `topic`, and creates it if no request is using
+    /// one.
     fn lock_for(&self, topic: &TopicName) -> Arc<tokio::sync::Mutex<()>> {
         let mut topics = self.topics.lock();
         if let Some(lock) = topics.get(topic).and_then(Weak::upgrade) {
@@ -108,8 +113,8 @@ impl Publisher<'_> {
         Ok(Xml::default().list("Successful", successful).list("Failed", Vec::new()))
     }
 
-    /// Publishes `messages` to `topic`, and waits until all are durable. Returns the XML with the ID and the sequence
-    /// number of each. For a duplicate, those are the values of its original.
+    /// Publishes `messages` to `topic`, and waits until all are durable. Returns the XML with the
+    /// ID and the sequence number of each. For a duplicate, those are the values of its original.
     async fn publish(&self, topic: &Topic, messages: Vec<Message>) -> Result<Vec<Xml>, Error> {
         let caller = &self.cx.client.caller;
         let name = topic.arn.topic();
@@ -148,7 +153,8 @@ impl Publisher<'_> {
     }
 }
 
-/// Returns the XML elements with the `MessageId` of the message in `record`, and its `SequenceNumber` if it has one.
+/// Returns the XML elements with the `MessageId` of the message in `record`, and its
+/// `SequenceNumber` if it has one.
 fn to_result(record: &Record) -> Xml {
     let text = |name: &str| record.control(name).and_then(|value| std::str::from_utf8(value).ok());
     Xml::default()

@@ -1,4 +1,5 @@
-//! Finds the Logmill topics of the SQS queues that a subscription names, as its endpoint or in its redrive policy.
+//! Finds the Logmill topics of the SQS queues that a subscription names, as its endpoint or in its
+//! redrive policy.
 
 use logmill_model::{DeploymentName, DeploymentSpec, Right, TopicLifetime, TopicName, TopicPolicy};
 use logmill_service::{DeclaredTopics, unless_missing};
@@ -8,7 +9,8 @@ use super::Context;
 use crate::Error;
 use crate::subscription::Subscription;
 
-/// Returns the topic of the queue in a subscription's redrive policy, or `None` without such a policy.
+/// Returns the topic of the queue in a subscription's redrive policy, or `None` without such a
+/// policy.
 pub(super) async fn dead_letter_topic(
     cx: &Context<'_>,
     subscription: &Subscription,
@@ -29,8 +31,8 @@ fn queue_settings(
 
 /// Returns the topic of `queue` in any shard.
 ///
-/// As in AWS, the queue need not exist yet. The result is then the topic of its name, which the subscription creates
-/// (see [`declared_topics`]) and which the queue adopts when it is created.
+/// As in AWS, the queue need not exist yet. The result is then the topic of its name, which the
+/// subscription creates (see [`declared_topics`]) and which the queue adopts when it is created.
 pub(super) async fn queue_topic(
     cx: &Context<'_>,
     queue: &DeploymentName,
@@ -47,8 +49,9 @@ pub(super) async fn queue_topic(
     Ok(topic)
 }
 
-/// Returns the policies of the topics that a subscription may write to: the one that its webhook reads, and those named
-/// after its queues. The engine creates each missing one that the binding or the webhook actually uses.
+/// Returns the policies of the topics that a subscription may write to: the one that its webhook
+/// reads, and those named after its queues. The engine creates each missing one that the binding or
+/// the webhook actually uses.
 pub(super) fn declared_topics(subscription: &Subscription) -> Result<DeclaredTopics, Error> {
     let mut topics = DeclaredTopics::new();
     if !subscription.is_queue() {

@@ -1,11 +1,12 @@
 //! Creates, lists, changes and deletes SNS subscriptions.
 //!
-//! A subscription is a *binding*, which copies the topic's records. An HTTP subscription also has a *webhook*, which
-//! sends the copies. Each request is one commit, which covers both and their topics.
+//! A subscription is a *binding*, which copies the topic's records. An HTTP subscription also has a
+//! *webhook*, which sends the copies. Each request is one commit, which covers both and their
+//! topics.
 //!
-//! The password in a subscribed URL is stored encrypted. It is *lost* if the broker cannot decrypt it, such as after a
-//! restore without the secrets key. A *native change* is one that an operator has made to the webhook without the SNS
-//! API.
+//! The password in a subscribed URL is stored encrypted. It is *lost* if the broker cannot decrypt
+//! it, such as after a restore without the secrets key. A *native change* is one that an operator
+//! has made to the webhook without the SNS API.
 
 use std::collections::BTreeMap;
 
@@ -28,12 +29,13 @@ use crate::topic::Topic;
 use crate::xml::Xml;
 use crate::{Error, Kind};
 
-/// The attribute of `Subscribe` that lets the URL have a private address, like `--allow-private` of a webhook. AWS has
-/// no such attribute.
+/// The attribute of `Subscribe` that lets the URL have a private address, like `--allow-private` of
+/// a webhook. AWS has no such attribute.
 pub(super) const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
 
-/// Handles `Subscribe`. Creates a subscription, or [refreshes](refresh) and returns the endpoint's existing one if that
-/// has the requested attributes. Sends a confirmation request unless the subscription is confirmed.
+/// Handles `Subscribe`. Creates a subscription, or [refreshes](refresh) and returns the endpoint's
+/// existing one if that has the requested attributes. Sends a confirmation request unless the
+/// subscription is confirmed.
 pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     let protocol = form.require("Protocol")?;
@@ -92,11 +94,12 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
     Ok(Xml::default().text("SubscriptionArn", &returned_arn))
 }
 
-/// Updates an `existing` subscription that a client has subscribed again, with this `endpoint` and these `requested`
-/// attributes.
+/// Updates an `existing` subscription that a client has subscribed again, with this `endpoint` and
+/// these `requested` attributes.
 ///
-/// This replaces a password that cannot be decrypted, points the links in messages to the address at which the client
-/// has reached the API, and restarts the time limit of a pending confirmation. A queue subscription needs none of that.
+/// This replaces a password that cannot be decrypted, points the links in messages to the address
+/// at which the client has reached the API, and restarts the time limit of a pending confirmation.
+/// A queue subscription needs none of that.
 async fn refresh(
     cx: &Context<'_>,
     topic: &Topic,
@@ -135,10 +138,12 @@ async fn refresh(
     cx.apply(commands).await
 }
 
-/// Finds the subscription of `topic` that delivers to `queue`, or to the URL `endpoint` if `queue` is `None`.
+/// Finds the subscription of `topic` that delivers to `queue`, or to the URL `endpoint` if `queue`
+/// is `None`.
 ///
-/// A lost password matches any password, since a second subscription would duplicate every message. But if an operator
-/// has replaced the lost password, a different one is rejected, so that it does not overwrite a working header.
+/// A lost password matches any password, since a second subscription would duplicate every message.
+/// But if an operator has replaced the lost password, a different one is rejected, so that it does
+/// not overwrite a working header.
 async fn find_existing(
     cx: &Context<'_>,
     topic: &Topic,
@@ -157,7 +162,8 @@ async fn find_existing(
         return Ok(all.find(|other| other.queue().is_ok_and(|name| name.as_ref() == queue)));
     }
 
-    // The subscriptions of this URL with a lost password, and the webhook of one whose lost password was replaced.
+    // The subscriptions of this URL with a lost password, and the webhook of one whose lost
+    // password was replaced.
     let mut lost = Vec::new();
     let mut replaced = None;
     for other in all {
@@ -192,8 +198,8 @@ async fn find_existing(
     Ok(lost.pop())
 }
 
-/// Whether the attributes that are in effect for a subscription, including native changes, already have the `requested`
-/// values.
+/// Whether the attributes that are in effect for a subscription, including native changes, already
+/// have the `requested` values.
 async fn has_attributes(
     cx: &Context<'_>,
     topic: &Topic,
@@ -207,8 +213,8 @@ async fn has_attributes(
     attributes.is_unchanged_by(requested)
 }
 
-/// Whether a subscription was created with `url`, including its password. As in AWS, the same URL with another password
-/// is another endpoint.
+/// Whether a subscription was created with `url`, including its password. As in AWS, the same URL
+/// with another password is another endpoint.
 fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
     let SubscriberEndpoint { address: endpoint, credentials, .. } = &subscription.endpoint;
     if credentials.is_none() {
@@ -225,8 +231,8 @@ fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
     shard.credentials_equal(&webhook, &without_credentials(url), &sealed, &Secret::new(value))
 }
 
-/// Returns the encrypted `Authorization` header that the webhook of a subscription can use. `None` if its URL has no
-/// password, or if that is lost and the webhook has no replacement.
+/// Returns the encrypted `Authorization` header that the webhook of a subscription can use. `None`
+/// if its URL has no password, or if that is lost and the webhook has no replacement.
 fn readable_credentials(cx: &Context<'_>, subscription: &Subscription) -> Option<SecretHeader> {
     let stored = subscription.endpoint.credentials.as_ref()?;
     let webhook = subscription.subscriber().webhook();
@@ -234,7 +240,8 @@ fn readable_credentials(cx: &Context<'_>, subscription: &Subscription) -> Option
     cx.topology.readable_credentials(&webhook, &url, stored)
 }
 
-/// Whether a subscription has `url` apart from the password, and the password that it has stored is lost.
+/// Whether a subscription has `url` apart from the password, and the password that it has stored is
+/// lost.
 fn has_lost_password(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
     subscription.endpoint.address == masked(url)
         && readable_credentials(cx, subscription) != subscription.endpoint.credentials
@@ -249,8 +256,8 @@ fn lost_password(subscription: &Subscription) -> Error {
     Error::new(Kind::BadParameter, text)
 }
 
-/// If the URL of a subscription has a password, stores it as an encrypted `Authorization` header, and masks it in the
-/// URL.
+/// If the URL of a subscription has a password, stores it as an encrypted `Authorization` header,
+/// and masks it in the URL.
 fn seal_password(cx: &Context<'_>, subscription: &mut Subscription) -> Result<(), Error> {
     let url = subscription.endpoint.address.clone();
     let shown = masked(&url);
@@ -269,8 +276,8 @@ fn seal_password(cx: &Context<'_>, subscription: &mut Subscription) -> Result<()
     Ok(())
 }
 
-/// Checks that `endpoint` fits `protocol` and may subscribe to `topic`. Returns the queue that it names, or `None` for
-/// a URL.
+/// Checks that `endpoint` fits `protocol` and may subscribe to `topic`. Returns the queue that it
+/// names, or `None` for a URL.
 fn check_endpoint(
     topic: &Topic,
     protocol: SubscriberProtocol,
@@ -298,11 +305,11 @@ fn check_endpoint(
     Ok(None)
 }
 
-/// Creates a subscription of `endpoint`, which names `queue` if that is set. A queue subscription is confirmed at once,
-/// and an HTTP subscription is pending.
+/// Creates a subscription of `endpoint`, which names `queue` if that is set. A queue subscription
+/// is confirmed at once, and an HTTP subscription is pending.
 ///
-/// If `allow_private` is `None`, a private address is allowed only when an administrator subscribes a loopback URL
-/// through the loopback interface.
+/// If `allow_private` is `None`, a private address is allowed only when an administrator subscribes
+/// a loopback URL through the loopback interface.
 async fn create(
     cx: &Context<'_>,
     topic: &Topic,
@@ -316,7 +323,8 @@ async fn create(
     let source = topic.arn.topic();
     attributes.check_endpoint(queue.as_ref())?;
     caller.authorize("binding.declare", &permission(&source, queue.is_some()))?;
-    // Generating the signing key takes a second, which should not pass while a receiver holds leases.
+    // Generating the signing key takes a second, which should not pass while a receiver holds
+    // leases.
     cx.client.renderer.certificate().await?;
 
     let mut subscription = Subscription {
@@ -360,14 +368,14 @@ fn ends(subscription: &Subscription) -> Result<Box<BindingEnds>, Error> {
     Ok(Box::new(BindingEnds { declared: declared_topics(subscription)?, ..BindingEnds::default() }))
 }
 
-/// Returns the permission on `topic` that is required to create or change a subscription of a queue (`is_queue`) or of
-/// a URL.
+/// Returns the permission on `topic` that is required to create or change a subscription of a queue
+/// (`is_queue`) or of a URL.
 fn permission(topic: &TopicName, is_queue: bool) -> Permission<'_> {
     if is_queue { Permission::Bind(topic) } else { Permission::Topic(Right::Deploy, topic) }
 }
 
-/// Returns the commands that apply a topic's delivery policy to the webhooks of all its HTTP subscriptions. Fails
-/// unless the client may change all of them.
+/// Returns the commands that apply a topic's delivery policy to the webhooks of all its HTTP
+/// subscriptions. Fails unless the client may change all of them.
 pub(super) async fn deploy_webhooks(
     cx: &Context<'_>,
     topic: &Topic,
@@ -396,8 +404,8 @@ pub(super) async fn deploy_webhooks(
     Ok(commands)
 }
 
-/// Returns the command that creates or updates the webhook of an HTTP subscription, or `None` for a queue subscription.
-/// Fails if the password is lost.
+/// Returns the command that creates or updates the webhook of an HTTP subscription, or `None` for a
+/// queue subscription. Fails if the password is lost.
 async fn deploy_webhook(
     cx: &Context<'_>,
     topic: &Topic,
@@ -421,7 +429,8 @@ pub(crate) async fn unsubscribe(cx: &Context<'_>, mut form: Form) -> Result<(), 
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
     let is_found = cx.find_subscription(&arn).await?.is_some();
-    // Without a visible binding, the subscription is missing or hidden. If it is hidden, `unbind` denies the request.
+    // Without a visible binding, the subscription is missing or hidden. If it is hidden, `unbind`
+    // denies the request.
     if is_found || cx.topology.binding(&arn.binding()).await?.is_none() {
         cx.topology.unbind(arn.binding()).await?;
     }
@@ -472,8 +481,8 @@ pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, 
     Ok(Xml::default().map("Attributes", &attributes))
 }
 
-/// Returns the settings of a subscription's webhook. `None` for a queue subscription, or if the client may not describe
-/// the webhook.
+/// Returns the settings of a subscription's webhook. `None` for a queue subscription, or if the
+/// client may not describe the webhook.
 async fn webhook_settings(
     cx: &Context<'_>,
     subscription: &Subscription,
@@ -485,8 +494,8 @@ async fn webhook_settings(
     Ok(cx.topology.deployment_settings(&name).await?)
 }
 
-/// Updates the `RedrivePolicy` of `subscription` to name the queue that actually gets the dead letters of its
-/// `webhook`, if a native change has redirected them.
+/// Updates the `RedrivePolicy` of `subscription` to name the queue that actually gets the dead
+/// letters of its `webhook`, if a native change has redirected them.
 async fn resolve_redrive_policy(
     cx: &Context<'_>,
     subscription: &mut Subscription,
@@ -518,8 +527,8 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
         .caller
         .authorize("binding.declare", &permission(&topic.arn.topic(), subscription.is_queue()))?;
 
-    // Only a new redrive policy is resolved. The queue of the stored one may now read another topic than the one
-    // that was authorized.
+    // Only a new redrive policy is resolved. The queue of the stored one may now read another topic
+    // than the one that was authorized.
     if changes.contains_key(REDRIVE) {
         subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
     }

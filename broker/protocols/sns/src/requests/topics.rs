@@ -13,7 +13,8 @@ use crate::topic::{DELIVERY_POLICY, NAME_PREFIX, POLICY, Topic};
 use crate::xml::Xml;
 use crate::{Error, Kind, access_policy};
 
-/// Handles `CreateTopic`. Succeeds without changes if the topic exists with the requested attributes and tags.
+/// Handles `CreateTopic`. Succeeds without changes if the topic exists with the requested
+/// attributes and tags.
 pub(crate) async fn create(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = TopicArn::new(&cx.client.region, &form.require("Name")?)?;
     let mut attributes = form.attributes()?;
@@ -65,7 +66,8 @@ fn configure(
     Ok(topic)
 }
 
-/// Handles `DeleteTopic`, which also deletes the topic's subscriptions. Succeeds if the topic does not exist.
+/// Handles `DeleteTopic`, which also deletes the topic's subscriptions. Succeeds if the topic does
+/// not exist.
 pub(crate) async fn delete(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     form.finish()?;
@@ -106,7 +108,8 @@ pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, 
     Ok(Xml::default().map("Attributes", &attributes))
 }
 
-/// Handles `SetTopicAttributes`. A new `DeliveryPolicy` also updates the webhooks of the topic's HTTP subscriptions.
+/// Handles `SetTopicAttributes`. A new `DeliveryPolicy` also updates the webhooks of the topic's
+/// HTTP subscriptions.
 pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     let name = form.require("AttributeName")?;
@@ -176,8 +179,8 @@ pub(crate) async fn remove_tags(cx: &Context<'_>, mut form: Form) -> Result<Xml,
     Ok(Xml::default())
 }
 
-/// Returns the topic that a tag operation names in `ResourceArn`, which must be the only remaining parameter of `form`.
-/// A denial names the right `needed`.
+/// Returns the topic that a tag operation names in `ResourceArn`, which must be the only remaining
+/// parameter of `form`. A denial names the right `needed`.
 async fn resource_topic(cx: &Context<'_>, mut form: Form, needed: Right) -> Result<Topic, Error> {
     let arn = cx.topic_arn(&mut form, "ResourceArn")?;
     form.finish()?;
@@ -197,8 +200,8 @@ async fn change(
     cx.apply(vec![store(&topic)]).await
 }
 
-/// Returns the command that replaces all stored attributes and tags of a topic. It loses no concurrent change, because
-/// the lookup of the topic is a precondition of the request's commit.
+/// Returns the command that replaces all stored attributes and tags of a topic. It loses no
+/// concurrent change, because the lookup of the topic is a precondition of the request's commit.
 fn store(topic: &Topic) -> Command {
     let gateway = Some(topic.to_stored());
     ops::TopicAlter { gateway, mode: Mode::Force, ..ops::TopicAlter::new(topic.arn.topic()) }.into()

@@ -1,13 +1,15 @@
-//! Renders records as the
-//! [messages of Amazon SNS](https://docs.aws.amazon.com/sns/latest/dg/sns-message-and-json-formats.html), for
+//! Renders records as the [messages of Amazon
+//! SNS](https://docs.aws.amazon.com/sns/latest/dg/sns-message-and-json-formats.html), for
 //! subscribed queues and HTTP endpoints.
 //!
-//! The log stores only the plain text of a message. Unless a subscriber has requested raw delivery, it gets an
-//! *envelope*: a signed JSON object with the text and its metadata, which is built at each delivery.
+//! The log stores only the plain text of a message. Unless a subscriber has requested raw delivery,
+//! it gets an *envelope*: a signed JSON object with the text and its metadata, which is built at
+//! each delivery.
 //!
-//! A signature asserts that a message was published to a certain topic. So the subscriber that a message is rendered
-//! for must come from a source that clients cannot forge: the record's *subscriber header*, which only the binding of
-//! a subscription can set, or the settings of the subscription's webhook.
+//! A signature asserts that a message was published to a certain topic. So the subscriber that a
+//! message is rendered for must come from a source that clients cannot forge: the record's
+//! *subscriber header*, which only the binding of a subscription can set, or the settings of the
+//! subscription's webhook.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -24,8 +26,8 @@ use sha2::{Digest as _, Sha256};
 use super::signer::{KeyError, SignatureHash, Signer, SigningCertificate};
 use super::sns_header;
 
-/// The number of signatures that a broker caches, at about 450 bytes each. A subscriber that lags further behind the
-/// others has its messages signed again.
+/// The number of signatures that a broker caches, at about 450 bytes each. A subscriber that lags
+/// further behind the others has its messages signed again.
 const CACHED_SIGNATURES_MAX: usize = 32_768;
 
 /// Renders and signs SNS messages. Clones share the signing key and the cache of signatures.
@@ -41,7 +43,8 @@ struct Signing {
     secrets_key: Arc<SecretsKey>,
     /// The RSA key, or the reason that it could not be derived. Empty until its first use.
     signer: OnceLock<Result<Signer, KeyError>>,
-    /// Recent signatures. All subscribers of a message share one, because the signed text does not name them.
+    /// Recent signatures. All subscribers of a message share one, because the signed text does not
+    /// name them.
     cache: Cache<SignedText, String>,
 }
 
@@ -59,7 +62,8 @@ struct SignedText {
 enum Origin {
     /// The text is as it was published, so its envelope is signed.
     Published,
-    /// The text was replaced in a dead letter, possibly by a user without rights on the topic. Its envelope is not signed.
+    /// The text was replaced in a dead letter, possibly by a user without rights on the topic. Its
+    /// envelope is not signed.
     Edited,
 }
 
@@ -123,7 +127,8 @@ struct Attribute {
 }
 
 impl NotificationRenderer {
-    /// Creates a renderer whose signing key is derived from `secrets_key`. With `None`, messages are not signed.
+    /// Creates a renderer whose signing key is derived from `secrets_key`. With `None`, messages
+    /// are not signed.
     #[must_use]
     pub fn new(secrets_key: Option<Arc<SecretsKey>>) -> Self {
         let signing = secrets_key.map(|secrets_key| {
@@ -133,8 +138,8 @@ impl NotificationRenderer {
         Self { signing }
     }
 
-    /// Returns the certificate that verifies signatures, or `None` if the broker has no secrets key. The first use of
-    /// the signing key generates it, which takes about a second.
+    /// Returns the certificate that verifies signatures, or `None` if the broker has no secrets
+    /// key. The first use of the signing key generates it, which takes about a second.
     ///
     /// # Errors
     /// Internal, if the key cannot be generated.
@@ -143,10 +148,12 @@ impl NotificationRenderer {
         signing.with_signer(|signer| Ok(signer.certificate.clone())).await.map(Some)
     }
 
-    /// Renders `record` for `subscriber`. The caller must ensure that the record comes from the subscriber's topic.
+    /// Renders `record` for `subscriber`. The caller must ensure that the record comes from the
+    /// subscriber's topic.
     ///
-    /// `api_url` is the URL of the SNS API, without a final slash. `identity` distinguishes the record from all others,
-    /// and determines the message ID of a record that was not published through SNS.
+    /// `api_url` is the URL of the SNS API, without a final slash. `identity` distinguishes the
+    /// record from all others, and determines the message ID of a record that was not published
+    /// through SNS.
     ///
     /// # Errors
     /// Internal, if the message cannot be signed.
@@ -160,8 +167,8 @@ impl NotificationRenderer {
         self.render_from(Origin::Published, subscriber, record, api_url, identity).await
     }
 
-    /// Renders `record` like [`render`](Self::render), for the subscriber in its subscriber header. Returns `None` if
-    /// it has no valid one. An edited dead letter gets no signature.
+    /// Renders `record` like [`render`](Self::render), for the subscriber in its subscriber header.
+    /// Returns `None` if it has no valid one. An edited dead letter gets no signature.
     pub(crate) async fn render_copy(
         &self,
         record: &Record,
@@ -214,7 +221,8 @@ impl NotificationRenderer {
 }
 
 impl Signing {
-    /// Signs `text`. Concurrent calls for the same text wait for the first one, and share its signature.
+    /// Signs `text`. Concurrent calls for the same text wait for the first one, and share its
+    /// signature.
     async fn sign(
         self: &Arc<Self>,
         text: String,
@@ -234,8 +242,8 @@ impl Signing {
         Ok(Signature { version: hash.signature_version(), base64, certificate_url })
     }
 
-    /// Calls `work` with the RSA key on a blocking thread, since a signature takes milliseconds. Derives the key first
-    /// if this is its first use.
+    /// Calls `work` with the RSA key on a blocking thread, since a signature takes milliseconds.
+    /// Derives the key first if this is its first use.
     async fn with_signer<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Signer) -> Result<T, KeyError> + Send + 'static,
@@ -310,7 +318,8 @@ impl Envelope {
         }
     }
 
-    /// Returns the text that AWS signs: for each signed field that is present, a line with its name and one with its value.
+    /// Returns the text that AWS signs: for each signed field that is present, a line with its name
+    /// and one with its value.
     fn signed_text(&self) -> String {
         let fields = [
             ("Message", Some(self.message.as_str())),
@@ -334,7 +343,8 @@ fn header_text(record: &Record, header: &str) -> Option<String> {
     record.control(header).map(|value| String::from_utf8_lossy(value).into_owned())
 }
 
-/// Returns the UUID that `Publish` gave a message. For any other record, derives one from its `identity`.
+/// Returns the UUID that `Publish` gave a message. For any other record, derives one from its
+/// `identity`.
 fn message_id(record: &Record, identity: &str) -> String {
     let is_uuid = |id: &String| {
         id.len() == 36 && id.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
@@ -343,7 +353,8 @@ fn message_id(record: &Record, identity: &str) -> String {
     published.unwrap_or_else(|| as_uuid(&Sha256::digest(identity)))
 }
 
-/// Returns the text that the publisher has provided for the subscriber's protocol, or else the record's value.
+/// Returns the text that the publisher has provided for the subscriber's protocol, or else the
+/// record's value.
 fn message_text(subscriber: &FanOutSubscriber, record: &Record) -> Bytes {
     let own = record.control(&subscriber.protocol.message_header());
     own.or(record.value.as_ref()).cloned().unwrap_or_default()

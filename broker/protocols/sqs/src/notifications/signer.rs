@@ -1,11 +1,11 @@
 //! The RSA key that signs SNS messages.
 //!
-//! It is derived from the secrets key, so all brokers of a cluster have the same one after every restart, and
-//! the log has no copy. Another release may derive another key. Receivers then fetch its certificate, because
-//! the file name changes with it.
+//! It is derived from the secrets key, so all brokers of a cluster have the same one after every
+//! restart, and the log has no copy. Another release may derive another key. Receivers then fetch
+//! its certificate, because the file name changes with it.
 //!
-//! Two libraries hold the key. `ring` signs five times as fast as `rsa`, but can neither derive a key nor sign with
-//! SHA-1, which SNS's default signature version 1 uses.
+//! Two libraries hold the key. `ring` signs five times as fast as `rsa`, but can neither derive a
+//! key nor sign with SHA-1, which SNS's default signature version 1 uses.
 
 use std::convert::Infallible;
 
@@ -70,7 +70,8 @@ pub(super) struct Signer {
 }
 
 impl Signer {
-    /// Derives the RSA key and its certificate from the broker's secrets key. Blocks for about a second.
+    /// Derives the RSA key and its certificate from the broker's secrets key. Blocks for about a
+    /// second.
     pub(super) fn derive(secrets: &SecretsKey) -> Result<Self, KeyError> {
         let mut stream = KeyStream { secrets, blocks: 0 };
         let key = PrivateKey::new(&mut stream, KEY_BITS).map_err(KeyError::Rsa)?;

@@ -1,8 +1,9 @@
 //! Message move tasks, which send dead letters back to their source queues or to another queue.
 //!
 //! A task leases messages from the dead-letter queue like any client, redrives each one (which is
-//! idempotent), and deletes it. Messages that it cannot move stay in the queue, and make it fail once it
-//! has moved the others. Tasks are held in memory, so a client must start them again after a broker restart.
+//! idempotent), and deletes it. Messages that it cannot move stay in the queue, and make it fail
+//! once it has moved the others. Tasks are held in memory, so a client must start them again after
+//! a broker restart.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -155,7 +156,8 @@ pub(crate) async fn start(
     let seed = format!("{}/{}", queue.name, started.0);
     let id = as_uuid(ring::digest::digest(&ring::digest::SHA256, seed.as_bytes()).as_ref());
     let task = Arc::new(Task {
-        // The handle ends with the queue's name, like an ARN, so that any broker of a cluster finds the task's owner.
+        // The handle ends with the queue's name, like an ARN, so that any broker of a cluster finds
+        // the task's owner.
         handle: format!("{id}:{}", queue.name),
         source: queue.name.clone(),
         topics: handle.settings.on.clone(),
@@ -178,8 +180,8 @@ pub(crate) async fn start(
     Ok(Started { task_handle })
 }
 
-/// Checks that `queue` is the dead-letter queue of at least one queue, and that the client may send to all of those.
-/// `arn` names `queue` in the error.
+/// Checks that `queue` is the dead-letter queue of at least one queue, and that the client may send
+/// to all of those. `arn` names `queue` in the error.
 fn authorize_redrive(client: &Client, queue: &Queue, arn: &str) -> Result<(), Error> {
     let topic = queue.topic()?;
     let mut has_source = false;
@@ -196,7 +198,8 @@ fn authorize_redrive(client: &Client, queue: &Queue, arn: &str) -> Result<(), Er
     Ok(())
 }
 
-/// Handles `ListMessageMoveTasks`, which returns the most recent tasks of a source queue, newest first.
+/// Handles `ListMessageMoveTasks`, which returns the most recent tasks of a source queue, newest
+/// first.
 pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<Tasks, Error> {
     let (handle, _) = source(client, &request.source_arn)?;
     let max = request.max_results.unwrap_or(1).clamp(1, LISTED_MAX);
@@ -381,8 +384,8 @@ impl Task {
 /// The reasons why messages of one receive were not moved, by offset.
 type Failures = BTreeMap<Offset, String>;
 
-/// The messages that a task could not move, by their position. They stay leased until the task ends, so that it
-/// receives each only once. The queue's limit on leases bounds their number.
+/// The messages that a task could not move, by their position. They stay leased until the task
+/// ends, so that it receives each only once. The queue's limit on leases bounds their number.
 #[derive(Default)]
 struct Unmoved(BTreeMap<(LaneId, Offset), UnmovedMessage>);
 
@@ -444,7 +447,8 @@ fn failure_reason<'a>(reasons: impl Iterator<Item = &'a str>, is_fifo: bool) -> 
     )
 }
 
-/// Applies `disposition` to all `leases`. A lost lease is not an error, since its message is gone or is received again.
+/// Applies `disposition` to all `leases`. A lost lease is not an error, since its message is gone
+/// or is received again.
 async fn settle(
     source: &Handle,
     leases: &[LeaseId],
@@ -503,7 +507,8 @@ struct Target {
 /// number to `moved`.
 async fn send(target: &Target, polled: &mut Polled, moved: &AtomicU64) -> Result<(), Error> {
     let Target { client, writer, is_fifo } = target;
-    // The target gets SNS messages in their rendered form, because a client cannot produce their subscriber header.
+    // The target gets SNS messages in their rendered form, because a client cannot produce their
+    // subscriber header.
     render(client, *is_fifo, polled).await?;
 
     let original = |record| {

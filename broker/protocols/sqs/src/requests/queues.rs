@@ -1,6 +1,7 @@
 //! Creates, lists, updates, purges and deletes queues.
 //!
-//! A queue is a deployment without a module on a topic of the same name. Queues from `logmill queue create` are served too.
+//! A queue is a deployment without a module on a topic of the same name. Queues from
+//! `logmill queue create` are served too.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -71,7 +71,8 @@ pub(crate) async fn receive(
     let (mut handle, queue) = client.queue(&request.queue_url, Right::Consume)?;
     let Limits { messages_max, wait_ms, visibility_ms } = request.limits(&queue)?;
 
-    // SQS ignores the attempt ID for standard queues. Without a visibility timeout, there are no leases to return again.
+    // SQS ignores the attempt ID for standard queues. Without a visibility timeout, there are no
+    // leases to return again.
     let mut attempt_key = None;
     if let Some(id) = request.receive_request_attempt_id
         && queue.is_fifo()
@@ -137,7 +138,8 @@ pub(crate) async fn receive(
     Ok(response)
 }
 
-/// Returns the `value` of the parameter `name` if it lies in `min..=max` and is not negative, and an error otherwise.
+/// Returns the `value` of the parameter `name` if it lies in `min..=max` and is not negative, and
+/// an error otherwise.
 pub(super) fn check_range(name: &str, value: i64, min: i64, max: i64) -> Result<u64, Error> {
     match u64::try_from(value) {
         Ok(number) if (min..=max).contains(&value) => Ok(number),

@@ -111,7 +111,8 @@ async fn all(
 }
 
 impl Verb {
-    /// Validates a request, and returns the lease that its receipt handle names and what to do with that lease.
+    /// Validates a request, and returns the lease that its receipt handle names and what to do with
+    /// that lease.
     fn settlement(
         self,
         handle: &Handle,
