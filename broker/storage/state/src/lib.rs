@@ -1,8 +1,21 @@
-//! The durable state of one shard: the sequencer that orders commits, the views that fold internal
-//! topics, their recovery, and the delivery core that decides the outcome of records.
+//! The durable state of one shard. A shard is one log with one owner; a standalone broker has a
+//! single shard.
 //!
-//! Start with [`database::Database`], which the features of the engine share. **This crate runs no
-//! module, and knows no network and no clock but [`clock`].**
+//! Every change of durable state is a [`Commit`]: batches of records that are appended atomically.
+//! Definitions, cursors and all other metadata are records of *internal topics* in the same log, so
+//! no second store has to be kept consistent with it.
+//!
+//! - [`database`] assembles the parts below for the engine. Start there.
+//! - [`commit`] has the *sequencer*, which validates commits and gives them a total order.
+//! - [`internal`] defines the records of the internal topics.
+//! - [`views`] folds those records into in-memory indexes, and [`recovery`] rebuilds them at
+//!   startup.
+//! - [`delivery`] decides which record a consumer gets next, and whether a failed one is retried.
+//! - [`store`] keeps the state of modules, and [`keys`] the idempotency keys.
+//! - [`maintenance`] has the background tasks, such as retention.
+//!
+//! **This crate runs no module, opens no network connection, and reads the time only from
+//! [`clock`].**
 
 #![forbid(unsafe_code)]
 
@@ -29,7 +42,6 @@ pub mod seed;
 pub mod split;
 pub mod store;
 pub mod testing;
-
 pub mod views;
 
 pub use change::{

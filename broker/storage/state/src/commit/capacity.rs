@@ -1,41 +1,40 @@
-//! Topics that reject records when their partitions are full.
+//! Enforces the size limits of topics that reject records when a partition is full, and the limits
+//! of *forwarding queues*, which buffer the records for partitions of other shards.
 //!
-//! The log reports the size of a partition, but only of its durable part. Batches that are
-//! sequenced but not durable yet are counted here, so that a partition exceeds its limit by at most
-//! one batch, however many are in flight. Most topics have no such limit, and cost one map lookup.
+//! The log reports only the durable size of a partition. The batches *in flight*, which are
+//! sequenced but not durable yet, are counted here, so that a partition exceeds its limit by at
+//! most one batch, however many are in flight. Most topics have no such limit, and cost one map
+//! lookup.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_catalog::Catalog;
 use logmill_log::{Log, NewEntry};
-use logmill_model::PartitionId;
-use parking_lot::{Mutex, MutexGuard};
+use logmill_model::{CommitClass, PartitionId};
+use parking_lot::Mutex;
 
+use crate::limits::{FORWARDING_BYTES_MAX, FORWARDING_RECORDS_MAX};
 use crate::{Commit, Rejection};
 
+/// Measures partitions, including their batches in flight, and compares them with their size
+/// limits.
 pub(super) struct Capacity {
     log: Arc<dyn Log>,
     in_flight: Arc<InFlightBytes>,
 }
 
-/// Bytes of batches that are sequenced but not durable yet, by partition.
-#[derive(Default)]
-struct InFlightBytes(Mutex<HashMap<PartitionId, u64>>);
+/// The bytes of the batches in flight, for each partition that has a size limit.
+type InFlightBytes = Mutex<HashMap<PartitionId, u64>>;
 
-impl InFlightBytes {
-    fn lock(&self) -> MutexGuard<'_, HashMap<PartitionId, u64>> {
-        self.0.lock()
-    }
-}
-
-/// The bytes that an entry adds to partitions with a limit; subtracted when it is dropped.
-pub(super) struct Load {
+/// A guard that counts the batches of one log entry as in flight until it is dropped.
+pub(super) struct InFlightGuard {
     in_flight: Arc<InFlightBytes>,
+    /// The partition and size in bytes of each batch whose partition has a size limit.
     batches: Vec<(PartitionId, u64)>,
 }
 
-impl Drop for Load {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         if self.batches.is_empty() {
             return;
@@ -57,15 +56,15 @@ impl Capacity {
         Self { log, in_flight: Arc::default() }
     }
 
-    /// Rejects a commit that appends to a full partition.
+    /// Rejects a commit that appends to a full partition, or that produces to a full forwarding
+    /// queue.
     pub(super) fn check(&self, catalog: &Catalog, commit: &Commit) -> Result<(), Rejection> {
         for append in &commit.appends {
             let partition = append.partition;
             if let Some(shard) = catalog.forwarded_to(partition) {
-                // Forwarded records have another class. If they waited too, two shards could deadlock.
-                if commit.class == logmill_model::CommitClass::Produce
-                    && is_backlogged(&*self.log, partition)
-                {
+                // The commits of records that another shard has forwarded have another class. If
+                // they had to wait too, two shards could deadlock.
+                if commit.class == CommitClass::Produce && is_backlogged(&*self.log, partition) {
                     return Err(Rejection::Backlog(shard));
                 }
                 continue;
@@ -75,7 +74,8 @@ impl Capacity {
         Ok(())
     }
 
-    /// The bytes by which a partition is below its limit; `u64::MAX` if it has none. Fails if it is full.
+    /// Returns how many bytes a partition is below its size limit; `u64::MAX` if it has no limit.
+    /// Fails if the partition is full.
     pub(super) fn room(&self, catalog: &Catalog, partition: PartitionId) -> Result<u64, Rejection> {
         let Some(max) = catalog.full_at_bytes(partition.topic) else { return Ok(u64::MAX) };
         let bytes = self.bytes(partition);
@@ -85,16 +85,17 @@ impl Capacity {
         Ok(max - bytes)
     }
 
-    /// The size of a partition or forwarding queue. If its topic has a limit, that includes the batches in flight.
+    /// Returns the size of a partition or forwarding queue, in bytes. If its topic has a size
+    /// limit, the size includes the batches in flight.
     pub(super) fn bytes(&self, partition: PartitionId) -> u64 {
-        // In this order, a batch that becomes durable in between counts twice, instead of not
-        // at all.
+        // The bytes in flight are read first, so that a batch which becomes durable in between
+        // counts twice, instead of not at all.
         let pending = self.in_flight.lock().get(&partition).copied().unwrap_or(0);
         self.log.partition_bytes(partition).saturating_add(pending)
     }
 
-    /// Counts an entry until the returned value is dropped.
-    pub(super) fn load(&self, catalog: &Catalog, entry: &NewEntry) -> Load {
+    /// Counts the batches of an entry as in flight, until the returned guard is dropped.
+    pub(super) fn track(&self, catalog: &Catalog, entry: &NewEntry) -> InFlightGuard {
         let limited = |id: PartitionId| catalog.full_at_bytes(id.topic).is_some();
         let batches: Vec<_> = entry
             .appends
@@ -108,15 +109,16 @@ impl Capacity {
                 *in_flight.entry(*partition).or_default() += bytes;
             }
         }
-        Load { in_flight: Arc::clone(&self.in_flight), batches }
+        InFlightGuard { in_flight: Arc::clone(&self.in_flight), batches }
     }
 }
 
-/// Whether a forwarding queue is at its limit of records or bytes. Commits in flight do not count.
+/// Whether a forwarding queue has reached its limit of records or bytes, so that producers must
+/// wait. Commits in flight do not count.
 pub fn is_backlogged(log: &dyn Log, queue: PartitionId) -> bool {
     let offsets = log.ends(queue);
-    offsets.start.distance_to(offsets.end) >= crate::limits::FORWARDING_RECORDS_MAX
-        || log.partition_bytes(queue) >= crate::limits::FORWARDING_BYTES_MAX
+    offsets.start.distance_to(offsets.end) >= FORWARDING_RECORDS_MAX
+        || log.partition_bytes(queue) >= FORWARDING_BYTES_MAX
 }
 
 #[cfg(test)]

@@ -1,13 +1,18 @@
 //! Writes the copies that do not fit their commit.
 //!
-//! That commit is validated as a whole, drops the duplicates among the copies, and gives the others their offsets.
-//! But its entry has only a [plan](CopyPlan): the originals, once, and their destinations. A task then writes the
-//! copies in further entries, between those of other writers, and the proposer gets its outcome after the last.
+//! Bindings copy a produced record to other topics in the same commit. With many bindings, the
+//! copies can exceed the size limit of a log entry, so they are *deferred*. The commit is still
+//! validated as a whole: the sequencer drops the duplicates among the copies, and gives the others
+//! their offsets. But its entry has only a [plan](CopyPlan), in the internal topic `_copies`: each
+//! original record once, and the destinations. A task then writes the copies in further entries,
+//! between those of other writers, and the proposer gets its outcome after the last.
 //!
-//! **Each copy is written once and in order.** Until a partition has its copies, it is *reserved*, and other
-//! commits for it wait. So a plan stores no progress: after a restart, the ends of the partitions show it.
+//! **Each copy is written once and in order.** Until a partition has its copies, it is *reserved*,
+//! and other commits for it wait. So a plan stores no progress: after a restart, the end offsets of
+//! the partitions show it.
 //!
-//! **No commit waits forever.** A new plan reserves no partition that an earlier commit is waiting for.
+//! **No commit waits forever.** A new plan reserves no partition that an earlier commit is waiting
+//! for.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -21,7 +26,7 @@ use tokio::sync::{Semaphore, watch};
 use super::handle::{CommitHandle, OutcomeSender};
 use super::proposal::Proposal;
 use super::validator::{CommitValidator, Sequenced, Waiter};
-use super::{CommitOrder, CommitPermit, permits, reserve};
+use super::{CommitPermit, SequencerState, permits_for, reserve};
 use crate::internal::{
     CopyPlan, DeferredBatch, RecordPosition, SegmentsRecord, StartRecord, StoredKey,
     TransactionsRecord,
@@ -33,47 +38,58 @@ use crate::views::recovery::PartitionReader;
 use crate::views::table::InternalRecords;
 use crate::{Append, Error};
 
-/// How often the disk level is checked while it admits no copies.
-const SPACE_CHECK: Duration = Duration::from_millis(250);
+/// How often a plan checks the disk level while the disk is too full for its copies.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-impl CommitOrder {
-    /// Returns None if a commit may be sequenced now. Otherwise, gives it a place among the waiters, and returns a
-    /// channel that changes or closes when it should try again.
+impl SequencerState {
+    /// Decides whether a commit has to wait for deferred copies. Returns `None` if it may be
+    /// sequenced now, and otherwise a channel that changes or closes when the proposer should try
+    /// again.
+    ///
+    /// `own_waiter` is the commit's position in the line of waiting commits. The first call that
+    /// finds a reason to wait sets it, and the proposer must pass it again with each further try.
     pub(super) fn must_wait(
         &mut self,
         proposal: &Proposal,
-        place: &mut Option<Arc<Waiter>>,
+        own_waiter: &mut Option<Arc<Waiter>>,
     ) -> Option<watch::Receiver<()>> {
         let reserved = &mut self.validator.reserved;
         reserved.waiters.retain(|waiter| waiter.strong_count() > 0);
         if reserved.partitions.is_empty() && reserved.waiters.is_empty() {
             return None;
         }
+
         let partitions = self.validator.partitions_of(proposal);
         let reserved = &mut self.validator.reserved;
-        let change = if partitions.is_disjoint(&reserved.partitions) {
-            proposal.commit.appends.iter().find(|append| append.deferred.is_some())?;
-            let is_own =
-                |waiter: &Arc<Waiter>| place.as_ref().is_some_and(|own| Arc::ptr_eq(own, waiter));
-            let mut earlier = reserved
-                .waiters
-                .iter()
-                .filter_map(Weak::upgrade)
-                .take_while(|waiter| !is_own(waiter));
-            earlier.find(|waiter| !waiter.partitions.is_disjoint(&partitions))?.gone.subscribe()
+        let has_plan = proposal.commit.appends.iter().any(|append| append.deferred.is_some());
+        let wakeup = if !partitions.is_disjoint(&reserved.partitions) {
+            self.reservations_changed.subscribe()
+        } else if has_plan {
+            // The plan would reserve its partitions, so earlier waiters for them go first.
+            let is_own = |waiter: &Arc<Waiter>| {
+                own_waiter.as_ref().is_some_and(|own| Arc::ptr_eq(own, waiter))
+            };
+            let waiters = reserved.waiters.iter().filter_map(Weak::upgrade);
+            let mut earlier = waiters.take_while(|waiter| !is_own(waiter));
+            let blocking = earlier.find(|waiter| !waiter.partitions.is_disjoint(&partitions))?;
+            blocking.gone.subscribe()
         } else {
-            self.released.subscribe()
+            return None;
         };
-        if place.is_none() {
-            let waiter =
-                place.insert(Arc::new(Waiter { partitions, gone: watch::Sender::new(()) }));
-            reserved.waiters.push(Arc::downgrade(waiter));
+
+        if own_waiter.is_none() {
+            let waiter = Arc::new(Waiter { partitions, gone: watch::Sender::new(()) });
+            reserved.waiters.push(Arc::downgrade(&waiter));
+            *own_waiter = Some(waiter);
         }
-        Some(change)
+        Some(wakeup)
     }
 }
 
-/// The plans in a log, each with the batches that it lacks. `end_of` returns the end of a partition that exists.
+/// Reads the plans in `_copies` during recovery, and keeps in each only the batches that are not
+/// written yet. If a part of `_copies` is damaged, logs an error and returns no plans.
+///
+/// `end_of` returns the end offset of a partition; `None` if the partition was deleted.
 pub(crate) async fn unfinished(
     log: &dyn Log,
     end_of: impl Fn(PartitionId) -> Option<Offset>,
@@ -89,6 +105,7 @@ pub(crate) async fn unfinished(
         tracing::error!(%lost, "the plans of deferred copies are damaged; some records may lack copies");
         return Ok(Vec::new());
     }
+
     let mut plans = CopyPlan::decode_all(&batches).map_err(|source| Error::UnreadableState {
         partition,
         offset,
@@ -102,15 +119,18 @@ pub(crate) async fn unfinished(
 }
 
 impl CommitValidator {
-    /// Reserves the offsets and the idempotency keys of a recovered plan again.
+    /// Restores the effects of a recovered plan: reserves its partitions and offsets again, and
+    /// adds the idempotency keys of its copies to their dedupe windows.
     pub(crate) fn resume(&mut self, plan: &CopyPlan, now: Timestamp) {
         self.reserved.plans.insert(plan.start);
         for batch in &plan.batches {
             let DeferredBatch { partition, base_offset, .. } = *batch;
             self.set_end(partition, batch.end_offset());
             self.reserved.partitions.insert(partition);
-            let topic = self.catalog().deduplicated(partition.topic);
-            if let Some((topic, window)) = topic.zip(self.window_of(partition)) {
+
+            if let Some(topic) = self.catalog().deduplicated(partition.topic)
+                && let Some(window) = self.window_of(partition)
+            {
                 let keys = plan.originals.keys(&batch.runs, topic.policy.dedupe_scope).keys;
                 window.insert(keys.into_iter().map(|(index, key)| {
                     let offset = RecordBatch::offset_at(base_offset, index);
@@ -124,50 +144,60 @@ impl CommitValidator {
         }
     }
 
-    /// The partitions of topics that a commit appends to. The end of a transaction does so with its markers.
+    /// Returns the partitions of user topics that a commit appends to. If the commit ends a
+    /// transaction, they include the partitions that get its transaction markers.
     fn partitions_of(&self, proposal: &Proposal) -> HashSet<PartitionId> {
-        let records = proposal.internal.iter().flat_map(|(_, records)| match records {
-            InternalRecords::Transactions(records) => &records[..],
-            _ => &[],
-        });
-        let ending = records.filter_map(|(_, record)| match record {
-            TransactionsRecord::Participant(id, Some(participant)) => {
-                participant.result.map(|_| *id)
+        let mut partitions = HashSet::new();
+        for (_, records) in &proposal.internal {
+            let InternalRecords::Transactions(records) = records else { continue };
+            for (_, record) in records {
+                if let TransactionsRecord::Participant(producer, Some(participant)) = record
+                    && participant.result.is_some()
+                {
+                    let ranges = self.participants.ranges(*producer);
+                    partitions.extend(ranges.map(|(partition, _)| partition));
+                }
             }
-            _ => None,
-        });
-        let marked =
-            ending.flat_map(|id| self.participants.ranges(id)).map(|(partition, _)| partition);
-        let appended = proposal.commit.appends.iter().map(|append| append.partition);
-        appended.chain(marked).filter(|partition| !partition.topic.is_internal()).collect()
+        }
+        partitions.extend(proposal.commit.appends.iter().map(|append| append.partition));
+        partitions.retain(|partition| !partition.topic.is_internal());
+        partitions
     }
 
-    /// Sequences the next batches of a plan; None if there is nothing to write. The last entry also removes the
-    /// finished plans from `_copies`.
+    /// Sequences the next batches of a plan as one entry, and releases each partition that then has
+    /// all its copies. Returns `None` if there is nothing to write. The last entry of a plan also
+    /// moves the start of `_copies` up to the oldest unfinished plan.
     fn sequence_copies(&mut self, step: Step, now: Timestamp) -> Option<Sequenced> {
         let mut appends = Vec::new();
         for (deferred, batch) in step.batches {
             let DeferredBatch {
                 partition, base_offset, hops, awaits_routing, ends_with_queue, ..
             } = deferred;
-            let end = self.end(partition).ok().copied();
-            if end.is_none_or(|end| end == deferred.end_offset()) {
+            let Ok(&end) = self.end(partition) else {
+                // The topic was deleted.
+                self.reserved.partitions.remove(&partition);
+                continue;
+            };
+            if end == deferred.end_offset() {
                 self.reserved.partitions.remove(&partition);
             }
-            let copied_from = Some(base_offset);
+
             let mut append = Append {
                 hops,
                 awaits_routing,
                 ends_with_queue,
-                copied_from,
+                copied_from: Some(base_offset),
                 ..Append::new(partition, batch)
             };
             if self.omits(&append) {
-                // A later queue of the same name must not get them, but their offsets are taken.
+                // The queue was deleted. A later queue of the same name must not get the copies,
+                // but their offsets are taken, so an empty batch fills them.
                 append.batch = RecordBatch::empty(append.batch.last_delta());
             }
-            appends.extend(end.map(|_| Append { ends_with_queue: None, ..append }));
+            append.ends_with_queue = None;
+            appends.push(append);
         }
+
         let mut internal = Vec::new();
         if let Some(plan) = step.finishes {
             self.reserved.plans.remove(&plan);
@@ -179,19 +209,25 @@ impl CommitValidator {
             internal.push((appends.len(), InternalRecords::Segments(vec![(0, record)])));
             appends.push(Append::new(PartitionId::SEGMENTS, batch));
         }
-        (!appends.is_empty()).then(|| self.sequence(appends, internal, now))
+
+        if appends.is_empty() {
+            return None;
+        }
+        Some(self.sequence(appends, internal, now))
     }
 }
 
-/// The copies of one entry.
+/// The part of a plan's copies that one log entry stores.
 struct Step {
+    /// The batches of copies, each with its description in the plan.
     batches: Vec<(DeferredBatch, RecordBatch)>,
-    /// The offset of the plan, if they are its last.
+    /// If these are the last copies of their plan, the offset of that plan in `_copies`.
     finishes: Option<Offset>,
 }
 
 impl Step {
-    /// Builds the next batches of a plan. Equal ones share their memory.
+    /// Removes as many batches from the front of a plan as one entry should have, and builds their
+    /// records. Batches with equal records share their memory.
     fn take(plan: &mut CopyPlan) -> Self {
         let mut batches = Vec::new();
         let mut built = HashMap::new();
@@ -214,16 +250,28 @@ impl Step {
     }
 }
 
-/// The task that writes the copies of a plan. It ends with the sequencer, and recovery continues the plan.
+/// The task that writes the copies of one plan. It stops if the sequencer closes, and recovery then
+/// continues the plan.
 pub(super) struct CopyWriter {
-    pub(super) order: Weak<Mutex<Option<CommitOrder>>>,
+    /// The sequencer's state. The reference is weak, so that the task does not keep the log open.
+    pub(super) state: Weak<Mutex<Option<SequencerState>>>,
+    /// The sequencer's budget for bytes in flight.
     pub(super) bytes: Arc<Semaphore>,
-    /// The outcome of the plan's commit, and the proposer that awaits it.
-    pub(super) reply: Option<(CommitHandle, OutcomeSender)>,
+    /// The proposer that awaits the plan. `None` for a recovered plan, and once it has its outcome.
+    pub(super) reply: Option<PendingReply>,
+}
+
+/// The outcome that the proposer of a commit with deferred copies has yet to get.
+pub(crate) struct PendingReply {
+    /// Resolves to the outcome of the entry that has the plan.
+    pub(super) plan_commit: CommitHandle,
+    /// Receives that outcome once the copies are written.
+    pub(super) proposer: OutcomeSender,
 }
 
 impl CopyWriter {
-    /// After a panic, the proposer's outcome is unknown.
+    /// Spawns the task, which calls `plan` on a blocking thread, writes the copies, and then
+    /// replies to the proposer. If the task panics, the proposer gets an unknown outcome.
     pub(super) fn spawn(mut self, plan: impl FnOnce() -> CopyPlan + Send + 'static) {
         logmill_log::spawn_logged("deferred copies", async move {
             if let Some(plan) = run_blocking(plan).await {
@@ -233,24 +281,28 @@ impl CopyWriter {
         });
     }
 
-    /// Returns None if the sequencer has closed.
+    /// Writes all copies of a plan, with a few entries in flight at a time, and waits until they
+    /// are durable. Returns `None` if the sequencer has closed.
     async fn write(&mut self, mut plan: CopyPlan) -> Option<()> {
         let mut in_flight = VecDeque::<CommitHandle>::new();
         loop {
             let take = move || (Step::take(&mut plan), plan);
             let (step, rest) = run_blocking(take).await?;
             plan = rest;
+
             self.wait_for_space().await?;
             let CommitPermit(permit) =
-                reserve(&self.bytes, permits(step.bytes(), PROPOSALS_BYTES_MAX)).await.ok()?;
+                reserve(&self.bytes, permits_for(step.bytes(), PROPOSALS_BYTES_MAX)).await.ok()?;
+
             let is_last = step.finishes.is_some();
             let (reply, handle) = CommitHandle::new();
-            self.with_order(|order| {
-                if let Some(sequenced) = order.validator.sequence_copies(step, order.clock.now()) {
-                    order.append_and_save_keys(sequenced, reply, permit);
+            self.with_state(|state| {
+                if let Some(sequenced) = state.validator.sequence_copies(step, state.clock.now()) {
+                    state.append_and_save_keys(sequenced, reply, permit);
                 }
-                order.released.send_replace(());
+                state.reservations_changed.send_replace(());
             })?;
+
             in_flight.push_back(handle);
             let ahead = if is_last { 0 } else { COPY_ENTRIES_AHEAD };
             while in_flight.len() > ahead {
@@ -263,24 +315,31 @@ impl CopyWriter {
         }
     }
 
-    /// On a full disk, nothing may wait for the plan: that could be the lane of a topic that is being deleted.
+    /// Waits until the disk has space for copies. Returns `None` if the sequencer has closed.
+    ///
+    /// On a full disk, no task may wait for the plan: it could be the lane of a topic that is being
+    /// deleted to free space. So the proposer gets its outcome early, and the waiting commits are
+    /// woken, to be rejected.
     async fn wait_for_space(&mut self) -> Option<()> {
-        while !self.with_order(|order| order.journal.disk_level().admits(CommitClass::Produce))? {
+        while !self.with_state(|state| state.journal.disk_level().admits(CommitClass::Produce))? {
             self.reply().await;
-            self.with_order(|order| order.released.send_replace(()))?;
-            tokio::time::sleep(SPACE_CHECK).await;
+            self.with_state(|state| state.reservations_changed.send_replace(()))?;
+            tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
         }
         Some(())
     }
 
+    /// Sends the outcome of the plan's commit to its proposer, unless that was already done.
     async fn reply(&mut self) {
-        if let Some((first, reply)) = self.reply.take() {
+        if let Some(PendingReply { plan_commit, proposer }) = self.reply.take() {
             // The proposer may have stopped waiting.
-            let _ = reply.send(first.await);
+            let _ = proposer.send(plan_commit.await);
         }
     }
 
-    fn with_order<T>(&self, work: impl FnOnce(&mut CommitOrder) -> T) -> Option<T> {
-        self.order.upgrade()?.lock().as_mut().map(work)
+    /// Runs `work` under the sequencer's lock. Returns `None` if the sequencer is closed or
+    /// dropped.
+    fn with_state<T>(&self, work: impl FnOnce(&mut SequencerState) -> T) -> Option<T> {
+        self.state.upgrade()?.lock().as_mut().map(work)
     }
 }

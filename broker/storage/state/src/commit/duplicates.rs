@@ -1,4 +1,9 @@
-//! Decides which records of a commit are not stored: duplicates, and the outputs and copies of those.
+//! Finds the *duplicates* of a commit: the records whose idempotency key is already in their
+//! topic's *dedupe window*, the set of recently stored keys, or belongs to an earlier record of the
+//! commit.
+//!
+//! A duplicate is not stored, and neither are its *orphans*: the copies and router outputs that
+//! derive only from duplicates.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -14,18 +19,20 @@ use crate::keys::KeyWindow;
 use crate::limits::KEPT_DUPLICATES_MAX;
 use crate::{Append, Commit, Rejection};
 
-/// The keys of a batch, separated into duplicates and new ones.
+/// The records of a batch that have idempotency keys, separated into duplicates and new records.
 #[derive(Debug, Default)]
 pub(super) struct Classified {
-    /// The records that must not be stored.
+    /// The records that must not be stored, each with the position of the record that first had its
+    /// key.
     pub(super) duplicates: Vec<DuplicateRecord>,
-    /// The keys of the other records.
+    /// The keys of the new records, each with the position that its record will get.
     pub(super) new: Vec<StoredKey>,
 }
 
 impl CommitValidator {
-    /// Rejects a commit whose new idempotency keys exceed the budget, or whose records are all
-    /// duplicates. The latter needs no entry, unless it advances a producer's sequences.
+    /// Rejects a commit whose new idempotency keys exceed the memory budget, or whose records are
+    /// all duplicates. A commit of only duplicates needs no log entry, unless it advances the
+    /// sequence number of a producer.
     pub(super) fn check_keys(&self, commit: &Commit, now: Timestamp) -> Result<(), Rejection> {
         let time = self.time(now);
         let mut ends = Vec::new();
@@ -39,10 +46,12 @@ impl CommitValidator {
             let partition = append.partition;
             let end = *self.end(partition)?;
             ends.push(end);
+
             let mut classified = Classified::default();
             if let Some((BatchKeys { keys, .. }, window)) = self.keys_and_window(append) {
                 let room = window.room(time);
-                // A batch that fits and begins with a new key is stored, whatever its other keys are.
+                // Skip the full classification if the batch fits and begins with a new key: it is
+                // then stored, whatever its other keys are.
                 let is_taken = |(_, key): &(u32, u128)| window.get((*key).into(), time).is_some();
                 if keys.len() as u64 > room || keys.first().is_some_and(is_taken) {
                     classified = self.classify(append, &[], end, time);
@@ -51,31 +60,46 @@ impl CommitValidator {
                     return Err(Rejection::TooManyKeys);
                 }
             }
+
             // Outputs and copies are stored only if a record of another append is.
             if append.sources.is_some() {
                 continue;
             }
-            // Counts offsets, since the batch of a route-only topic has outputs but no records.
+            // This counts offsets, since the batch of a route-only topic has outputs but no
+            // records.
             stored += append.batch.last_delta() as usize + 1 - classified.duplicates.len();
-            stored += usize::from(append.producer.is_some());
+            if append.producer.is_some() {
+                // The entry is needed for the producer's sequence number.
+                stored += 1;
+            }
             duplicates
                 .extend(classified.duplicates.into_iter().map(|duplicate| (number, duplicate)));
         }
+
         if stored == 0 && !duplicates.is_empty() {
             return Err(Rejection::DuplicateKeys { csn: self.last_csn(), time, ends, duplicates });
         }
         Ok(())
     }
 
-    /// The idempotency keys of an append, if this shard checks them.
+    /// Returns the idempotency keys of an append and the window to check them against. Returns
+    /// `None` if the append has no keys or is omitted, or if this shard has no window for its
+    /// partition.
     fn keys_and_window<'a>(&self, append: &'a Append) -> Option<(&'a BatchKeys, Arc<KeyWindow>)> {
-        let keys = append.keys.as_ref().filter(|_| !self.omits(append))?;
+        let keys = append.keys.as_ref()?;
+        if self.omits(append) {
+            return None;
+        }
         Some((keys, self.window_of(append.partition)?))
     }
 
-    /// The `original` of a batch that is sent again, with all of its duplicates. `None` if they are no longer known.
+    /// Reconstructs the ack for a batch that its producer has sent again: `original`, with the
+    /// complete list of the records that were duplicates the first time. Returns `None` if they are
+    /// no longer known.
     ///
-    /// The window has the position of each record that the batch has stored. Every other record with a key was a duplicate.
+    /// `original` keeps only the first [`KEPT_DUPLICATES_MAX`] duplicates. A longer list is rebuilt
+    /// from the dedupe window: a record was a duplicate unless its key points to the record's own
+    /// position.
     pub(super) fn recall(
         &self,
         append: &Append,
@@ -89,10 +113,12 @@ impl CommitValidator {
         if original.append_ts.ms_until(time) >= window.window_ms() {
             return None;
         }
+
         let mut duplicates = Vec::new();
         let taken = window.get_all(keys.iter().map(|(_, key)| (*key).into()), time);
         for (&(index, _), first) in keys.iter().zip(taken) {
             let RecordPosition { partition, offset } = first?;
+            // The offset that the record got if it was stored. Duplicates take no offsets.
             let own = Offset(original.base_offset.0 + u64::from(index) - duplicates.len() as u64);
             if (partition, offset) != (append.partition, own) {
                 duplicates.push(DuplicateRecord { index, partition: partition.index, offset });
@@ -101,8 +127,9 @@ impl CommitValidator {
         Some(SequencedBatch { duplicates, ..*original })
     }
 
-    /// Separates the keys of an append into duplicates and new ones, if it begins at `base`. The records at
-    /// the ascending indices `orphans` are not stored, so their keys are neither.
+    /// Separates the keyed records of an append into duplicates and new records, assuming that the
+    /// append begins at the offset `base`. Skips the records at the ascending indices `orphans`:
+    /// they are not stored, so their keys stay free.
     pub(super) fn classify(
         &self,
         append: &Append,
@@ -114,6 +141,8 @@ impl CommitValidator {
         let Some((BatchKeys { keys, .. }, window)) = self.keys_and_window(append) else {
             return classified;
         };
+
+        // The position of the first record with each new key, to find duplicates within the batch.
         let mut in_batch = HashMap::with_capacity(keys.len());
         let taken = window.get_all(keys.iter().map(|(_, key)| (*key).into()), time);
         for (&(index, key), taken) in keys.iter().zip(taken) {
@@ -122,6 +151,7 @@ impl CommitValidator {
                 (Some(first), _) => first,
                 (None, Entry::Occupied(first)) => *first.get(),
                 (None, Entry::Vacant(vacant)) => {
+                    // Records that are not stored take no offsets.
                     let skipped = (earlier_orphans + classified.duplicates.len()) as u64;
                     let offset = Offset(base.0 + u64::from(index) - skipped);
                     let record =
@@ -141,9 +171,12 @@ impl CommitValidator {
     }
 }
 
-/// Adds the duplicates of a commit to its batch for `_decisions`, which was built before they were known.
-/// `proposed` has the partition and record count of each append. Returns `None` if the batch stays as it
-/// is. The commit does not grow, since a dropped record is larger than its entry here.
+/// Adds a commit's duplicates to its record for `_decisions`, in which a lane logs the outputs of a
+/// run for traces and replays. The lane built that record before the duplicates were known.
+///
+/// `proposed` has the partition and record count of each append, and `duplicates` the index of each
+/// duplicate's append. Returns `None` if `batch` must stay as it is. The commit does not grow,
+/// since a dropped record is larger than its note in the decisions.
 pub(super) fn add_to_decisions(
     batch: &RecordBatch,
     proposed: &[(PartitionId, u32)],
@@ -151,6 +184,8 @@ pub(super) fn add_to_decisions(
 ) -> Option<RecordBatch> {
     let records = batch.plain().filter(|records| records.record_count() == 1)?;
     let mut decisions = DecisionsRecord::decode(records.iter().next()?.value).ok()?;
+
+    // For each append, the number of records that earlier appends have proposed for its partition.
     let mut counts = HashMap::<PartitionId, u64>::new();
     let mut firsts = Vec::with_capacity(proposed.len());
     for (partition, records) in proposed {
@@ -158,6 +193,8 @@ pub(super) fn add_to_decisions(
         firsts.push(*count);
         *count += u64::from(*records);
     }
+
+    // The decisions refer to a partition by its index in their list `written`.
     let written: HashMap<PartitionId, u32> = decisions.written.iter().copied().zip(0..).collect();
     let outputs = duplicates.iter().filter_map(|(append, duplicate)| {
         Some(DuplicateOutput {

@@ -8,7 +8,8 @@ use tokio::sync::oneshot;
 
 use crate::{Outcome, Rejection};
 
-/// Resolves to the outcome of a commit. Dropping it does not cancel the commit.
+/// A future that resolves to the outcome of a proposed commit. Dropping it does not cancel the
+/// commit.
 #[derive(Debug)]
 #[must_use = "the commit may be rejected"]
 pub struct CommitHandle {
@@ -20,20 +21,22 @@ pub struct CommitHandle {
 pub(crate) type OutcomeSender = oneshot::Sender<Outcome>;
 
 impl CommitHandle {
+    /// Creates a handle, and the sender that resolves it. If the sender is dropped unused, the
+    /// outcome is [`Outcome::Unknown`].
     pub fn new() -> (OutcomeSender, Self) {
         let (sender, outcome) = oneshot::channel();
         (sender, Self { outcome, is_rejected: false })
     }
 
-    /// The handle of a commit that was rejected before it was proposed.
+    /// Creates a handle that resolves at once to this rejection.
     pub fn rejected(rejection: Rejection) -> Self {
         let (sender, handle) = Self::new();
         drop(sender.send(Outcome::Rejected(rejection)));
         Self { is_rejected: true, ..handle }
     }
 
-    /// Whether a proposed commit was not sequenced. That is known at once, although the reason is reported only
-    /// when its cause is durable.
+    /// Whether the sequencer has rejected the commit. This is known at once, although the handle
+    /// resolves to the reason only when its cause is durable.
     #[must_use]
     pub fn is_rejected(&self) -> bool {
         self.is_rejected
@@ -44,7 +47,7 @@ impl Future for CommitHandle {
     type Output = Outcome;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
-        // The sender was dropped: the broker stopped with the commit in flight.
+        // A dropped sender means that the broker stopped with the commit in flight.
         Pin::new(&mut self.outcome).poll(context).map(|result| result.unwrap_or(Outcome::Unknown))
     }
 }

@@ -1,4 +1,10 @@
-//! Keeps the [windows of idempotency keys](crate::keys) in step with the log, and saves their pages.
+//! Keeps the [windows of idempotency keys](crate::keys) in step with the log.
+//!
+//! A *window* has the recent keys of one topic with a dedupe window, or the *claims* of one
+//! consumer: the keys of the records that it has processed. A key becomes durable with its record,
+//! or with the consumer's append to `_claims`. From time to time, the sequencer also *saves* the
+//! new keys of a window to `_keys`, in large records called *pages*, so that recovery need not read
+//! all those records.
 
 use std::sync::Arc;
 
@@ -14,14 +20,17 @@ use crate::limits::{KEY_ENTRY_BATCHES, KEY_ENTRY_BYTES};
 use crate::views::table::InternalRecords;
 
 impl CommitValidator {
-    /// The window that gets the keys of a partition's records, if it is in this shard.
+    /// Returns the window for the keys of a partition's records. Returns `None` unless the
+    /// partition belongs to `_claims` or to a topic that this shard deduplicates.
     pub(super) fn window_of(&self, source: PartitionId) -> Option<Arc<KeyWindow>> {
-        let is_fed =
+        let has_window =
             source.topic == TopicId::CLAIMS || self.catalog().dedupe_window_ms(source).is_some();
-        is_fed.then(|| self.keys.fed_by(source))?
+        if has_window { self.keys.fed_by(source) } else { None }
     }
 
-    /// Adds the claims of an entry at this time. Their lanes have checked that they are free, and within the budget.
+    /// Adds the claims of an entry to their consumers' windows, with times no later than the
+    /// entry's `time`. The consumers' lanes have already checked that the keys are free and within
+    /// the memory budget.
     pub(super) fn add_claims(&self, claims: Vec<(PartitionId, Vec<KeyPage>)>, time: Timestamp) {
         for (partition, pages) in claims {
             let Some(window) = self.window_of(partition) else { continue };
@@ -33,7 +42,8 @@ impl CommitValidator {
         }
     }
 
-    /// Forgets the claims of a consumer if a start removes all of their records.
+    /// Forgets all claims of a consumer if `record` moves the start of its partition of `_claims`
+    /// to the end. Ignores other records.
     pub(super) fn apply_start(&self, record: &SegmentsRecord) {
         if let SegmentsRecord::Start(partition, Some(StartRecord { offset, .. })) = record
             && partition.topic == TopicId::CLAIMS
@@ -44,30 +54,41 @@ impl CommitValidator {
         }
     }
 
-    /// The windows to save before a commit, because it removes records whose keys may still be taken.
-    pub(super) fn windows_before(&self, proposal: &Proposal) -> Vec<Arc<KeyWindow>> {
-        let records = proposal.internal.iter().flat_map(|(_, records)| match records {
-            InternalRecords::Segments(records) => &records[..],
-            _ => &[],
-        });
-        let windows = records.filter_map(|(_, record)| match record {
-            SegmentsRecord::Start(partition, Some(_)) if !partition.topic.is_internal() => {
-                self.window_of(*partition)
+    /// Returns the windows that must be saved before a commit, because the commit moves the start
+    /// of a partition past records whose keys may be unsaved.
+    pub(super) fn windows_to_save_before(&self, proposal: &Proposal) -> Vec<Arc<KeyWindow>> {
+        let mut windows = Vec::new();
+        for (_, records) in &proposal.internal {
+            let InternalRecords::Segments(records) = records else { continue };
+            for (_, record) in records {
+                if let SegmentsRecord::Start(partition, Some(_)) = record
+                    && !partition.topic.is_internal()
+                    && let Some(window) = self.window_of(*partition)
+                    && window.has_unsaved_keys()
+                {
+                    windows.push(window);
+                }
             }
-            _ => None,
-        });
-        windows.filter(|window| window.has_unsaved_keys()).collect()
+        }
+        windows
     }
 
-    /// Counts the batches of an entry, and returns the windows to save after it.
-    pub(super) fn windows_after(&self, entry: &NewEntry) -> Vec<Arc<KeyWindow>> {
-        let due = entry.appends.iter().filter_map(|stored| {
-            self.window_of(stored.partition).filter(|window| window.add_source(stored.bytes()))
-        });
-        due.collect()
+    /// Adds the size of each batch of an entry to the unsaved bytes of its window, and returns the
+    /// windows that now have enough for a save.
+    pub(super) fn windows_to_save_after(&self, entry: &NewEntry) -> Vec<Arc<KeyWindow>> {
+        let mut due = Vec::new();
+        for stored in &entry.appends {
+            let Some(window) = self.window_of(stored.partition) else { continue };
+            let is_due = window.add_source(stored.bytes());
+            if is_due {
+                due.push(window);
+            }
+        }
+        due
     }
 
-    /// Sequences the entries with the unsaved keys of these windows.
+    /// Sequences one or more entries that append the unsaved keys of these windows to `_keys`. A
+    /// window may be listed more than once.
     pub(super) fn save_keys(
         &mut self,
         mut windows: Vec<Arc<KeyWindow>>,
@@ -75,6 +96,7 @@ impl CommitValidator {
     ) -> Vec<Sequenced> {
         windows.sort_unstable_by_key(|window| window.pages);
         windows.dedup_by_key(|window| window.pages);
+
         let mut entries = Vec::new();
         let mut appends = Vec::new();
         let mut bytes = 0;

@@ -1,4 +1,5 @@
-//! A proposed commit. Its internal records are decoded before it is queued, not by the sequencer.
+//! A commit that is ready for the sequencer. The proposer decodes its records for internal topics
+//! beforehand, so that this work is not done under the sequencer's lock.
 
 use logmill_model::{Error, PartitionId, TopicId};
 
@@ -6,18 +7,24 @@ use crate::internal::KeyPage;
 use crate::views::table::InternalRecords;
 use crate::{Commit, Rejection, Revision, RevisionKey};
 
-/// A commit with its decoded internal records.
+/// A commit, together with the decoded records of its appends to internal topics.
 #[derive(Debug)]
 pub struct Proposal {
     pub(super) commit: Commit,
-    /// The internal records of each append, with the index of the append.
+    /// The decoded records of each append to an internal topic that has a view, with the index of
+    /// the append.
     pub(super) internal: Vec<(usize, InternalRecords)>,
+    /// The revisions that the internal records will have if the commit is accepted. Preconditions
+    /// of later commits are checked against them.
     pub(super) revisions: Vec<(RevisionKey, Revision)>,
-    /// The pages of each append to `_claims`.
+    /// The idempotency keys that consumers claim in this commit: the partition and decoded records
+    /// of each append to `_claims`.
     pub(super) claims: Vec<(PartitionId, Vec<KeyPage>)>,
 }
 
 impl Proposal {
+    /// Decodes the internal records of a commit.
+    ///
     /// # Errors
     /// [`Rejection::Invalid`] if an internal record cannot be decoded.
     pub fn new(commit: Commit) -> Result<Self, Rejection> {

@@ -1,4 +1,8 @@
-//! The records that the sequencer itself appends to `_producers`: registrations and checkpoints.
+//! The records that the sequencer itself appends to the internal topic `_producers`: the
+//! registrations of idempotent producers, and checkpoints.
+//!
+//! A *checkpoint* saves the producers' sequence numbers as of some log entry, so that recovery
+//! reads only the later entries to find the rest.
 
 use logmill_model::limits::KAFKA_EPOCHS;
 use logmill_model::{
@@ -12,29 +16,46 @@ use crate::views::producers::Chunk;
 use crate::views::table::InternalRecords;
 use crate::{Append, Commit, Rejection};
 
-/// The shard-local bits of a producer ID. The higher bits hold the shard number.
+/// The number of low bits of a producer ID that the issuing shard chooses. The higher bits hold
+/// that shard's number.
 const LOCAL_BITS: u32 = 40;
-/// Time advances ids at this rate, for which those bits last five centuries.
+/// New producer IDs grow by one for each period of this many milliseconds, in addition to one for
+/// each registration. At this rate, [`LOCAL_BITS`] last five centuries.
 const MS_PER_ID: u64 = 16;
 
-/// The producer being registered.
+/// An idempotent producer that is to be registered.
 #[derive(Debug, Clone)]
 pub enum Registrant {
-    /// A new producer, or the holder of a name.
+    /// A producer that asks for an ID. If it has a name that is already registered, it takes over
+    /// that name's ID with a new epoch, which fences the previous holder.
     New(Option<ProducerName>),
-    /// An expired anonymous producer that keeps its ID.
+    /// A Kafka producer that keeps its ID, although this shard does not know the ID: it has
+    /// expired, or another shard issued it.
     Forgotten(u64),
 }
 
+/// One log entry of a checkpoint, which may need several.
+pub(super) struct CheckpointPart {
+    pub(super) sequenced: Sequenced,
+    /// Whether this entry completes the checkpoint.
+    pub(super) is_last: bool,
+}
+
 impl CommitValidator {
-    /// The id of a commit's Kafka producer, if it is not registered in this shard.
+    /// Returns the producer ID of a commit's first append, if that is from a Kafka producer which
+    /// is not registered in this shard.
     pub(super) fn unknown_kafka_producer(&self, commit: &Commit, clock: &Clock) -> Option<u64> {
         let append = commit.appends.first()?;
         let stamp = append.producer.filter(|stamp| stamp.epoch >= KAFKA_EPOCHS)?;
         (!self.producers.is_registered(stamp.id, self.time(clock.now()))).then_some(stamp.id)
     }
 
-    /// Registers a producer; returns the entry that makes it durable, and its identity.
+    /// Registers a producer. Returns the entry that makes the registration durable, and the
+    /// producer's ID and epoch.
+    ///
+    /// # Errors
+    /// [`Rejection::UnknownProducer`] if a forgotten ID names this shard, which cannot have issued
+    /// it.
     pub fn register(
         &mut self,
         registrant: Registrant,
@@ -42,24 +63,30 @@ impl CommitValidator {
     ) -> Result<(Sequenced, ProducerIdentity), Rejection> {
         let end = self.producers_end();
         let time = self.time(now);
-        // Neither term decreases and each registration advances the offset, so ids are unique. The time
-        // skips the ids that a restore has forgotten.
-        let issued = end.0 + time.0 / MS_PER_ID;
+
+        // Neither term decreases, and each registration advances the offset, so IDs are unique. The
+        // time skips the IDs that were issued after a backup, if that is restored.
+        let highest_issued = end.0 + time.0 / MS_PER_ID;
+        let own_shard = u64::from(self.shard.0);
         let (name, id) = match registrant {
-            Registrant::New(name) => (name, u64::from(self.shard.0) << LOCAL_BITS | (issued + 1)),
-            // Kafka's producers use one id in all shards.
-            Registrant::Forgotten(id) if id >> LOCAL_BITS != u64::from(self.shard.0) => (None, id),
-            Registrant::Forgotten(id) if (1..=issued).contains(&(id & ((1 << LOCAL_BITS) - 1))) => {
+            Registrant::New(name) => (name, own_shard << LOCAL_BITS | (highest_issued + 1)),
+            Registrant::Forgotten(id) => {
+                // A Kafka producer uses one ID in all shards, and only the issuer can check it.
+                let is_own = id >> LOCAL_BITS == own_shard;
+                let local_id = id & ((1 << LOCAL_BITS) - 1);
+                if is_own && !(1..=highest_issued).contains(&local_id) {
+                    return Err(Rejection::UnknownProducer(id));
+                }
                 (None, id)
             }
-            Registrant::Forgotten(id) => return Err(Rejection::UnknownProducer(id)),
         };
+
         let identity = self.producers.register(name.clone(), id, time);
         let producer = ProducerRecord { epoch: identity.epoch, name, registered_ts: time };
         let mut records = vec![ProducersRecord::Producer(identity.id, Some(producer))];
         let mut checkpoint = Vec::new();
         if end.0 == 0 {
-            // No earlier entry has a producer.
+            // This is the first producer. No earlier entry has one, so recovery need not read them.
             let record = ProducersRecord::Checkpoint(CheckpointRecord { csn: self.last_csn() });
             records.push(record.clone());
             checkpoint.push((1, record));
@@ -68,17 +95,22 @@ impl CommitValidator {
         Ok((sequenced, identity))
     }
 
-    /// The next part of a checkpoint of the producers, and whether it completes the checkpoint.
-    pub fn checkpoint(&mut self, now: Timestamp) -> Result<(Sequenced, bool), Rejection> {
+    /// Sequences the next entry of the current checkpoint, or the first entry of a new one.
+    pub(super) fn checkpoint(&mut self, now: Timestamp) -> Result<CheckpointPart, Rejection> {
         let csn = self.last_csn();
         let time = self.time(now);
         let Chunk { records, is_last } = self.producers.next_chunk(csn, time);
-        let checkpoint = records.last().filter(|_| is_last).map(|record| (0, record.clone()));
-        let sequenced = self.append_producers(&records, Vec::from_iter(checkpoint), now)?;
-        Ok((sequenced, is_last))
+        let checkpoint = match records.last() {
+            Some(record) if is_last => vec![(0, record.clone())],
+            _ => Vec::new(),
+        };
+        let sequenced = self.append_producers(&records, checkpoint, now)?;
+        Ok(CheckpointPart { sequenced, is_last })
     }
 
-    /// Appends to `_producers`. The durable view only applies the checkpoint.
+    /// Sequences an entry that appends `records` to `_producers`. `checkpoint` has the record among
+    /// them that completes a checkpoint, if any. Only that one is passed to the durable view, since
+    /// the validator owns the table of producers.
     fn append_producers(
         &mut self,
         records: &[ProducersRecord],
@@ -86,11 +118,13 @@ impl CommitValidator {
         now: Timestamp,
     ) -> Result<Sequenced, Rejection> {
         let internal = vec![(0, InternalRecords::Producers(checkpoint))];
-        Ok(self.sequence(vec![append(records).map_err(invalid)?], internal, now))
+        let append = producers_append(records).map_err(invalid)?;
+        Ok(self.sequence(vec![append], internal, now))
     }
 }
 
-pub(super) fn append(records: &[ProducersRecord]) -> Result<Append, Error> {
+/// Encodes records as one append to `_producers`. Fails if they exceed the size of a batch.
+pub(super) fn producers_append(records: &[ProducersRecord]) -> Result<Append, Error> {
     let records: Vec<Record> = records.iter().map(ProducersRecord::encode).collect();
     Ok(Append::new(PartitionId::PRODUCERS, RecordBatch::from_records(&records)?))
 }

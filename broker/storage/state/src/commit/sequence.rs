@@ -1,4 +1,14 @@
-//! Assigns offsets to validated appends, and builds their entry.
+//! Assigns offsets to the appends of a validated commit, and builds its log entry. This step cannot
+//! fail.
+//!
+//! Not every proposed record is stored:
+//!
+//! - A *duplicate* is a record whose idempotency key is already in its topic's dedupe window. It is
+//!   *dropped*, together with the copies and router outputs that derive only from duplicates.
+//! - An *omitted* append is left out as a whole, because its topic or queue was deleted, or its
+//!   queue is full.
+//! - The records of a [deferred](super::deferred) append get their offsets now, but later entries
+//!   store them.
 
 use logmill_log::{NewEntry, StoredBatch};
 use logmill_model::{
@@ -15,20 +25,28 @@ use crate::views::table::{InternalAppend, InternalRecords};
 use crate::views::view::AppendPoint;
 use crate::{Append, OnFullQueue, Overflowed};
 
-/// An entry under construction.
+/// A log entry under construction: the result of the appends that have been given their offsets so
+/// far.
 #[derive(Default)]
 struct Placed {
+    /// The batches that the entry stores.
     appends: Vec<StoredBatch>,
+    /// The base offset of each proposed append, whether it is stored or not; 0 for an omitted one.
     bases: Vec<Offset>,
+    /// The records whose idempotency keys already exist, each with the index of its append.
     duplicates: Vec<(usize, DuplicateRecord)>,
+    /// The ascending indices of the omitted appends.
     omitted: Vec<usize>,
-    /// The duplicates and the records that derive from them, in ascending order.
+    /// The records that are not stored, in ascending order: the duplicates, and those that derive
+    /// from them.
     dropped: Vec<RecordIndex>,
-    /// The partition of each append, and its number of records before any were dropped. Empty if
-    /// no append has idempotency keys.
+    /// The partition of each proposed append, and its number of records before any were dropped.
+    /// Empty if no append has idempotency keys.
     proposed: Vec<(PartitionId, u32)>,
-    /// Producers and partitions whose sequences need a record, because no envelope proves them.
+    /// The producer ID and partition of each batch that had duplicates. Recovery cannot derive
+    /// their sequence numbers from the stored envelopes, so the entry saves them to `_producers`.
     producers: Vec<(u64, PartitionId)>,
+    /// The batches of copies that have their offsets, and that later entries will store.
     deferred: Vec<DeferredBatch>,
 }
 
@@ -40,15 +58,21 @@ struct Position {
     append_ts: Timestamp,
 }
 
-/// The records that an append loses.
+/// The records that deduplication removes from one append.
 struct Deduplicated {
-    /// The ascending indices of its duplicates, and of the records that derive from those of earlier appends.
+    /// The ascending indices of the records that are not stored: the duplicates, and the records
+    /// that derive from duplicates in earlier appends.
     dropped: Vec<u32>,
+    /// The dropped records whose own idempotency keys already exist.
     duplicates: Vec<DuplicateRecord>,
 }
 
 impl CommitValidator {
-    /// Sequences appends that have passed all checks.
+    /// Builds the next entry from appends that have passed all checks, and advances the validator's
+    /// state past it.
+    ///
+    /// `internal` has the decoded records of the appends to internal topics, each with the index of
+    /// its append.
     pub(super) fn sequence(
         &mut self,
         appends: Vec<Append>,
@@ -57,6 +81,7 @@ impl CommitValidator {
     ) -> Sequenced {
         let csn = self.last_csn().next();
         let time = self.time(now);
+
         let mut placed = Placed::default();
         placed.appends.reserve_exact(appends.len());
         if appends.iter().any(|append| append.keys.is_some()) {
@@ -64,6 +89,7 @@ impl CommitValidator {
                 appends.iter().map(|append| (append.partition, append.batch.record_count()));
             placed.proposed.extend(counts);
         }
+
         let mut overflowed = Vec::new();
         for (number, append) in appends.into_iter().enumerate() {
             if let OnFullQueue::Omitted(deployment) = append.on_full_queue {
@@ -72,78 +98,115 @@ impl CommitValidator {
             }
             self.place(append, csn, time, &mut placed);
         }
-        let sequences = placed.producers.iter().map(|(id, at)| self.producers.sequences(*id, *at));
-        let unproven: Vec<_> = sequences.collect();
-        let unproven = (!unproven.is_empty())
-            .then(|| register::append(&unproven).expect("one record per producer fits in a batch"));
-        let plan = RecordBatch::pack(placed.deferred.iter().map(DeferredBatch::encode));
-        let plan = plan.expect("the runs of a batch fit a record").into_iter();
-        let bases = placed.bases.len();
-        for append in plan.map(|batch| Append::new(PartitionId::COPIES, batch)).chain(unproven) {
+
+        let proposed_count = placed.bases.len();
+        for append in self.bookkeeping_appends(&placed) {
             self.place(append, csn, time, &mut placed);
         }
-        placed.bases.truncate(bases);
-        let plan = placed.appends.iter().find(|stored| stored.partition == PartitionId::COPIES);
-        self.reserved.plans.extend(plan.map(|header| header.envelope.base_offset));
+        // The proposer gets only the offsets of its own appends.
+        placed.bases.truncate(proposed_count);
+        if let Some(plan) =
+            placed.appends.iter().find(|stored| stored.partition == PartitionId::COPIES)
+        {
+            self.reserved.plans.insert(plan.envelope.base_offset);
+        }
+
         let mut placed_internal = Vec::with_capacity(internal.len());
         for (number, records) in internal {
             let partition = records.partition();
             let offset = placed.bases[number];
-            // Not the end after the commit: a snapshot may be taken between two of its appends.
-            let is_own = |stored: &&StoredBatch| {
+            // This is the end after the append, and not after the whole commit: a snapshot may be
+            // taken between two of its appends.
+            let stored = placed.appends.iter().find(|stored| {
                 stored.partition == partition && stored.envelope.base_offset == offset
-            };
-            let own = placed.appends.iter().find(is_own);
-            let end = own.map_or(offset, |stored| stored.envelope.end_offset());
-            let at = AppendPoint { offset, time };
-            match &records {
-                InternalRecords::Catalog(records) => {
-                    records.iter().for_each(|(_, record)| self.apply(record))
-                }
-                InternalRecords::Segments(records) => {
-                    records.iter().for_each(|(_, record)| self.apply_start(record))
-                }
-                InternalRecords::Transactions(records) => {
-                    records.iter().for_each(|(_, record)| self.participants.apply(record))
-                }
-                _ => {}
-            }
-            placed_internal.push(InternalAppend { at, end, records });
+            });
+            let end = stored.map_or(offset, |stored| stored.envelope.end_offset());
+            self.apply_internal(&records);
+            placed_internal.push(InternalAppend { at: AppendPoint { offset, time }, end, records });
         }
+
         self.resume_after(csn, time);
         let Placed { appends, bases, duplicates, omitted, .. } = placed;
         let entry = NewEntry { csn, time, appends };
         Sequenced { entry, internal: placed_internal, bases, duplicates, omitted, overflowed }
     }
 
-    /// Gives an append its offsets, and adds what remains of it to the entry.
+    /// Returns the appends that the sequencer adds to an entry, if it needs them: the list of its
+    /// deferred batches for `_copies`, and the sequence numbers of producers for `_producers`.
+    fn bookkeeping_appends(&self, placed: &Placed) -> Vec<Append> {
+        let mut appends = Vec::new();
+        let plan = RecordBatch::pack(placed.deferred.iter().map(DeferredBatch::encode));
+        for batch in plan.expect("the runs of a batch fit a record") {
+            appends.push(Append::new(PartitionId::COPIES, batch));
+        }
+
+        if !placed.producers.is_empty() {
+            let mut records = Vec::new();
+            for &(id, partition) in &placed.producers {
+                records.push(self.producers.sequences(id, partition));
+            }
+            let append = register::producers_append(&records);
+            appends.push(append.expect("one record per producer fits in a batch"));
+        }
+        appends
+    }
+
+    /// Applies the internal records that the validation of later commits depends on.
+    fn apply_internal(&mut self, records: &InternalRecords) {
+        match records {
+            InternalRecords::Catalog(records) => {
+                for (_, record) in records {
+                    self.apply(record);
+                }
+            }
+            InternalRecords::Segments(records) => {
+                for (_, record) in records {
+                    self.apply_start(record);
+                }
+            }
+            InternalRecords::Transactions(records) => {
+                for (_, record) in records {
+                    self.participants.apply(record);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Gives an append its offsets, drops its duplicates, and adds the remaining records to the
+    /// entry.
     fn place(&mut self, mut append: Append, csn: Csn, append_ts: Timestamp, placed: &mut Placed) {
-        // An omitted append keeps its index, and passes on which of its sources are duplicates.
+        // An omitted append still takes the steps up to the `return` below. It keeps its index, and
+        // later appends need to know which of its records derive from duplicates.
         let is_omitted = self.omits(&append);
-        let end = match is_omitted {
-            true => Offset::ZERO,
-            false => *self.end(append.partition).expect("check_appends found it"),
+        let end = if is_omitted {
+            Offset::ZERO
+        } else {
+            *self.end(append.partition).expect("check_appends found it")
         };
         let at = Position { base_offset: append.copied_from.unwrap_or(end), csn, append_ts };
+
         let Deduplicated { dropped, duplicates } = self.deduplicate(&append, at, placed);
         let rewritten = !duplicates.is_empty();
-        placed.omitted.extend(is_omitted.then_some(placed.bases.len()));
+        let number = placed.bases.len();
         placed.bases.push(at.base_offset);
         self.note_sequence(&append, at, duplicates, placed);
         if is_omitted {
+            placed.omitted.push(number);
             return;
         }
+
         if let Some(runs) = append.deferred.take() {
             let runs = if dropped.is_empty() { runs } else { CopyRun::without(&runs, &dropped) };
-            return self.defer(&append, at, runs, placed);
-        }
-        if let Some(stored) = to_stored(append, at, &dropped, rewritten, placed) {
+            self.defer(&append, at, runs, placed);
+        } else if let Some(stored) = to_stored(append, at, &dropped, rewritten, placed) {
             self.set_end(stored.partition, stored.envelope.end_offset());
             placed.appends.push(stored);
         }
     }
 
-    /// Finds the records to drop from the next append, and adds the keys of the others to their window.
+    /// Finds the records to drop from the next append, and adds the idempotency keys of the other
+    /// records to their dedupe window.
     fn deduplicate(&mut self, append: &Append, at: Position, placed: &mut Placed) -> Deduplicated {
         let orphans = append.sources.as_ref().map(|sources| sources.orphans(&placed.dropped));
         let mut dropped = orphans.unwrap_or_default();
@@ -151,18 +214,21 @@ impl CommitValidator {
             self.classify(append, &dropped, at.base_offset, at.append_ts);
         dropped.extend(duplicates.iter().map(|duplicate| duplicate.index));
         dropped.sort_unstable();
+
         if !new.is_empty()
             && let Some(window) = self.window_of(append.partition)
         {
             window.insert(new.into_iter());
         }
+
         let number = placed.bases.len();
         placed.dropped.extend(dropped.iter().map(|&index| RecordIndex { append: number, index }));
         placed.duplicates.extend(duplicates.iter().map(|duplicate| (number, *duplicate)));
         Deduplicated { dropped, duplicates }
     }
 
-    /// Advances the sequence of a registered producer, so that a repeated batch gets the same ack.
+    /// Advances the sequence number of the append's producer, if it has one, and remembers the
+    /// batch, so that a resent batch gets the same ack.
     fn note_sequence(
         &mut self,
         append: &Append,
@@ -174,13 +240,17 @@ impl CommitValidator {
         if !duplicates.is_empty() && !placed.producers.contains(&(stamp.id, append.partition)) {
             placed.producers.push((stamp.id, append.partition));
         }
-        let (first, count) = (stamp.first_sequence, append.batch.last_delta().saturating_add(1));
+
+        let first = stamp.first_sequence;
+        let count = append.batch.last_delta().saturating_add(1);
+        // One more than the limit shows that the list is incomplete.
         let duplicates = duplicates.into_iter().take(KEPT_DUPLICATES_MAX + 1).collect();
         let batch = SequencedBatch { first, count, base_offset, append_ts, csn, duplicates };
         self.producers.append(append.partition, stamp, batch);
     }
 
-    /// Reserves the offsets of copies that later entries will have.
+    /// Assigns offsets to copies that later entries will store, and reserves their partition until
+    /// then.
     fn defer(&mut self, append: &Append, at: Position, runs: Vec<CopyRun>, placed: &mut Placed) {
         if runs.is_empty() {
             return;
@@ -195,7 +265,9 @@ impl CommitValidator {
     }
 }
 
-/// The batch of an append without its `dropped` records, and its envelope. `None` if no record remains.
+/// Builds the stored form of an append: its batch without the records at the indices `dropped`, and
+/// its envelope. Returns `None` if no record remains. `rewritten` says whether the batch had
+/// duplicates, and so differs from what its producer sent.
 fn to_stored(
     append: Append,
     Position { base_offset, csn, append_ts }: Position,
@@ -212,6 +284,8 @@ fn to_stored(
         }
         _ => batch,
     };
+
+    // A copy or a transaction marker names its transaction's producer, but has no sequence number.
     let unsequenced = transaction.map(|(ProducerIdentity { id, epoch }, _)| ProducerStamp {
         id,
         epoch,

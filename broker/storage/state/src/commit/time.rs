@@ -1,4 +1,6 @@
-//! Corrects the time when earlier entries are ahead of the clock, and times the deletions of queues.
+//! The two cases in which the sequencer adjusts the time of log entries, which otherwise follows
+//! the clock and never decreases: a correction after the clock was ahead, and the deletion of a
+//! queue.
 
 use logmill_model::{PartitionId, RecordBatch, Timestamp};
 
@@ -8,9 +10,13 @@ use crate::internal::{CatalogRecord, SegmentsRecord, TimeRecord, TopicRecord};
 use crate::views::table::InternalRecords;
 
 impl CommitValidator {
-    /// Replaces [`TopicRecord::QUEUE_DELETED_NOW`] with a time that no earlier entry exceeds. Returns the time
-    /// for the commit, which is then a millisecond later: since times never decrease, that separates all
-    /// later entries from the earlier ones, also after a restart.
+    /// Gives each queue that a commit deletes its deletion time: replaces the placeholder
+    /// [`TopicRecord::QUEUE_DELETED_NOW`] in the commit's catalog records with a time that no
+    /// earlier entry exceeds.
+    ///
+    /// Returns the time for the commit: `now` if it deletes no queue, and otherwise a millisecond
+    /// after the deletion time. Since times never decrease, a record's append time then shows
+    /// whether it came before or after the deletion, also after a restart.
     pub(super) fn time_queue_deletions(
         &self,
         appends: &mut [Append],
@@ -40,13 +46,14 @@ impl CommitValidator {
         time
     }
 
-    /// Creates an entry that resets the time to `now`. Earlier entries with a later time count as
-    /// written now.
+    /// Sequences an entry that resets the time of entries to `now`. Earlier entries with a later
+    /// time count as written at `now`.
     pub fn correct_time(&mut self, now: Timestamp) -> Sequenced {
         let before = self.last_csn();
         self.producers.correct_time(now);
         self.keys.correct_time(now);
         self.resume_after(before, now);
+
         let record = SegmentsRecord::Time(before.next(), Some(TimeRecord { time: now }));
         let batch =
             RecordBatch::from_records([&record.encode()]).expect("one small record fits a batch");

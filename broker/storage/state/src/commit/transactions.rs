@@ -1,7 +1,12 @@
-//! Checks transactional appends, and adds what follows from a commit's part in transactions: the ranges
-//! that it opens, and the markers of the transactions that it ends.
+//! Checks the appends of Kafka transactions, and adds the records that follow from them to their
+//! commit.
 //!
-//! The check and the markers are in one order, so no batch can follow the marker of its transaction (KIP-890).
+//! A transaction has a *range* in each partition that it writes to. The range is opened by its
+//! first batch there, and closed by a transaction marker, which commits or aborts it. Open and
+//! aborted ranges are recorded in `__transaction_state`.
+//!
+//! The sequencer orders both the checks and the markers, so no batch can follow the marker of its
+//! transaction (KIP-890).
 
 use std::collections::BTreeSet;
 
@@ -14,7 +19,11 @@ use crate::views::table::InternalRecords;
 use crate::{Append, Commit, Rejection, TransactionError};
 
 impl CommitValidator {
-    /// Completes a commit and its decoded `internal` records. Changes nothing else.
+    /// Checks the transactional appends of a commit, and extends the commit with the markers of the
+    /// transactions that it ends, and with the records of the ranges that it opens or closes.
+    ///
+    /// `internal` has the commit's decoded internal records, and gets the new ones too. The
+    /// validator's state does not change.
     pub(super) fn add_transactions(
         &self,
         commit: &mut Commit,
@@ -35,6 +44,7 @@ impl CommitValidator {
         if records.is_empty() {
             return Ok(());
         }
+
         let encoded: Vec<_> = records.iter().map(TransactionsRecord::encode).collect();
         let partition = PartitionId::TRANSACTIONS;
         let batch = RecordBatch::from_records(&encoded)
@@ -47,12 +57,13 @@ impl CommitValidator {
         Ok(())
     }
 
-    /// Checks the transactional appends, which have one producer. Returns the records for the partitions in
-    /// which they are the first of their transaction.
+    /// Checks the transactional appends of a commit, which must all have the same producer. Returns
+    /// a record that opens a range for each partition in which the transaction has no records yet.
     fn open_ranges(&self, commit: &Commit) -> Result<Vec<TransactionsRecord>, Rejection> {
         let mut records = Vec::new();
         let mut opened = BTreeSet::new();
-        let mut count = None;
+        // The ranges that earlier commits have opened. They are counted only when needed.
+        let mut already_open = None;
         for append in commit.appends.iter().filter(|append| !self.omits(append)) {
             let Some((producer, role)) = append.transaction else { continue };
             let partition = append.partition;
@@ -60,9 +71,9 @@ impl CommitValidator {
             if !self.participants.open.contains_key(&(producer.id, partition))
                 && opened.insert(partition)
             {
-                let count =
-                    count.get_or_insert_with(|| self.participants.ranges(producer.id).count());
-                if *count + opened.len() > TRANSACTION_PARTITIONS_MAX {
+                let already_open = already_open
+                    .get_or_insert_with(|| self.participants.ranges(producer.id).count());
+                if *already_open + opened.len() > TRANSACTION_PARTITIONS_MAX {
                     return Err(Rejection::Transaction(TransactionError::TooLarge));
                 }
                 records.push(TransactionsRecord::Open(
@@ -75,6 +86,10 @@ impl CommitValidator {
         Ok(records)
     }
 
+    /// Checks that a producer may append to a partition in its transaction: the producer has the
+    /// current epoch, the transaction is open and includes the partition, and the partition
+    /// supports transactions. The copies that bindings make may go to partitions that the producer
+    /// has not added.
     fn check_transactional(
         &self,
         producer: ProducerIdentity,
@@ -88,6 +103,7 @@ impl CommitValidator {
                 && participant.epoch == producer.epoch
                 && (role == TransactionRole::Copies || participant.partitions.contains(&partition))
         });
+
         let error = if participant.is_some_and(|participant| participant.epoch > producer.epoch) {
             TransactionError::Fenced
         } else if !is_registered {
@@ -108,7 +124,9 @@ impl CommitValidator {
         Err(Rejection::Transaction(error))
     }
 
-    /// Adds a marker to each partition in which the producer's transaction has records.
+    /// Ends a producer's transaction: appends a transaction marker to `commit` for each partition
+    /// in which the transaction has records, and adds the records that close those ranges to
+    /// `records`.
     fn close_ranges(
         &self,
         producer: ProducerIdentity,
@@ -118,13 +136,13 @@ impl CommitValidator {
     ) {
         for (partition, first) in self.participants.ranges(producer.id) {
             records.push(TransactionsRecord::Open(producer.id, partition, None));
-            // Its topic may have been deleted.
-            let Ok(marker) = self.end(partition) else { continue };
+            // The partition's topic may have been deleted.
+            let Ok(&marker_offset) = self.end(partition) else { continue };
             let role = match result {
                 TransactionResult::Commit => TransactionRole::Commit,
                 TransactionResult::Abort => {
                     let range = AbortedRange { partition, producer: producer.id, first };
-                    records.push(TransactionsRecord::Aborted(range, Some(*marker)));
+                    records.push(TransactionsRecord::Aborted(range, Some(marker_offset)));
                     TransactionRole::Abort
                 }
             };

@@ -1,10 +1,12 @@
-//! `_copies`: plans of [deferred copies](crate::commit::deferred).
+//! The internal topic `_copies`: the plans of [deferred copies](crate::commit::deferred).
 //!
-//! A plan is written by one commit. Its records are, in this order:
+//! If the copies that bindings make of a commit's records do not fit that commit, it stores a
+//! *plan* instead, from which later commits build them. The records to copy are the plan's
+//! *originals*. A plan is written by one commit, and has these records, in this order:
 //!
 //! 1. a header with the next two counts;
-//! 2. the records to copy, unchanged;
-//! 3. a record for each set of headers that bindings set, with only those;
+//! 2. the originals, unchanged;
+//! 3. a record for each set of headers that bindings set, with only those headers;
 //! 4. a [`DeferredBatch`] for each batch of copies.
 
 use std::borrow::Cow;
@@ -20,24 +22,29 @@ use logmill_model::{
 use super::Kind;
 use crate::fingerprints;
 
+/// The type of the first record of a plan.
 const HEADER: Kind = Kind(60, "plan of copies");
+/// The type of the record of a [`DeferredBatch`].
 const BATCH: Kind = Kind(61, "deferred batch");
 
-/// Copies of consecutive [originals](Originals), on which the same headers are set.
+/// The copies of consecutive [originals](Originals) that all get the same additional headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CopyRun {
-    /// The index of the first original.
+    /// The index of the first original in [`Originals::records`].
     pub first: u32,
+    /// The number of copies.
     pub count: u32,
-    /// The index of the headers, if there are any.
+    /// The index in [`Originals::headers`] of the headers to set; `None` if the copies are
+    /// unchanged.
     pub headers: Option<u32>,
 }
 
 impl CopyRun {
-    /// The most bytes of an encoded run, and of the rest of its batch's record.
-    pub(crate) const BYTES_MAX: (usize, usize) = (16, 128);
+    /// The maximum size of an encoded run, in bytes.
+    pub(crate) const BYTES_MAX: usize = 16;
 
-    /// Adds a copy to the runs of a batch.
+    /// Adds a copy of the original at the index `original` to the end of `runs`. Extends the last
+    /// run if possible.
     pub fn push(runs: &mut Vec<Self>, original: u32, headers: Option<u32>) {
         match runs.last_mut() {
             Some(last) if last.first + last.count == original && last.headers == headers => {
@@ -47,7 +54,7 @@ impl CopyRun {
         }
     }
 
-    /// The runs without the copies at these ascending indices.
+    /// Returns `runs` without the copies at these ascending indices, which count through all runs.
     pub(crate) fn without(runs: &[Self], indices: &[u32]) -> Vec<Self> {
         let mut kept = Vec::new();
         for (index, (original, headers)) in (0..).zip(Self::copies(runs)) {
@@ -63,6 +70,8 @@ impl CopyRun {
         runs.iter().map(|run| run.count).sum()
     }
 
+    /// Iterates over the copies in `runs`, each as the index of its original and the index of its
+    /// headers.
     fn copies(runs: &[Self]) -> impl Iterator<Item = (u32, Option<u32>)> {
         runs.iter().flat_map(|run| {
             (run.first..run.first + run.count).map(|original| (original, run.headers))
@@ -70,15 +79,17 @@ impl CopyRun {
     }
 }
 
-/// What the copies of one commit are made from.
+/// The material from which the deferred copies of one commit are built.
 #[derive(Debug, Default)]
 pub struct Originals {
+    /// The records to copy.
     pub records: Vec<Record>,
+    /// The distinct sets of headers that bindings set on their copies.
     pub headers: Vec<ConstantHeaders>,
 }
 
 impl Originals {
-    /// Builds a batch of copies.
+    /// Builds the batch that has the copies in `runs`.
     ///
     /// # Panics
     /// If the runs name a missing original, or exceed the limits of a batch.
@@ -86,7 +97,8 @@ impl Originals {
         seal(self.copies(runs))
     }
 
-    /// The idempotency keys of that batch, without the cost of building it. They have no records.
+    /// Returns the idempotency keys of the copies in `runs`, without the cost of copying their
+    /// values. The `records` of the result are empty.
     pub fn keys(&self, runs: &[CopyRun], scope: IdempotencyScope) -> BatchKeys {
         let plain = |batch: RecordBatch| batch.plain().expect("it is not compressed");
         let without_values =
@@ -95,6 +107,7 @@ impl Originals {
         BatchKeys { keys, records: plain(RecordBatch::empty(0)) }
     }
 
+    /// Iterates over the records of the copies in `runs`, with their headers set.
     fn copies(&self, runs: &[CopyRun]) -> impl Iterator<Item = Cow<'_, Record>> {
         CopyRun::copies(runs).map(|(original, headers)| {
             let record = &self.records[original as usize];
@@ -105,7 +118,8 @@ impl Originals {
         })
     }
 
-    /// The records with which a plan begins.
+    /// Encodes the records with which a plan begins: its header, the originals and the sets of
+    /// headers.
     pub fn encode(&self) -> impl Iterator<Item = Record> {
         let value = Some(HEADER.encode(&(self.records.len(), self.headers.len())));
         let headers = self.headers.iter().map(ConstantHeaders::to_record);
@@ -117,24 +131,31 @@ impl Originals {
 
 fn seal<'a>(copies: impl Iterator<Item = Cow<'a, Record>>) -> RecordBatch {
     let mut builder = BatchBuilder::default();
-    copies.for_each(|copy| builder.push(&*copy).expect("the copies were planned to fit a batch"));
+    for copy in copies {
+        builder.push(&*copy).expect("the copies were planned to fit a batch");
+    }
     builder.seal()
 }
 
-/// A batch of copies that has its offsets, but may not be written yet.
+/// A batch of copies that has been assigned its offsets, but may not be written yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeferredBatch {
     pub partition: PartitionId,
     pub base_offset: Offset,
-    /// These three are as in an [`Append`](crate::Append).
+    /// How many modules the originals have passed through.
     pub hops: u8,
+    /// See [`Append::awaits_routing`](crate::Append::awaits_routing).
     pub awaits_routing: bool,
+    /// See [`Append::ends_with_queue`](crate::Append::ends_with_queue).
     pub ends_with_queue: Option<Timestamp>,
-    /// Not empty.
+    /// The copies in the batch, in order. Never empty.
     pub runs: Vec<CopyRun>,
 }
 
 impl DeferredBatch {
+    /// The maximum size of the encoded record of a deferred batch without its runs, in bytes.
+    pub(crate) const FIXED_BYTES_MAX: usize = 128;
+
     pub(crate) fn end_offset(&self) -> Offset {
         Offset(self.base_offset.0 + u64::from(CopyRun::total(&self.runs)))
     }
@@ -152,17 +173,18 @@ serialize_as_array! {
 /// The deferred copies of one commit.
 #[derive(Debug)]
 pub struct CopyPlan {
-    /// The offset of its header.
+    /// The offset in `_copies` of the plan's first record.
     pub start: Offset,
     pub originals: Originals,
+    /// The batches that are still to be written, in order.
     pub batches: VecDeque<DeferredBatch>,
 }
 
 impl CopyPlan {
-    /// Decodes the batches of whole commits.
+    /// Decodes the plans in consecutive batches of `_copies`, which must cover whole commits.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if a record is malformed.
     pub fn decode_all(batches: &[StoredBatch]) -> Result<Vec<Self>, Error> {
         let mut records = Vec::new();
         for StoredBatch { envelope, batch, .. } in batches {
@@ -170,23 +192,23 @@ impl CopyPlan {
                 |(delta, record)| (RecordBatch::offset_at(envelope.base_offset, delta), record);
             records.extend(batch.decompressed()?.to_records().map(at));
         }
+
         let mut records = records.into_iter();
         let mut plans = Vec::<Self>::new();
         while let Some((start, Record { value, .. })) = records.next() {
             let value = value.as_deref();
-            if let Some(plan) = plans
-                .last_mut()
-                .filter(|_| value.is_some_and(|value| value.starts_with(&[BATCH.0])))
-            {
+            let is_batch = value.is_some_and(|value| value.starts_with(&[BATCH.0]));
+            if is_batch && let Some(plan) = plans.last_mut() {
                 plan.batches.extend(BATCH.decode::<DeferredBatch>(value)?);
                 continue;
             }
-            let counts: (usize, usize) =
+
+            let (record_count, headers_count): (usize, usize) =
                 HEADER.decode(value)?.ok_or_else(|| HEADER.bad("missing value"))?;
             let mut next = records.by_ref().map(|(_, record)| record);
             let originals = Originals {
-                records: next.by_ref().take(counts.0).collect(),
-                headers: next.take(counts.1).map(ConstantHeaders::from_record).collect(),
+                records: next.by_ref().take(record_count).collect(),
+                headers: next.take(headers_count).map(ConstantHeaders::from_record).collect(),
             };
             plans.push(Self { start, originals, batches: VecDeque::new() });
         }
