@@ -1,5 +1,5 @@
-//! The durable state of a shard as the features of the engine use it: the log to read, the views to
-//! query and the sequencer to commit to.
+//! The durable state of a shard as the engine uses it: the log to read, the views to query, and the
+//! sequencer to commit to.
 //!
 //! [`Database`] only assembles the parts. Each part is a type of its own that holds the handles and
 //! the state that it needs, so code that only reads takes a [`Reader`], and code that only commits
@@ -66,25 +66,30 @@ pub use table_copies::TableCopies;
 pub use topics::TopicLookup;
 pub use trim::Trimmer;
 
-/// The parts of a shard's durable state.
+/// The durable state of one shard, as a set of parts that all features of the engine share.
 pub struct Database {
+    /// The records of all partitions, including those of open and aborted transactions. Use
+    /// [`reader`](Self::reader) to read only committed ones.
     pub log: Arc<dyn Log>,
+    /// The in-memory indexes of the internal topics, such as the catalog and the cursors.
     pub views: Arc<Views>,
     pub sequencer: Sequencer,
+    /// The memory budgets, which all shards of the process share.
     pub budgets: Budgets,
     pub clock: Clock,
     /// The components that are halted because internal records are lost.
     pub quarantine: Arc<Quarantine>,
 
     pub reader: Reader,
-    /// Permits for reads from disk of subscriptions without a filter.
+    /// The permits that limit concurrent disk reads for clients; see [`Reader::read_limited`]. A
+    /// subscription with a filter uses other permits.
     pub reads: Semaphore,
     pub topics: TopicLookup,
     pub lanes: LaneCursors,
 
     pub committer: Committer,
     pub catalog_writer: CatalogWriter,
-    /// The idempotency keys that are taken, as sequenced.
+    /// The idempotency keys that are taken, including those of commits that are not durable yet.
     pub keys: Arc<Keys>,
     pub schedule_ids: ScheduleIds,
     pub delivery_meter: Arc<DeliveryMeter>,
@@ -94,9 +99,10 @@ pub struct Database {
     pub discards: Discarder,
 
     pub state_history: StateRetention,
-    /// Set if module state may use the disk.
+    /// The cache that keeps module state on disk. Unset if module state may use only memory.
     pub(crate) cache: OnceLock<Arc<Cache>>,
-    /// The states that use the cache, by their partitions of `_state`.
+    /// The module state of each deployment that uses the disk cache, by the deployment's partition
+    /// of `_state`.
     pub(crate) states: parking_lot::Mutex<BTreeMap<PartitionId, Arc<DeploymentState>>>,
     pub repair_pages: RepairPages,
     pub corrections: Corrections,
@@ -110,15 +116,22 @@ pub struct Database {
     pub tasks: TaskSupervisor,
 }
 
-/// A started database, and the maintenance that the caller must run.
+/// The result of [`Database::start`].
 pub struct Started {
     pub db: Arc<Database>,
+    /// The facts that opening the log has found, such as its epoch and the time of its newest
+    /// entry.
     pub recovered: Recovered,
+    /// The log's background work, which the caller must run.
     pub maintenance: Box<dyn LogMaintenance>,
 }
 
 impl Database {
-    /// Starts the sequencer on a log that was just opened.
+    /// Starts the sequencer on a log that was just opened and recovered, and assembles the
+    /// database.
+    ///
+    /// `state_history` is how long the history of module state is retained by default. `cluster` is
+    /// `None` for a standalone broker.
     pub fn start(
         opened: OpenLog,
         recovered_state: RecoveredState,
@@ -133,10 +146,12 @@ impl Database {
             log.forget(partition);
         }
         let views = Arc::new(Views::new(Arc::clone(&log), views, recovered.last_time));
+
         let (level_sender, disk_level) = watch::channel(DiskLevel::default());
         writer.watch_disk_level(Box::new(move |level| {
             level_sender.send_replace(level);
         }));
+
         let shard = recovered.shard;
         let epoch = recovered.epoch;
         let schedule_ids = ScheduleIds::new(shard, epoch).after(views.schedules().ids());
@@ -198,12 +213,13 @@ impl Database {
         Started { db, recovered, maintenance }
     }
 
-    /// Opens an account in a memory budget of the process.
+    /// Opens an account through which a topic or deployment is charged for memory in the budget of
+    /// this `kind`.
     pub fn account(&self, kind: BudgetKind, holder: Holder) -> Account {
         self.budgets.account(kind, holder, &self.views.catalog())
     }
 
-    /// Keeps the budgets informed of the tokens. Never returns.
+    /// Passes the access tokens to the memory budgets, now and after each change. Never returns.
     pub async fn follow_tokens(self: Arc<Self>) {
         let mut changes = self.views.watch(PartitionId::TOKENS);
         loop {
@@ -212,7 +228,9 @@ impl Database {
         }
     }
 
-    /// The time that the next entry would get now. Compare entry times with this one.
+    /// Returns the time that a commit would get now: the clock's time, unless the log's newest
+    /// entry has a later one. Compare the append times of records with this time rather than with
+    /// the clock.
     pub fn entry_time(&self) -> Timestamp {
         self.clock.now().max(self.views.time())
     }

@@ -1,39 +1,45 @@
-//! Finds the oldest record that a reader has yet to process, for the lag of groups and deployments.
+//! Finds the oldest record that a consumer has yet to process, to report the time lag of groups and
+//! deployments.
 //!
-//! Transaction markers and aborted records take offsets, but no reader gets them. They are not a backlog.
+//! Transaction markers and aborted records take offsets, but no consumer gets them, so the search
+//! skips them.
 
 use logmill_log::StoredBatch;
 use logmill_model::{Offset, PartitionId, Timestamp};
 
 use super::Reader;
 
-/// The maximum number of reads of one search, and the bytes of each after the first.
+/// The maximum number of reads in one search for the oldest record.
 const READS_MAX: usize = 16;
+/// The size limit of each read of a search after the first, in bytes.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// Where a measurement of lag may look for the oldest record.
+/// Selects where [`Backlog::find`] may look for the oldest record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lookup {
-    /// Only in the cache of the newest batches, so it never waits. Older records count as unreadable.
+    /// Look only in the log's cache of the newest batches, so that the search never waits. Older
+    /// records count as unreadable.
     Memory,
-    /// Also on the disk or in the store.
+    /// Look in the cache, and also on the disk or in the object store.
     Storage,
 }
 
-/// The records of a partition from an offset on.
+/// Describes the records that a consumer has yet to process in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Backlog {
-    /// There are none, apart from aborted ones.
+    /// The consumer has no records to process, apart from aborted ones.
     Empty,
-    /// The append time of the oldest one, even if an open transaction holds it back. If the search has
-    /// reached its limit, the time of the last batch that it passed.
+    /// The oldest unprocessed record was appended at this time. It counts even if an open
+    /// transaction holds it back. If the search has reached its limit of reads, this is the time of
+    /// the last batch that it skipped.
     Since(Timestamp),
-    /// The log cannot be read there.
+    /// The log cannot be read at the consumer's position.
     Unreadable,
 }
 
 impl Backlog {
-    /// The age of the oldest record in milliseconds, if there is one and it can be read.
+    /// Returns the age of the oldest unprocessed record, in milliseconds; `None` if there is no
+    /// such record, or it cannot be read.
     pub fn age_ms(self, now: Timestamp) -> Option<u64> {
         match self {
             Self::Since(time) => Some(time.ms_until(now)),
@@ -41,7 +47,7 @@ impl Backlog {
         }
     }
 
-    /// Finds the backlog of a reader of `partition` whose next offset is `from`.
+    /// Finds the backlog of a consumer of `partition` whose next offset is `from`.
     pub async fn find(
         reader: &Reader,
         lookup: Lookup,
@@ -56,6 +62,7 @@ impl Backlog {
         if from >= end {
             return Self::Empty;
         }
+
         let mut backlog = Self::Unreadable;
         // The first batch usually has records.
         let mut bytes_max = 1;
@@ -69,6 +76,7 @@ impl Backlog {
                 }
             };
             let Ok(batches) = batches else { return Self::Unreadable };
+
             if let Some(oldest) =
                 batches.iter().find(|stored| has_records(reader, partition, stored))
             {

@@ -19,12 +19,17 @@ pub struct Committer {
 }
 
 impl Committer {
-    /// Commits, and returns a rejection or an unknown outcome as an error.
+    /// Proposes a commit, and waits until it is durable.
+    ///
+    /// # Errors
+    /// The reason if the sequencer rejects the commit; [`Error::ShuttingDown`] if the sequencer is
+    /// closed; [`Error::Unknown`] if the broker stopped while the commit was in flight.
     pub async fn commit(&self, commit: Commit) -> Result<Committed, Error> {
         self.outcome(self.sequencer.propose(commit).await?).await
     }
 
-    /// Like [`commit`](Self::commit), for one that is already proposed.
+    /// Waits until a commit that is already proposed is durable. Returns a rejection or an unknown
+    /// outcome as an error, as [`commit`](Self::commit) does.
     pub async fn outcome(&self, proposed: CommitHandle) -> Result<Committed, Error> {
         match proposed.await {
             Outcome::Committed(committed) => Ok(committed),
@@ -33,7 +38,7 @@ impl Committer {
         }
     }
 
-    /// How full the disk is.
+    /// Returns how full the disk is, as the log's writer last reported it.
     pub fn disk_level(&self) -> DiskLevel {
         *self.disk_level.borrow()
     }
@@ -44,11 +49,15 @@ impl Committer {
     }
 
     /// Checks that the disk has space for a commit of this class.
+    ///
+    /// # Errors
+    /// [`Error::DiskFull`].
     pub fn check_space(&self, class: CommitClass) -> Result<(), Error> {
         if self.disk_level().admits(class) { Ok(()) } else { Err(Error::DiskFull) }
     }
 
-    /// Waits until the disk has space for a commit of this class.
+    /// Waits until the disk has space for a commit of this class. Never returns if the log stops
+    /// first.
     pub async fn wait_for_space(&self, class: CommitClass) {
         let mut space = self.watch_disk_level();
         // An error means that the journal has stopped: there will be no more space.

@@ -1,5 +1,8 @@
-//! Publishes this shard's contents, and copies the tokens from those of the controller shard, so that clients
-//! can authenticate while that has no owner.
+//! Exchanges each shard's *contents*, a summary of its metadata, with the other shards of a
+//! cluster, through the object store.
+//!
+//! The contents of the controller shard include the access tokens. Each other shard copies them
+//! into its own log, so that clients can authenticate while the controller shard has no owner.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,18 +20,20 @@ use crate::database::Database;
 use crate::internal::{ShardContents, TokensRecord};
 use crate::{Append, Commit, Error};
 
-/// How long to wait after a failure.
+/// How long to wait before copying the tokens again after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How often a shard publishes its offsets, if they have changed.
+/// How often a shard publishes the offsets of its partitions, if they have changed.
 const OFFSETS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The offsets of each partition of each topic.
+/// The range from start to end offset of each partition, by topic and partition number.
 type Offsets = BTreeMap<TopicName, BTreeMap<u32, Range<Offset>>>;
 
-/// Publishes this shard's contents and follows those of the others until the engine stops.
+/// Publishes this shard's contents whenever they change, and copies the controller shard's tokens,
+/// until `stop` is canceled. Returns at once in a standalone broker.
 pub async fn run(db: Arc<Database>, stop: CancellationToken) {
     let Directory { shard, epoch, cluster, .. } = &db.directory;
     let Some(cluster) = cluster else { return };
+
     let mut published = None;
     let mut others = cluster.contents();
     let mut catalog = db.views.watch(PartitionId::CATALOG);
@@ -44,6 +49,7 @@ pub async fn run(db: Arc<Database>, stop: CancellationToken) {
             cluster.publish(*shard, *epoch, contents.clone());
             published = Some(contents);
         }
+
         let known = Arc::clone(&others.borrow_and_update());
         let followed = match *shard {
             ShardId::CONTROLLER => Ok(()),
@@ -52,6 +58,7 @@ pub async fn run(db: Arc<Database>, stop: CancellationToken) {
         if let Err(error) = &followed {
             tracing::warn!(%error, "failed to sync with the other shards; retrying");
         }
+
         tokio::select! {
             () = stop.cancelled() => return,
             Ok(()) = catalog.changed() => {}
@@ -63,53 +70,64 @@ pub async fn run(db: Arc<Database>, stop: CancellationToken) {
     }
 }
 
-/// The offsets that the controller shard needs for the lag of groups.
+/// Returns the offsets of this shard's partitions, which the controller shard needs for the lag of
+/// consumer groups. The controller shard itself publishes none.
 fn published_offsets(db: &Database) -> Offsets {
     let mut offsets = Offsets::new();
-    if !db.directory.is_controller() {
-        let catalog = db.views.catalog();
-        for (id, range) in db.log.partitions() {
-            if let Some(topic) = catalog.topic_name(id.topic)
-                && catalog.forwarded_to(id).is_none()
-                && id.number() == id.index
-            {
-                offsets.entry(topic.clone()).or_default().insert(id.index, range);
-            }
+    if db.directory.is_controller() {
+        return offsets;
+    }
+    let catalog = db.views.catalog();
+    for (id, range) in db.log.partitions() {
+        let is_table_copy = id.number() != id.index;
+        if let Some(topic) = catalog.topic_name(id.topic)
+            && catalog.forwarded_to(id).is_none()
+            && !is_table_copy
+        {
+            offsets.entry(topic.clone()).or_default().insert(id.index, range);
         }
     }
     offsets
 }
 
+/// Builds the contents that this shard publishes. Only the controller shard adds more than
+/// `offsets`.
 fn own_contents(db: &Database, offsets: Offsets) -> ShardContents {
     let catalog = db.views.catalog();
     let mut contents = ShardContents { offsets, ..ShardContents::default() };
-    if db.directory.is_controller() {
-        let modules = catalog.deployments_in(DeploymentSet::Modules);
-        contents
-            .modules
-            .extend(modules.filter_map(|(name, _)| catalog.active_version(name)?.digest));
-        let tokens = db.views.tokens();
-        contents
-            .tokens
-            .extend(tokens.by_name.iter().map(|(name, token)| (name.clone(), (**token).clone())));
-        if db.directory.shard_count() > 1 {
-            contents.revision = catalog.end();
-        }
+    if !db.directory.is_controller() {
+        return contents;
+    }
+
+    for (name, _) in catalog.deployments_in(DeploymentSet::Modules) {
+        contents.modules.extend(catalog.active_version(name).and_then(|version| version.digest));
+    }
+    for (name, token) in &db.views.tokens().by_name {
+        contents.tokens.insert(name.clone(), (**token).clone());
+    }
+    if db.directory.shard_count() > 1 {
+        contents.revision = catalog.end();
     }
     contents
 }
 
-/// Replicates the controller shard's tokens.
+/// Commits the changes that make this shard's tokens equal to those in the controller shard's
+/// contents. Does nothing if that shard has published none yet.
 async fn copy_tokens(db: &Database, known: &Contents) -> Result<(), Error> {
     let Some(controller) = known.get(&ShardId::CONTROLLER) else { return Ok(()) };
     let own = db.views.tokens();
-    let is_new =
-        |(name, token): &(&_, &_)| own.by_name.get(name).is_none_or(|current| **current != **token);
-    let new = controller.tokens.iter().filter(is_new);
-    let new = new.map(|(name, token)| TokensRecord(name.clone(), Some(token.clone())));
-    let revoked = own.by_name.keys().filter(|name| !controller.tokens.contains_key(name));
-    let revoked = revoked.map(|name| TokensRecord(name.clone(), None));
-    let records: Vec<_> = new.chain(revoked).map(|record| record.encode()).collect();
+    let mut records = Vec::new();
+    for (name, token) in &controller.tokens {
+        if own.by_name.get(name).is_none_or(|current| **current != *token) {
+            records.push(TokensRecord(name.clone(), Some(token.clone())).encode());
+        }
+    }
+    for name in own.by_name.keys() {
+        if !controller.tokens.contains_key(name) {
+            records.push(TokensRecord(name.clone(), None).encode());
+        }
+    }
+
     for batch in RecordBatch::pack(records)? {
         let appends = vec![Append::new(PartitionId::TOKENS, batch)];
         let class = CommitClass::Housekeeping;

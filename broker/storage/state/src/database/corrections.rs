@@ -1,4 +1,10 @@
-//! Tells how many corrections a partition has, and whether a topic has got all that repairs have committed.
+//! Reports how many corrections a partition has, and whether all corrections for a topic have
+//! arrived.
+//!
+//! A *repair* reprocesses a deployment's past input. It writes each output that has changed as a
+//! *correction* to the topic `TOPIC.corrections`. Each shard commits its part of a repair
+//! separately, and *delivers* its corrections afterward: it writes them, and forwards those that
+//! belong to other shards.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,19 +18,20 @@ use super::peers::{PeerRequest, Peers};
 use crate::Error;
 use crate::internal::RepairPhase;
 
-/// How far one shard has come with the repairs that correct a topic.
+/// One shard's progress with the repairs that write corrections for a topic.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct CorrectionsDelivery {
-    /// Whether it has yet to write or forward corrections of a committed repair.
+    /// Whether the shard has yet to write or forward corrections of a repair that it has committed.
     pub has_undelivered: bool,
-    /// The repairs that it has committed.
+    /// The repairs with corrections for the topic that the shard has committed.
     pub committed: BTreeSet<ReplayId>,
-    /// The repairs that it may still commit.
+    /// The unfinished repairs, of any topic, that the shard may still commit.
     pub uncommitted: BTreeSet<ReplayId>,
 }
 
 impl CorrectionsDelivery {
-    /// Whether the corrections of each repair have arrived from all shards or from none.
+    /// Whether, given the progress of all `shards`, the corrections of each repair have arrived
+    /// either from all of them or from none.
     fn is_complete(shards: &[Self]) -> bool {
         let is_committed_anywhere = |id| shards.iter().any(|shard| shard.committed.contains(id));
         shards.iter().all(|shard| {
@@ -41,7 +48,8 @@ pub struct Corrections {
 }
 
 impl Corrections {
-    /// The end of the corrections of a local partition. It is zero if there have never been any.
+    /// Returns the end offset of the partition that has the corrections for a local partition. It
+    /// is zero if there have never been any.
     pub fn end_offset(&self, partition: PartitionId) -> Offset {
         match self.reader.views.catalog().corrections_partition(partition) {
             Some(corrections) => self.reader.log.end_offset(corrections),
@@ -49,7 +57,8 @@ impl Corrections {
         }
     }
 
-    /// The sources of a consumer that have corrections which its local lanes lack.
+    /// Returns the source topics of a consumer with corrections that no repair has applied to the
+    /// consumer's lanes in this shard.
     pub fn stale_sources(&self, deployment: DeploymentId) -> BTreeSet<TopicName> {
         let catalog = self.reader.views.catalog();
         let mut stale = BTreeSet::new();
@@ -61,7 +70,7 @@ impl Corrections {
         stale
     }
 
-    /// How far this shard has come with the repairs that correct a topic.
+    /// Returns this shard's progress with the repairs that write corrections for a topic.
     pub fn delivery(&self, topic: &TopicName) -> CorrectionsDelivery {
         let mut delivery = CorrectionsDelivery::default();
         let replays = self.reader.views.replays();
@@ -77,7 +86,8 @@ impl Corrections {
             }
         }
 
-        // The queues are read last, since a repair is complete once its corrections are in them.
+        // The forwarding queues are read last, since a repair counts as complete once its
+        // corrections are in them.
         let catalog = self.reader.views.catalog();
         if let Some((_, corrections)) = catalog.corrections_of(topic) {
             delivery.has_undelivered |= corrections.partition_ids().any(|partition| {
@@ -88,11 +98,14 @@ impl Corrections {
         delivery
     }
 
-    /// Checks that every shard has delivered the corrections that committed repairs have for a topic, so that its corrected
-    /// view has either all or none of each repair's corrections, unless that repair has failed in some shards. The repair `except` may be unfinished.
+    /// Checks that every shard has delivered the corrections that committed repairs have for a
+    /// topic. A reader of the topic with its corrections then sees either all or none of each
+    /// repair's corrections, unless that repair has failed in some shards. The repair `except` may
+    /// be uncommitted in some shards.
     ///
     /// # Errors
-    /// [`Error::CorrectionsPending`], [`Error::ShardUnavailable`].
+    /// [`Error::CorrectionsPending`] if corrections are still on their way;
+    /// [`Error::ShardUnavailable`] if a shard does not respond.
     pub async fn require_delivered(
         &self,
         topic: &TopicName,

@@ -1,4 +1,9 @@
-//! Copies the controller shard's catalog into the memory of the other shards.
+//! Replicates the catalog of the *controller shard*, which commits the definitions of all topics
+//! and deployments, into the memory of the other shards.
+//!
+//! A *revision* of the catalog is an end offset of the controller's internal topic `_catalog`. Each
+//! other shard polls for the records since its revision. If it has none yet or is too far behind,
+//! it gets a *snapshot* of the whole catalog instead, in pages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,28 +19,33 @@ use super::peers::{Definitions, PeerRequest, Peers, Replication};
 use crate::Error;
 use crate::internal::{CatalogRecord, ResourceName};
 
-/// A shard that is behind by more records gets a snapshot.
+/// The most catalog records that are sent as changes. A shard that is further behind gets a
+/// snapshot.
 const CHANGES_MAX: u64 = 1000;
-/// The size at which a response takes no further record. Larger changes are sent as a snapshot.
+/// The size in bytes at which a page of a snapshot takes no further record. Changes that exceed
+/// this size are sent as a snapshot.
 const PAGE_BYTES: usize = 4 << 20;
-/// How long a snapshot is kept for the request of its next page.
+/// How long the controller shard keeps a snapshot after its last use, for the request of the next
+/// page.
 const SNAPSHOT_KEPT: Duration = Duration::from_secs(60);
 
-/// The revisions that other shards are copying, each with the time of its last use.
+/// The snapshots that other shards are fetching, by revision, each with the time of its last use.
 type Snapshots = BTreeMap<Offset, (Catalog, Instant)>;
 
-/// What a shard has received of the controller shard's catalog.
+/// A shard's copy of the controller shard's catalog.
 #[derive(Default)]
 pub struct Followed {
     pub catalog: Arc<Catalog>,
-    /// The end of that catalog; None before the first response.
+    /// The revision of `catalog`; `None` before the controller shard's first response.
     pub revision: Option<Offset>,
-    /// The resources that may have changed since they were last [taken](ClusterDefinitions::take_followed).
+    /// The topics and deployments that may have changed since the last call of
+    /// [`ClusterDefinitions::take_followed`].
     pub changed: BTreeSet<ResourceName>,
 }
 
 impl Followed {
-    /// Applies the part of a response that no concurrent request has applied.
+    /// Applies a response of the controller shard to this copy. Skips the records that the response
+    /// to a concurrent request has already applied.
     fn update(&mut self, response: &Definitions) -> Result<(), Error> {
         if self.revision >= Some(response.revision) {
             return Ok(());
@@ -43,17 +53,20 @@ impl Followed {
         let decode =
             |record: &Record| CatalogRecord::decode(record.key.as_deref(), record.value.as_deref());
         let records = response.records.iter().map(decode).collect::<Result<Vec<_>, _>>()?;
-        let first = Offset(response.revision.0.saturating_sub(records.len() as u64));
-        let known = self.revision.filter(|_| !response.is_snapshot);
+
+        let mut already_applied = 0;
         if response.is_snapshot {
             let former = std::mem::take(&mut self.catalog);
             self.changed.extend(former.records().map(|record| record.resource()));
+        } else if let Some(own_revision) = self.revision {
+            // The changes are the records at the last offsets before the response's revision.
+            let first = response.revision.0.saturating_sub(records.len() as u64);
+            already_applied = own_revision.0.saturating_sub(first) as usize;
         }
+
         let catalog = Arc::make_mut(&mut self.catalog);
-        for (_, record) in
-            (first.0..).zip(records).filter(|(offset, _)| Some(Offset(*offset)) >= known)
-        {
-            catalog.apply(&record);
+        for record in records.iter().skip(already_applied) {
+            catalog.apply(record);
             self.changed.insert(record.resource());
         }
         self.revision = Some(response.revision);
@@ -82,11 +95,15 @@ impl ClusterDefinitions {
         }
     }
 
-    /// Reads the catalog of the whole cluster. Outside the controller shard, it may be a moment old, its topics
-    /// have that shard's [layouts](crate::internal::TopicLayout::here), and it is incomplete right after a start.
+    /// Calls `read` with the catalog of the whole cluster.
+    ///
+    /// Outside the controller shard, this is a copy that may be a moment old, and whose topics have
+    /// the controller shard's [layouts](crate::internal::TopicLayout::here). Until the first copy
+    /// has arrived after a start, it is this shard's own catalog, which has only the definitions
+    /// that this shard uses.
     pub fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
         let followed = self.followed.lock();
-        let catalog = followed.revision.map(|_| Arc::clone(&followed.catalog));
+        let catalog = followed.revision.is_some().then(|| Arc::clone(&followed.catalog));
         drop(followed);
         match catalog {
             Some(catalog) => read(&catalog),
@@ -94,10 +111,15 @@ impl ClusterDefinitions {
         }
     }
 
-    /// Brings the [definitions](Self::with_catalog) up to date. With a `report`, waits a few seconds for a change.
+    /// Updates this shard's copy of the catalog from the controller shard. Does nothing in the
+    /// controller shard itself.
+    ///
+    /// With a `report` of this shard's progress, the request is a long poll: the controller waits a
+    /// few seconds for a change.
     ///
     /// # Errors
-    /// [`Error::ShardUnavailable`]; [`Error::NoController`] if a snapshot was interrupted.
+    /// [`Error::ShardUnavailable`] if a request fails; [`Error::NoController`] if the controller
+    /// shard has dropped a snapshot before its last page.
     pub async fn fetch(&self, report: Option<Replication>) -> Result<(), Error> {
         if self.shard == ShardId::CONTROLLER {
             return Ok(());
@@ -106,18 +128,17 @@ impl ClusterDefinitions {
         let mut response =
             self.peers.call(ShardId::CONTROLLER, PeerRequest::definitions(since, report)).await?;
         while response.has_more {
-            let next = self.peers.call(
-                ShardId::CONTROLLER,
-                PeerRequest::snapshot(response.revision, response.records.len()),
-            );
-            let page = next.await?.ok_or(Error::NoController)?;
+            let request = PeerRequest::snapshot(response.revision, response.records.len());
+            let page = self.peers.call(ShardId::CONTROLLER, request).await?;
+            let page = page.ok_or(Error::NoController)?;
             response.records.extend(page.records);
             response.has_more = page.has_more;
         }
         self.followed.lock().update(&response)
     }
 
-    /// The definitions, with the names that have changed since the previous call.
+    /// Returns this shard's copy of the controller shard's catalog, with the names of the resources
+    /// that have changed since the previous call.
     pub fn take_followed(&self) -> Followed {
         let Followed { catalog, revision, changed } = &mut *self.followed.lock();
         Followed {
@@ -127,7 +148,9 @@ impl ClusterDefinitions {
         }
     }
 
-    /// In the controller shard: the changes since a revision, or else the first page of a snapshot.
+    /// Serves another shard's poll in the controller shard. Returns the changes since the revision
+    /// `since`, or the first page of a snapshot if `since` is `None` or those changes are
+    /// unavailable or too large.
     pub async fn changes_since(&self, since: Option<Offset>) -> Definitions {
         let catalog = self.reader.views.catalog();
         let revision = catalog.end();
@@ -135,6 +158,7 @@ impl ClusterDefinitions {
         if let Some(records) = self.read_changes(since, revision).await {
             return Definitions { revision, is_snapshot: false, records, has_more: false };
         }
+
         let first = page(&catalog, revision, 0);
         if first.has_more {
             let mut snapshots = self.snapshots.lock();
@@ -146,7 +170,8 @@ impl ClusterDefinitions {
         first
     }
 
-    /// In the controller shard: the page of a snapshot that follows `skip` records.
+    /// Serves a later page of a snapshot in the controller shard: the page after the first `skip`
+    /// records. Returns `None` if the snapshot of this revision is no longer kept.
     pub fn snapshot_page(&self, revision: Offset, skip: usize) -> Option<Definitions> {
         let catalog = self.snapshots.lock().get_mut(&revision).map(|(catalog, used)| {
             *used = Instant::now();
@@ -155,7 +180,8 @@ impl ClusterDefinitions {
         Some(page(&catalog, revision, skip))
     }
 
-    /// None if they are too many, or if any cannot be read, as after a compaction.
+    /// Reads the records of `_catalog` from `since` to `end`. Returns `None` if `since` is `None`,
+    /// if the records are too many or too large, or if any cannot be read, as after a compaction.
     async fn read_changes(&self, since: Option<Offset>, end: Offset) -> Option<Vec<Record>> {
         let mut next = since.filter(|since| since.distance_to(end) <= CHANGES_MAX)?;
         let count = next.distance_to(end);
@@ -180,9 +206,11 @@ impl ClusterDefinitions {
     }
 }
 
+/// Builds the page of a snapshot of `catalog` that follows its first `skip` records.
 fn page(catalog: &Catalog, revision: Offset, skip: usize) -> Definitions {
     let mut rest = catalog.records().skip(skip).map(|record| record.encode());
-    let (mut records, mut bytes) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut bytes = 0;
     while bytes < PAGE_BYTES
         && let Some(record) = rest.next()
     {

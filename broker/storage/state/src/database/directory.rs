@@ -1,4 +1,5 @@
-//! A shard's place in its cluster, and the redirects to the shard that serves a request.
+//! A shard's identity in its cluster, and the errors that redirect a request to the shard that
+//! serves it.
 
 use std::sync::Arc;
 
@@ -9,32 +10,38 @@ use crate::internal::{Delay, ResourceName};
 use crate::views::Views;
 use crate::{CatalogError, Error};
 
-/// This shard's view of the cluster, if there is one.
+/// Identifies this shard, and answers questions about the other shards of its cluster.
 pub struct Directory {
     pub shard: ShardId,
+    /// The number of this run of the shard. It grows with each start or change of owner.
     pub epoch: Epoch,
+    /// The connection to the cluster's shared state; `None` in a standalone broker.
     pub cluster: Option<Arc<dyn Cluster>>,
     pub(super) views: Arc<Views>,
 }
 
 impl Directory {
-    /// The number of shards.
+    /// Returns the number of shards in the cluster; 1 for a standalone broker.
     pub fn shard_count(&self) -> u16 {
         self.cluster.as_ref().map_or(1, |cluster| cluster.shard_count())
     }
 
-    /// The contents that all shards have published, a second or two ago; none for a standalone broker.
+    /// Returns the metadata that each shard has published, as of a second or two ago. It is empty
+    /// for a standalone broker.
     pub fn contents(&self) -> Arc<Contents> {
         let cluster = self.cluster.as_ref();
         cluster.map(|cluster| Arc::clone(&cluster.contents().borrow())).unwrap_or_default()
     }
 
-    /// Whether this shard commits the definitions, and stores the groups and tokens.
+    /// Whether this is the controller shard, which commits all definitions, and stores the consumer
+    /// groups and tokens.
     pub fn is_controller(&self) -> bool {
         self.shard == ShardId::CONTROLLER
     }
 
-    /// The other shards that may have parts of a commit, because it precedes the [split](crate::split) that created them.
+    /// Returns the other shards that may have parts of the commit `csn`. If the commit precedes the
+    /// [split](crate::split) that created this shard, those are the shards that were split from the
+    /// same parent; otherwise there are none.
     pub fn siblings_at(&self, csn: Csn) -> Vec<ShardId> {
         let Some(split) = self.views.split().filter(|split| csn <= split.csn) else {
             return Vec::new();
@@ -46,25 +53,27 @@ impl Directory {
         .collect()
     }
 
-    /// How long the records of all other shards took to arrive in these partitions.
+    /// Returns summaries of how long the records that other shards have forwarded to these
+    /// partitions were in transit.
     pub fn forwarding_delays(
         &self,
         partitions: impl IntoIterator<Item = PartitionId>,
     ) -> Vec<Delay> {
-        let receive_cursors = partitions.into_iter().flat_map(|source| {
-            let shards = (0..self.shard_count()).map(ShardId);
-            shards.map(move |shard| LaneId {
-                deployment: DeploymentId::forwarder(shard, source.topic),
-                source,
-            })
-        });
-        receive_cursors
-            .filter_map(|lane| self.views.cursor(lane)?.record.delays)
-            .flatten()
-            .collect()
+        let mut delays = Vec::new();
+        for source in partitions {
+            for shard in (0..self.shard_count()).map(ShardId) {
+                let deployment = DeploymentId::forwarder(shard, source.topic);
+                if let Some(receive_cursor) = self.views.cursor(LaneId { deployment, source }) {
+                    delays.extend(receive_cursor.record.delays.unwrap_or_default());
+                }
+            }
+        }
+        delays
     }
 
-    /// Converts an unknown-name error into a redirect, since only the controller shard has all names.
+    /// Converts the error for an unknown topic or deployment into a redirect to the controller
+    /// shard, which alone knows all names. Returns other errors, and all errors in the controller
+    /// shard, unchanged.
     #[must_use]
     pub fn redirect(&self, error: Error) -> Error {
         let name = match error {
@@ -79,29 +88,29 @@ impl Directory {
         Error::OtherShard { name: name.to_string(), shard: ShardId::CONTROLLER }
     }
 
-    /// Checks that this is the [controller](Self::is_controller).
+    /// Checks that this is the [controller shard](Self::is_controller).
     ///
     /// # Errors
-    /// [`Error::OtherShard`].
+    /// [`Error::OtherShard`], which redirects the client to the controller shard.
     pub fn require_controller(&self) -> Result<(), Error> {
-        match self.is_controller() {
-            true => Ok(()),
-            false => Err(Error::OtherShard {
-                name: "the catalog".to_owned(),
-                shard: ShardId::CONTROLLER,
-            }),
+        if self.is_controller() {
+            return Ok(());
         }
+        Err(Error::OtherShard { name: "the catalog".to_owned(), shard: ShardId::CONTROLLER })
     }
 
-    /// Checks that this shard has partitions or lanes of a resource, unless that is unknown.
+    /// Checks that this shard has a partition of a topic, or a lane of a deployment. A name that is
+    /// not in this shard's catalog passes too.
     ///
     /// # Errors
-    /// [`Error::OtherShard`].
+    /// [`Error::OtherShard`], which redirects the client to the resource's first shard.
     pub fn require_part(&self, name: &ResourceName) -> Result<(), Error> {
         let shards = self.views.catalog().shards_of(name);
-        match shards.first().filter(|_| !shards.contains(&self.shard)) {
-            Some(shard) => Err(Error::OtherShard { name: name.to_string(), shard: *shard }),
-            None => Ok(()),
+        match shards.first() {
+            Some(&shard) if !shards.contains(&self.shard) => {
+                Err(Error::OtherShard { name: name.to_string(), shard })
+            }
+            _ => Ok(()),
         }
     }
 }

@@ -1,6 +1,9 @@
-//! Discards records: marks them, so that readers which opt in skip them. The others, such as modules, still get them.
+//! Discards records. A *discarded* record stays in the log, but readers that opt in, such as Redis
+//! clients, treat it as deleted. Other readers, such as modules, still get it.
 //!
-//! A change depends on the one before, so they take turns. **All that wait for a turn share its commit.**
+//! The internal topic `_discards` has the discarded offsets of each partition as disjoint *ranges*,
+//! one record per range. A change merges ranges, and so depends on the previous change. Requests
+//! therefore queue for a lock, and **the request that gets the lock commits all that are waiting**.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,33 +17,34 @@ use crate::commit::{CommitPart, JointCommit};
 use crate::internal::DiscardsRecord;
 use crate::{Append, Commit, Error, Precondition, Rejection};
 
-/// The ranges that one commit writes or deletes.
+/// The maximum number of ranges that one commit writes or deletes.
 const RECORDS_MAX: usize = 10_000;
 
 /// Selects records to discard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Discard {
-    /// Those at these offsets.
+    /// Discards the records at these offsets.
     Offsets(Vec<Offset>),
-    /// The oldest ones.
+    /// Discards the oldest records that are not discarded yet, to trim a partition to a length.
     Oldest {
         /// Only the records before this offset are considered.
         end: Offset,
-        /// How many of the newest undiscarded records before `end` stay.
+        /// How many of the newest undiscarded records before `end` are kept.
         keep: u64,
-        /// The most that are discarded.
+        /// The maximum number of records to discard.
         max: u64,
-        /// No record from this offset on is discarded, even if more than `keep` then stay.
+        /// If set, no record from this offset on is discarded, even if more than `keep` are then
+        /// kept.
         spare_from: Option<Offset>,
     },
 }
 
-/// The records of a partition at one moment.
+/// A snapshot of which offsets of a partition are readable, and which are discarded.
 #[derive(Debug, Clone)]
 pub struct Extent {
-    /// The offsets that can be read.
+    /// The offsets from the partition's start to its last stable offset.
     pub offsets: Range<Offset>,
-    /// The discarded offsets.
+    /// The discarded offsets. They may include offsets before the partition's start.
     pub discarded: OffsetSet,
 }
 
@@ -49,54 +53,60 @@ pub struct Discarder {
     reader: Reader,
     committer: Committer,
     meter: Arc<DeliveryMeter>,
+    /// The requests that the next holder of `commit_lock` commits.
     waiting: parking_lot::Mutex<Vec<Request>>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    /// Held while a change is planned and committed.
+    commit_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Discards that are part of a [`JointCommit`]. No others are made until this is dropped, so keep it until that
-/// commit has its outcome.
+/// A guard for discards that were added to a [`JointCommit`]. It blocks all other discards of the
+/// shard, so keep it until that commit has its outcome, and no longer.
 pub struct JointDiscards {
-    /// For each selection, how many of its records were not discarded yet.
+    /// For each selection, how many records it newly discards.
     pub counts: Vec<u64>,
-    _turn: OwnedMutexGuard<()>,
+    _commit_lock: OwnedMutexGuard<()>,
 }
 
+/// A call of [`Discarder::discard`] that waits to be committed.
 struct Request {
     partition: PartitionId,
     discards: Vec<Discard>,
+    /// Gets the number of newly discarded records for each of `discards`, once they are durable.
     reply: oneshot::Sender<Vec<u64>>,
 }
 
-/// The change of one partition.
+/// A planned change of the discarded ranges of one partition.
 struct Plan {
+    /// The offsets that are durably discarded.
     before: OffsetSet,
+    /// The partition as it will be after the change.
     after: Extent,
-    /// The starts of the ranges that were added, extended or absorbed.
+    /// The first offsets of the ranges that were added, extended, or merged into another.
     changed: BTreeSet<Offset>,
 }
 
 impl Extent {
-    /// Whether an offset can be read, and is not discarded.
+    /// Whether an offset is readable and not discarded.
     pub fn has(&self, offset: Offset) -> bool {
         self.offsets.contains(&offset) && !self.discarded.contains(offset)
     }
 
-    /// The number of such offsets from `from` on.
+    /// Counts the offsets from `from` on that are readable and not discarded.
     pub fn count_from(&self, from: Offset) -> u64 {
         self.discarded.count_absent(from.max(self.offsets.start)..self.offsets.end)
     }
 }
 
 impl Plan {
-    /// Returns the number of records that were not discarded yet.
+    /// Adds a selection to the plan, and returns how many records it newly discards.
     fn add(&mut self, discard: &Discard) -> u64 {
-        let Range { start, end: last_end } = self.after.offsets;
+        let Range { start, end: stable_end } = self.after.offsets;
         match discard {
             Discard::Offsets(offsets) => {
                 let mut count = 0;
                 for &offset in offsets {
                     if self.after.has(offset) {
-                        // This absorbs the ranges whose records retention has removed.
+                        // Discarding all removed offsets merges their ranges into one.
                         self.insert(Offset::ZERO..start);
                         self.insert(offset..offset.next());
                         count += 1;
@@ -105,13 +115,15 @@ impl Plan {
                 count
             }
             &Discard::Oldest { end, keep, max, spare_from } => {
-                let set = &self.after.discarded;
-                let excess = set.count_absent(start..end.min(last_end)).saturating_sub(keep);
-                let unspared =
-                    spare_from.map_or(excess, |from| set.count_absent(start..from.max(start)));
-                let count = excess.min(unspared).min(max);
+                let discarded = &self.after.discarded;
+                let excess =
+                    discarded.count_absent(start..end.min(stable_end)).saturating_sub(keep);
+                let mut count = excess.min(max);
+                if let Some(spare_from) = spare_from {
+                    count = count.min(discarded.count_absent(start..spare_from.max(start)));
+                }
                 if count > 0 {
-                    self.insert(Offset::ZERO..set.after_absent(start, count));
+                    self.insert(Offset::ZERO..discarded.after_absent(start, count));
                 }
                 count
             }
@@ -122,6 +134,8 @@ impl Plan {
         self.changed.extend(self.after.discarded.insert(offsets));
     }
 
+    /// Returns the records for `_discards` that store the change: one for each range that is new or
+    /// has a new end, and a tombstone for each range that was merged into another.
     fn records(&self, partition: PartitionId) -> impl Iterator<Item = DiscardsRecord> {
         self.changed.iter().filter_map(move |&start| {
             let end_in = |set: &OffsetSet| {
@@ -140,27 +154,30 @@ impl Discarder {
             committer: committer.clone(),
             meter: Arc::clone(meter),
             waiting: parking_lot::Mutex::default(),
-            turn: Arc::default(),
+            commit_lock: Arc::default(),
         }
     }
 
-    /// The records of a partition.
+    /// Returns the readable and the discarded offsets of a partition.
     ///
     /// # Errors
-    /// [`Error::Quarantined`].
+    /// [`Error::Quarantined`] if a part of `_discards` is lost.
     pub fn extent(&self, partition: PartitionId) -> Result<Extent, Error> {
         self.reader.quarantine.require_discards()?;
-        // In this order, no record appears that was discarded and then removed.
+        // The discards are read first. Otherwise a record that is discarded and then removed in
+        // between could appear as readable.
         let discarded = self.reader.views.discards().of(partition);
         let offsets =
             self.reader.log.start_offset(partition)..self.reader.views.stable_end(partition);
         Ok(Extent { offsets, discarded })
     }
 
-    /// Durably discards records. Returns for each selection how many of its records were not discarded yet.
+    /// Discards records, and waits until that is durable. Returns for each selection how many
+    /// records it has newly discarded.
     ///
     /// # Errors
-    /// [`Error::DeliveryMemory`] for single offsets, since trimming never needs more; those of a commit.
+    /// [`Error::DeliveryMemory`] if the topic has no memory for more ranges, which only
+    /// [`Discard::Offsets`] can add; any error of [`Committer::commit`].
     pub async fn discard(
         &self,
         partition: PartitionId,
@@ -169,12 +186,15 @@ impl Discarder {
         if discards.iter().any(|discard| matches!(discard, Discard::Offsets(_))) {
             self.meter.check_room(partition.topic)?;
         }
-        // This repeats only after the turn of another request has failed or was canceled.
+
+        // This repeats only if the commit that included this request has failed or was canceled.
         loop {
             let (reply, mut replied) = oneshot::channel();
             let request = Request { partition, discards: discards.clone(), reply };
             self.waiting.lock().push(request);
-            let _turn = self.turn.lock().await;
+            let _commit_lock = self.commit_lock.lock().await;
+
+            // An earlier holder of the lock may have committed this request already.
             let mut counts = replied.try_recv();
             if counts == Err(oneshot::error::TryRecvError::Empty) {
                 match self.commit_discards().await {
@@ -189,16 +209,18 @@ impl Discarder {
         }
     }
 
-    /// Adds the discards of single records to a joint commit.
+    /// Adds a part to a joint commit that discards the records at these offsets. Waits for other
+    /// discards first.
     ///
     /// # Errors
-    /// [`Error::DeliveryMemory`], [`Error::Quarantined`].
+    /// [`Error::DeliveryMemory`] if a topic has no memory for more ranges; [`Error::Quarantined`]
+    /// if a part of `_discards` is lost.
     pub async fn discard_in(
         &self,
         joint: &mut JointCommit,
         selections: Vec<(PartitionId, Vec<Offset>)>,
     ) -> Result<JointDiscards, Error> {
-        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let commit_lock = Arc::clone(&self.commit_lock).lock_owned().await;
         let end = self.reader.views.discards().end();
         let mut plans = BTreeMap::new();
         let mut counts = Vec::new();
@@ -210,9 +232,10 @@ impl Discarder {
         if !records.is_empty() {
             joint.add(CommitPart::new(commit_of(&records, end)?).0);
         }
-        Ok(JointDiscards { counts, _turn: turn })
+        Ok(JointDiscards { counts, _commit_lock: commit_lock })
     }
 
+    /// Returns the plan for a partition in `plans`, after adding an empty one if there is none.
     fn plan_for<'a>(
         &self,
         plans: &'a mut BTreeMap<PartitionId, Plan>,
@@ -223,7 +246,8 @@ impl Discarder {
         Ok(plans.entry(partition).or_insert_with(new))
     }
 
-    /// Commits all waiting requests, and replies to them unless that fails.
+    /// Commits all waiting requests, and replies to them. After an error, drops the requests
+    /// without a reply. The caller must hold `commit_lock`.
     async fn commit_discards(&self) -> Result<(), Error> {
         let requests = std::mem::take(&mut *self.waiting.lock());
         let mut end = self.reader.views.discards().end();
@@ -231,12 +255,15 @@ impl Discarder {
         let mut replies = Vec::new();
         for Request { partition, discards, reply } in requests {
             let plan = self.plan_for(&mut plans, partition)?;
-            replies.push((reply, Vec::from_iter(discards.iter().map(|discard| plan.add(discard)))));
+            let counts: Vec<u64> = discards.iter().map(|discard| plan.add(discard)).collect();
+            replies.push((reply, counts));
         }
+
         for records in records_of(&plans).chunks(RECORDS_MAX) {
             self.committer.commit(commit_of(records, end)?).await?;
             end.0 += records.len() as u64;
         }
+
         for (reply, counts) in replies {
             // This fails only if the request was canceled.
             let _ = reply.send(counts);
@@ -245,19 +272,22 @@ impl Discarder {
     }
 }
 
+/// Returns the records for `_discards` that store these plans.
 fn records_of(plans: &BTreeMap<PartitionId, Plan>) -> Vec<DiscardsRecord> {
     let mut records = Vec::from_iter(plans.iter().flat_map(|(id, plan)| plan.records(*id)));
-    // No prefix of the records may delete a range before another one has absorbed it.
+    // The records may be split over several commits. Tombstones go last, so that a crash in between
+    // cannot delete a range before the one that absorbs it is stored.
     records.sort_by_key(|record| record.end.is_none());
     records
 }
 
-/// The commit of records that were planned when `_discards` ended at `end`.
+/// Builds the commit of records that were planned when `_discards` ended at `end`. It is rejected
+/// if that end has moved.
 fn commit_of(records: &[DiscardsRecord], end: Offset) -> Result<Commit, Error> {
     let partition = PartitionId::DISCARDS;
     let batches = RecordBatch::pack(records.iter().map(DiscardsRecord::encode))?;
     let appends = batches.into_iter().map(|batch| Append::new(partition, batch)).collect();
-    // The commit of a canceled turn may still be in flight.
+    // The commit of a canceled request may still be in flight, although its lock is released.
     let preconditions = vec![Precondition::EndOffset { partition, end }];
     Ok(Commit { appends, preconditions, class: CommitClass::Progress })
 }

@@ -1,7 +1,11 @@
-//! Suspends the removal of processed records while a reader is placed in a topic.
+//! Suspends the removal of processed records while a consumer is being positioned in a topic.
 //!
-//! A reset resolves a position to an offset first, and commits it later. A removal in between would leave the
-//! reader before the start. **A removal either is durable before a hold begins, or omits its topics.**
+//! Retention can remove the records that all consumers of a topic have processed. But creating or
+//! resetting a consumer first resolves a position to an offset, and commits that offset later. A
+//! removal in between would leave the consumer before the start of the partition. So the caller
+//! takes a *hold* on the topic for that time.
+//!
+//! **A removal either is durable before a hold begins, or skips the held topics.**
 
 use std::collections::HashSet;
 use std::sync::{Arc, Weak};
@@ -10,19 +14,21 @@ use logmill_model::TopicName;
 
 use crate::commit::Sequencer;
 
-/// Keeps the processed records of some topics until it is dropped. Limits of age and size still apply.
+/// A guard that keeps retention from removing the processed records of some topics, until it is
+/// dropped. Limits of age and size still apply.
 #[must_use]
 pub struct StartHold {
     _topics: Arc<Vec<TopicName>>,
 }
 
-/// The holds of a shard.
+/// Coordinates the [holds](StartHold) of a shard with its removals of processed records.
 pub struct StartHolds {
     sequencer: Sequencer,
     /// The lock that serializes changes of the catalog.
     catalog_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The topics of each hold. An entry is dead once its hold is dropped.
     topics: parking_lot::Mutex<Vec<Weak<Vec<TopicName>>>>,
-    /// Locked from the last check of a removal until it is durable.
+    /// Locked by a removal from its last check of the holds until its commit is durable.
     removal: tokio::sync::Mutex<()>,
 }
 
@@ -36,8 +42,8 @@ impl StartHolds {
         }
     }
 
-    /// Holds the starts of these topics. Resolve positions after this call, and keep the result until the
-    /// commit that stores them is proposed.
+    /// Takes a hold on these topics, and waits for any removal that has not seen it. Resolve
+    /// positions after this call, and keep the hold until the commit that stores them is proposed.
     pub async fn hold_starts(&self, topics: Vec<TopicName>) -> StartHold {
         let topics = Arc::new(topics);
         {
@@ -49,13 +55,15 @@ impl StartHolds {
         StartHold { _topics: topics }
     }
 
-    /// Waits for a removal of processed records that may not have seen a reader that has just been added.
+    /// Waits until the current removal of processed records, if any, is durable. Call this after
+    /// adding a consumer, which that removal may not have seen.
     pub async fn wait_for_removal(&self) {
         drop(self.removal.lock().await);
     }
 
-    /// Blocks new holds and changes of the catalog until the first result is dropped. Returns the topics that
-    /// are held. The views then have the commits of all holds that have ended.
+    /// Begins a removal of processed records. Returns a guard that blocks new holds and changes of
+    /// the catalog, and the topics that are held now, which the removal must skip. When this
+    /// returns, the views include the commits of all holds that have ended.
     pub(crate) async fn begin_removal(&self) -> (impl Send + '_, HashSet<TopicName>) {
         let catalog = self.catalog_lock.lock().await;
         let removal = self.removal.lock().await;

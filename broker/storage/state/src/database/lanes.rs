@@ -1,4 +1,8 @@
 //! Creates and deletes the cursors of lanes, and measures their lag.
+//!
+//! A lane is one deployment on one partition of a source topic, and its *cursor* is its durable
+//! position there. A lane of a stream module also has a cursor on its *home*: its partition of the
+//! module's timers topic.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +24,12 @@ pub struct LaneCursors {
 }
 
 impl LaneCursors {
-    /// The offsets that a lane has lost, if its cursor is before a removed record. A cursor that may be
-    /// outdated proves nothing. Only a module halts: queues and webhooks skip removed records by themselves.
+    /// Returns the offsets that retention has removed before a lane processed them; `None` if there
+    /// are none. `world` is the kind of the lane's deployment.
+    ///
+    /// Only the lane of a consumer module halts at such a loss, so this returns `None` for queues
+    /// and webhooks, which skip removed records. It also returns `None` if the cursor may be
+    /// outdated because a part of `_cursors` is lost.
     pub fn lost(&self, world: World, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
         if world != World::Consumer {
             return None;
@@ -33,9 +41,11 @@ impl LaneCursors {
         is_lost.then_some(LostOffsets { from, to })
     }
 
-    /// The offsets of `tables` that retention has removed before a stream module's lane copied them. `cursor`
-    /// is that of its partition of the timers topic, `home`. A lane that has never copied a partition has no
-    /// rows from it that could be outdated, and begins at its start.
+    /// Returns the offsets of `tables` that retention has removed before a stream module's lane
+    /// copied them into its state. `cursor` is the cursor of the lane's `home`.
+    ///
+    /// A partition that the lane has never copied has no loss: the lane has no rows from it that
+    /// could be outdated, and begins at its start.
     pub fn lost_tables(
         &self,
         catalog: &Catalog,
@@ -43,20 +53,33 @@ impl LaneCursors {
         home: LaneId,
         cursor: &CursorRecord,
     ) -> Vec<(PartitionId, LostOffsets)> {
-        let progress =
-            cursor.stream.as_deref().filter(|_| self.reader.quarantine.lane(home).is_none());
-        let Some(progress) = progress else { return Vec::new() };
-        let topics = tables.iter().filter_map(|name| catalog.topic(name));
-        let lost = topics.flat_map(|topic| topic.table_partitions()).filter_map(|partition| {
-            let from = progress.table_position(partition);
-            let to = self.reader.views.removed_end(partition);
-            (Offset::ZERO < from && from < to).then_some((partition, LostOffsets { from, to }))
-        });
-        lost.collect()
+        let Some(progress) = cursor.stream.as_deref() else { return Vec::new() };
+        if self.reader.quarantine.lane(home).is_some() {
+            return Vec::new();
+        }
+
+        let mut lost = Vec::new();
+        for table in tables.iter().filter_map(|name| catalog.topic(name)) {
+            for partition in table.table_partitions() {
+                let from = progress.table_position(partition);
+                let to = self.reader.views.removed_end(partition);
+                if Offset::ZERO < from && from < to {
+                    lost.push((partition, LostOffsets { from, to }));
+                }
+            }
+        }
+        lost
     }
 
-    /// Creates a cursor for each new lane and deletes those of removed sources. Other lanes keep theirs.
-    /// Returns where the lanes of the sources start. Those of a timers topic start at its end.
+    /// Adds to `change` the cursors that a deployment needs with these settings: creates one for
+    /// each new lane, and deletes those of removed sources. Other lanes keep theirs. Returns the
+    /// offset at which each lane of a source starts or continues.
+    ///
+    /// A new lane of a source starts at `start_offset`, and one of the timers topic at its end.
+    /// `with_new_topics` is the catalog including the topics that `change` creates.
+    ///
+    /// # Errors
+    /// [`CatalogError::DeploymentRejected`] if a source topic is not in that catalog.
     pub fn plan(
         &self,
         id: DeploymentId,
@@ -65,42 +88,45 @@ impl LaneCursors {
         with_new_topics: &Catalog,
         change: &mut CatalogChange,
     ) -> Result<Vec<StartOffset>, Error> {
+        let Reader { log, views, clock, .. } = &self.reader;
         let wanted: BTreeSet<LaneId> =
             with_new_topics.lanes(id, &settings.on).into_iter().collect();
         let homes = BTreeSet::from_iter(with_new_topics.lanes(id, settings.timers()));
-        // An existing deployment may have read a partition before, and may still have dead letters from it.
-        let exists = self.reader.views.catalog().deployment_name(id).is_some();
+        let is_consumer = settings.consumer().is_some();
+
+        // An existing deployment may have read a partition before, and may still have dead letters
+        // from it.
+        let exists = views.catalog().deployment_name(id).is_some();
         let new_cursor = |source: PartitionId, next: Offset| {
-            let end = self.reader.log.end_offset(source);
-            let passes = (exists && end > Offset::ZERO)
-                .then(|| Pass::forgotten(end, self.reader.clock.now()));
+            let end = log.end_offset(source);
+            let passes = (exists && end > Offset::ZERO).then(|| Pass::forgotten(end, clock.now()));
             CursorRecord { passes, ..LaneCursor::new(1, next).record }
         };
-        for home in homes.iter().filter(|home| self.reader.views.cursor(**home).is_none()) {
-            change.create_cursor(
-                *home,
-                new_cursor(home.source, self.reader.log.end_offset(home.source)),
-            );
+        for &home in &homes {
+            if views.cursor(home).is_none() {
+                change.create_cursor(home, new_cursor(home.source, log.end_offset(home.source)));
+            }
         }
-        // A source that is added again has decisions from before its removal.
-        let history = Some(self.history_start(id))
-            .filter(|start| settings.consumer().is_some() && start.decisions > Offset::ZERO);
+
+        let history = self.history_start(id);
         let from = settings.delivery().map_or(StartPosition::Latest, |delivery| delivery.from);
-        let mut start = Vec::new();
-        for lane in &wanted {
-            let (cursor, skipped) = match self.reader.views.cursor(*lane) {
+        let mut starts = Vec::new();
+        for &lane in &wanted {
+            let (cursor, skipped) = match views.cursor(lane) {
                 Some(cursor) => (cursor, 0),
                 None => {
                     let source = lane.source;
-                    let next = start_offset(lane.source);
-                    let history_start = history.map(Box::new);
-                    let mut cursor = CursorRecord { history_start, ..new_cursor(source, next) };
-                    if settings.consumer().is_some() && next > Offset::ZERO {
+                    let next = start_offset(source);
+                    let mut cursor = new_cursor(source, next);
+                    // A source that is added again has decisions from before its removal.
+                    if is_consumer && history.decisions > Offset::ZERO {
+                        cursor.history_start = Some(Box::new(history));
+                    }
+                    if is_consumer && next > Offset::ZERO {
                         cursor.corrections =
                             Some(Box::new(self.corrections_at_start(source, next, from)));
                     }
-                    change.create_cursor(*lane, cursor);
-                    let log = &self.reader.log;
+                    change.create_cursor(lane, cursor);
                     let skipped = log.count_outside_losses(source, log.start_offset(source)..next);
                     (LaneCursor::new(1, next), skipped)
                 }
@@ -109,17 +135,21 @@ impl LaneCursors {
             let topic = topic.ok_or_else(|| {
                 CatalogError::DeploymentRejected("a source topic is missing".into())
             })?;
-            start.push(StartOffset { skipped, ..start_of(topic, *lane, &cursor) });
+            starts.push(StartOffset { skipped, ..start_of(topic, lane, &cursor) });
         }
-        for (lane, cursor) in self.reader.views.lanes_of(id) {
+
+        for (lane, cursor) in views.lanes_of(id) {
             if !wanted.contains(&lane) && !homes.contains(&lane) {
                 change.end_lane(lane, &cursor);
             }
         }
-        Ok(start)
+        Ok(starts)
     }
 
-    /// The progress of a lane that begins now at the offset `start`, which `from` stands for. One that skips all records needs none of their corrections.
+    /// Returns the initial progress of a new lane through the corrections that repairs have written
+    /// for its source. The lane begins at the offset `start`, to which the position `from` was
+    /// resolved. A lane that begins at the latest offset skips all existing records, and so needs
+    /// none of their corrections.
     fn corrections_at_start(
         &self,
         source: PartitionId,
@@ -146,14 +176,17 @@ impl LaneCursors {
         progress
     }
 
-    /// The start of a history that begins now, for a stopped lane that has handled this many records.
+    /// Returns the current end of a deployment's partition of `_decisions`, and the current time. A
+    /// lane that is created, or reset without its state, stores this as the point at which its
+    /// replayable history begins.
     pub fn history_start(&self, id: DeploymentId) -> HistoryStart {
         let decisions = PartitionId::decisions_of(id)
             .map_or(Offset::ZERO, |partition| self.reader.log.end_offset(partition));
         HistoryStart { decisions, time: self.reader.clock.now() }
     }
 
-    /// How many records of a lane's source have no outcome, without lost ones.
+    /// Counts the records of a lane's source that have no outcome yet. Records that are lost to
+    /// damage do not count.
     pub fn lag(&self, lane: LaneId, cursor: &LaneCursor) -> u64 {
         let untouched = cursor.record.next..self.reader.log.end_offset(lane.source);
         cursor.lag(self.reader.log.count_outside_losses(lane.source, untouched))
@@ -161,6 +194,8 @@ impl LaneCursors {
 }
 
 impl CatalogChange {
+    /// Adds the creation of a cursor at the offset `next` for a lane. The commit is rejected if the
+    /// lane already has a cursor.
     pub fn start_lane(&mut self, lane: LaneId, next: Offset) {
         self.create_cursor(lane, LaneCursor::new(1, next).record);
     }
@@ -170,13 +205,16 @@ impl CatalogChange {
         self.preconditions.push(revision_precondition(lane, None));
     }
 
+    /// Adds the deletion of a lane's cursor. The commit is rejected if the cursor has changed since
+    /// `cursor` was read.
     pub fn end_lane(&mut self, lane: LaneId, cursor: &LaneCursor) {
         self.cursors.push(CursorsRecord::Cursor(lane, None));
         self.preconditions.push(revision_precondition(lane, Some(&cursor.record)));
     }
 }
 
-/// Where a version continues on a lane.
+/// Describes for clients where a lane of `topic` continues: the next offset of its cursor, and how
+/// many records it has parked.
 pub fn start_of(topic: TopicName, lane: LaneId, cursor: &LaneCursor) -> StartOffset {
     let offset = cursor.record.next;
     let parked = cursor.parked();

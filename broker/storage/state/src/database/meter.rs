@@ -1,6 +1,8 @@
-//! Charges each topic for its delayed records, and its aborted and discarded ranges, in the delivery budget.
+//! Charges each topic, in the memory budget for delivery, for what the views keep about it: its
+//! delayed records, and its *ranges*, which are the offsets of aborted transactions and of
+//! discarded records.
 //!
-//! The views count them. A topic's account is updated when it asks for room, and with each pass of retention.
+//! A topic's account is updated whenever its room is checked, and with each pass of retention.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +13,7 @@ use crate::Error;
 use crate::budget::{Account, Budgets, Holder};
 use crate::views::Views;
 
-/// The memory of an aborted or discarded range, in bytes.
+/// The memory that one aborted or discarded range of offsets is charged, in bytes.
 const RANGE_BYTES: u64 = 64;
 
 /// Charges each topic for the memory of its delayed records, and of its aborted and discarded ranges.
@@ -27,18 +29,19 @@ impl DeliveryMeter {
         Self { views, budgets, accounts: parking_lot::Mutex::default() }
     }
 
-    /// Checks that a topic has room for more delayed records or ranges. One that has none always does,
-    /// so that this is cheap for most topics.
+    /// Checks that the budget allows a topic more delayed records or ranges. A topic that has none
+    /// yet always passes, so that this is cheap for most topics.
     ///
     /// # Errors
-    /// [`Error::DeliveryMemory`].
+    /// [`Error::DeliveryMemory`] if the topic has used up its share of the budget.
     pub fn check_room(&self, topic: TopicId) -> Result<(), Error> {
         let bytes = self.delivery_bytes(topic);
         let is_full = bytes > 0 && self.charge(topic, bytes) == Some(0);
         if is_full { Err(Error::DeliveryMemory) } else { Ok(()) }
     }
 
-    /// Updates the accounts of all topics.
+    /// Updates the accounts of all topics, and closes those of topics that are deleted or use no
+    /// memory.
     pub fn update_accounts(&self) {
         let catalog = self.views.catalog();
         self.accounts.lock().retain(|topic, _| {
@@ -52,13 +55,15 @@ impl DeliveryMeter {
         }
     }
 
+    /// Returns the memory of a topic's delayed records and ranges, in bytes.
     fn delivery_bytes(&self, topic: TopicId) -> u64 {
         let aborted = self.views.transactions().index.aborted_in(topic);
         let discarded = self.views.discards().ranges_in(topic);
         (aborted + discarded) as u64 * RANGE_BYTES + self.views.schedules().bytes(topic)
     }
 
-    /// Returns the room that is left. `None` for a deleted topic.
+    /// Sets a topic's account to `bytes`, and returns how many more bytes the budget allows it.
+    /// Returns `None` if the topic was deleted.
     fn charge(&self, topic: TopicId, bytes: u64) -> Option<u64> {
         let catalog = self.views.catalog();
         let name = catalog.topic_name(topic)?;

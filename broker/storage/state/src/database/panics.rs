@@ -1,7 +1,8 @@
-//! Catches the panics of long-lived tasks, so that none ends unnoticed.
+//! Catches the panics of long-lived tasks, so that no task stops unnoticed.
 //!
-//! A panic is logged, counted, and shown in the status. The task's commits in flight are not canceled, so
-//! its successor starts only after they have an outcome, from the durable state.
+//! A panic is logged, counted, and shown by `logmill status`. The task's commits in flight are not
+//! canceled, so the task is restarted only after they have an outcome, and then continues from the
+//! durable state.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -18,23 +19,27 @@ use tokio_util::sync::CancellationToken;
 
 use crate::commit::Sequencer;
 
+/// The delay before a task is restarted after its first panic.
 const BACKOFF_FIRST: Duration = Duration::from_millis(100);
+/// The longest delay before a restart, however often the task has panicked.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// How long after its last panic a task leaves the status, and its backoff is reset.
+/// How long after its last panic a task is removed from the status, and its backoff is reset.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
 
-/// A task has panicked, and that was reported.
+/// The error for a task that has panicked. The panic is already logged and counted.
 #[derive(Debug, Clone, Copy)]
 pub struct Panicked {
-    /// How long to wait before a restart: 100 ms, doubled for each recent panic, up to 30 s.
+    /// How long to wait before restarting the task: 100 ms, doubled for each recent panic, up to 30
+    /// s.
     pub backoff: Duration,
 }
 
-/// The number of panics and the time of the last one, by task and deployment.
+/// The number of recent panics and the time of the last one, by task name and deployment.
 #[derive(Default)]
 struct RecentPanics(BTreeMap<(&'static str, Option<DeploymentName>), (u32, Instant)>);
 
 impl RecentPanics {
+    /// Counts a panic, and returns the backoff for its task.
     fn add(
         &mut self,
         task: &'static str,
@@ -76,8 +81,9 @@ impl TaskSupervisor {
         Self { sequencer, panics: parking_lot::Mutex::default() }
     }
 
-    /// Runs the task that `start` creates, and a new one after each panic, until one returns or `stop` is
-    /// canceled during the backoff.
+    /// Runs the future that `start` creates, and a new one after each panic, with a backoff in
+    /// between. Returns when a future completes, or when `stop` is canceled during a backoff.
+    /// `task` is the name to report, such as `retention`.
     pub async fn supervise<F: Future<Output = ()>>(
         &self,
         task: &'static str,
@@ -91,10 +97,12 @@ impl TaskSupervisor {
         }
     }
 
-    /// Runs a future. `task` is its name in the log and the status, such as `lane`.
+    /// Runs a future, and catches its panic. `task` is the name under which a panic is logged and
+    /// shown in the status, such as `lane`.
     ///
     /// # Errors
-    /// If it panics. The panic is reported, and every commit that it has proposed has an outcome.
+    /// [`Panicked`] if the future panics. By then the panic is reported, and every commit that the
+    /// future has proposed has an outcome.
     pub fn catch_panic<F: Future>(
         &self,
         task: &'static str,
@@ -119,8 +127,9 @@ impl TaskSupervisor {
         }
     }
 
-    /// Reports a panic that was caught elsewhere, as on another thread. The cause may contain user data, so
-    /// only the log has it.
+    /// Logs and counts a panic, such as one that was caught on another thread, and returns the
+    /// backoff before a restart. `cause` may contain user data, so it appears only in the log, and
+    /// not in the status.
     pub fn report_panic(
         &self,
         task: &'static str,
@@ -138,12 +147,13 @@ impl TaskSupervisor {
         self.panics.lock().add(task, deployment, Instant::now())
     }
 
-    /// The tasks that have panicked within the last hour.
+    /// Lists the tasks that have panicked within the last hour.
     pub fn recent_panics(&self) -> Vec<TaskPanics> {
         self.panics.lock().list(Instant::now())
     }
 }
 
+/// Extracts the message from the payload of a panic.
 fn message(payload: &(dyn Any + Send)) -> &str {
     let formatted = payload.downcast_ref::<String>().map(String::as_str);
     formatted.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("unknown")

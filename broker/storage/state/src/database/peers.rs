@@ -1,7 +1,16 @@
-//! Requests between the shards of a cluster.
+//! The requests that the shards of a cluster send to each other.
 //!
-//! They carry no principal: the sender has authorized their cause. **Each is idempotent**, so a sender
-//! repeats it after any failure. Their format is private to one release.
+//! They carry no principal, since the sender has already authorized the client's request that
+//! caused them. **Each request is idempotent**, so a sender repeats it after any failure. Their
+//! format is private to one release.
+//!
+//! - The *controller shard* commits the catalog of all topics and deployments, and coordinates
+//!   Kafka transactions.
+//! - A record for a partition of another shard is first committed to a local *forwarding queue*,
+//!   and then *forwarded*.
+//! - A *trace* follows the *links* of a record: to its source, from which it was derived or copied,
+//!   and to its copies.
+//! - A *CSN* is the sequence number of a commit in its shard.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -29,15 +38,17 @@ use crate::Error;
 use crate::internal::{Delay, TransactionResult};
 use crate::views::replays::ReplayParts;
 
-/// The time for a request, including the wait for a shard's next owner.
+/// How long a request to another shard may take, including the wait for that shard's next owner
+/// during a failover.
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
 
-/// How long a producer waits for the first definitions of a shard.
+/// How long a producer's request waits for a shard to get the controller shard's catalog.
 const CURRENT_WAIT: Duration = Duration::from_secs(5);
 
-/// Sends requests to the engines of other shards.
+/// The transport that carries requests to other shards, whether they are on this broker or on
+/// another.
 pub trait ShardLinks: Send + Sync {
-    /// Runs a request on the current owner of a shard.
+    /// Sends a request to the current owner of a shard, and returns its response.
     fn call(
         &self,
         shard: ShardId,
@@ -111,153 +122,170 @@ logmill_wire::request_table! {
     IsPending: is_pending(transaction: TransactionRef) -> bool;
 }
 
-/// A request between the coordinator of a transaction and another shard.
+/// A step of a Kafka transaction that one shard asks another to run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum TransactionRequest {
-    /// Lets the producer append to these partitions.
+    /// Adds these partitions of the receiver to the transaction, so that its producer may append to
+    /// them.
     Join(TransactionRef, Vec<TopicPartition>),
-    /// Stores the markers. Any shard that has a commit may pass it on.
+    /// Commits or aborts the transaction in the receiver, which appends its transaction markers.
+    /// The coordinator sends this, but any shard that knows of a commit may pass it on.
     End(TransactionRef, TransactionResult),
 }
 
-/// Identifies a transaction.
+/// Identifies one Kafka transaction across shards.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TransactionRef {
-    /// Its transactional ID.
+    /// The transactional ID that the client has configured.
     pub id: TransactionalId,
-    /// Its producer. The epoch is higher at its end if the producer was fenced.
+    /// The ID and epoch of the transaction's producer. If the producer was fenced, the request that
+    /// ends the transaction has a higher epoch.
     pub producer: ProducerIdentity,
-    /// Its number among the producer's transactions.
+    /// The position of this transaction in the sequence of its producer's transactions.
     pub number: u64,
 }
 
-/// What a trace asks another shard.
+/// A question that a trace sends to another shard.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum TraceRequest {
-    /// The source of a record that the shard stores.
+    /// Asks for the source of this record, which the receiver stores.
     Source(Source),
-    /// The links of a record that the shard has forwarded.
+    /// Asks for the source or the copies of a record that the receiver has forwarded to the sender.
     Links(ForwardedRecord, Direction),
 }
 
-/// Selects links of a record.
+/// Selects which links of a record a trace follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Direction {
-    /// The record that it was derived or copied from.
+    /// Follow the link to the record from which this one was derived or copied.
     Source,
-    /// The copies that bindings made of it.
+    /// Follow the links to the copies that bindings made of the record.
     Copies,
 }
 
-/// A forwarded record, as the shard of its partition stores it.
+/// A record that arrived from another shard, as the shard of its partition stores it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ForwardedRecord {
-    /// Its topic.
     pub topic: TopicName,
-    /// Its partition.
+    /// The number of the record's partition.
     pub partition: u32,
-    /// Its offset.
+    /// The record's offset in its partition, which differs from its offset in the forwarding queue.
     pub offset: Offset,
-    /// Its commit in the shard that has forwarded it.
+    /// The CSN of the commit that wrote the record in the shard that has forwarded it.
     pub csn: Csn,
-    /// When it was appended to its partition.
+    /// When the record was appended to its partition, after it was forwarded.
     pub arrived_ts: Timestamp,
-    /// Its number of hops.
+    /// How many modules the record has passed through.
     pub hops: u8,
-    /// None if it was removed.
+    /// The record's contents; `None` if retention or compaction has removed it.
     pub record: Option<Record>,
 }
 
-/// Selects the records that one commit has forwarded to a topic.
+/// A search, in the receiving shard, for the records that one commit of another shard has forwarded
+/// to a topic.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CommitQuery {
-    /// The topic.
+    /// The topic to search.
     pub topic: TopicName,
-    /// Only those for this partition.
+    /// The number of the partition to search; `None` for all partitions in the receiving shard.
     pub partition: Option<u32>,
-    /// The shard of the commit.
+    /// The shard that made the commit.
     pub shard: ShardId,
-    /// The commit.
+    /// The CSN of the commit in that shard.
     pub csn: Csn,
-    /// Its time, or an earlier one.
+    /// The time of the commit, or an earlier time, from which the search begins.
     pub ts: Timestamp,
-    /// Only those that have this number of hops, and equal this record.
+    /// If set, only records match that have passed through this number of modules, and equal this
+    /// record.
     pub equal_to: Option<(u8, Record)>,
-    /// The search ends once it has found this many.
+    /// The number of records after which the search ends.
     pub max: u64,
 }
 
-/// The result of a [`CommitQuery`].
+/// The forwarded records that a [`CommitQuery`] has found.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Received {
-    /// The partitions and offsets of the records, in ascending order.
+    /// The partition numbers and offsets of the records found, in ascending order.
     pub offsets: Vec<(u32, Range<Offset>)>,
-    /// Whether the search has stopped at its limit of bytes, or met restored batches, whose commits are unknown.
+    /// Whether records may be missing from the result: the search has stopped at its limit of
+    /// bytes, or has met batches from a restored backup, whose commits are unknown.
     pub is_partial: bool,
-    /// Whether the topic has a dedupe window, which drops records on arrival.
+    /// Whether the topic has a dedupe window, so that forwarded records may have been dropped as
+    /// duplicates on arrival.
     pub has_window: bool,
 }
 
 impl Received {
-    /// The number of records.
+    /// Returns the number of records found.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.offsets.iter().map(|(_, offsets)| offsets.start.distance_to(offsets.end)).sum()
     }
 }
 
-/// The links of a record in one [`Direction`].
+/// The links that a trace has found for a record, in one [`Direction`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Links {
-    /// The record that it was derived or copied from.
+    /// The record from which the traced record was derived or copied, if one was found.
     pub source: Option<Source>,
-    /// Its copies.
+    /// The copies that bindings made of the traced record.
     pub copies: Vec<TracedCopy>,
-    /// Whether there may be a link that could not be followed.
+    /// Whether the result may be incomplete, because a link could not be followed.
     pub is_cut: bool,
 }
 
 impl Links {
-    /// The result of a search that has failed.
+    /// Returns the result of a search that has failed: it has no links, and is flagged as
+    /// incomplete.
     #[must_use]
     pub fn cut() -> Self {
         Self { is_cut: true, ..Self::default() }
     }
 }
 
-/// A record that another was derived or copied from.
+/// A record from which a traced record was derived or copied.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Source {
-    /// As clients see it.
+    /// The description of the source record for clients.
     pub traced: TracedSource,
-    /// None if the topic was deleted, or is internal.
+    /// The source record's topic; `None` if the topic was deleted, or is internal.
     pub topic: Option<TopicName>,
-    /// The shard that stores it.
+    /// The shard that stores the source record.
     pub shard: ShardId,
-    /// Its log partition there; None if another shard has found it.
+    /// The ID of the source record's partition in that shard's log; `None` if the record was found
+    /// by another shard.
     pub partition: Option<PartitionId>,
 }
 
-/// Records from forwarding queues.
+/// A request that delivers records from the sender's forwarding queues to the shard of their
+/// partitions.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Forward {
-    /// The sender.
+    /// The shard that sends the records.
     pub shard: ShardId,
-    /// Its time.
+    /// The sender's time when it built this request.
     pub sent_ts: Timestamp,
-    /// The topics. Either shard may not know yet that one was created again, and has another ID.
+    /// The sender's ID and the name of each topic in this request. The receiver may have another ID
+    /// for the name, if the topic was deleted and created again, and either shard does not know
+    /// that yet.
     pub topics: Vec<(TopicId, TopicName)>,
-    /// Whether a stream module depends on the order between their partitions.
+    /// Whether a stream module depends on the order of records across these partitions, so that the
+    /// receiver must keep the sender's commits apart and in order.
     pub is_ordered: bool,
-    /// How long the originals of copies took to reach the [relays](logmill_catalog::Catalog::is_relay) of the sender.
+    /// For copies that the sender made of records which were themselves forwarded to it, how long
+    /// those originals were in transit. See
+    /// [`Catalog::is_relay`](logmill_catalog::Catalog::is_relay).
     pub delays: Vec<Delay>,
-    /// Consecutive batches of each queue, with their offsets there, sorted by commit and then by queue.
+    /// Consecutive batches of each forwarding queue, with their offsets in that queue, sorted by
+    /// commit and then by queue.
     pub batches: Vec<(PartitionId, SentBatch)>,
-    /// The sender's output watermarks, which hold once all of these records are appended.
+    /// For each topic, the watermark of the sender's deployments that write to it. The watermarks
+    /// hold once all records of this request are appended.
     pub upstream: Vec<(TopicId, Upstream)>,
 }
 
-/// A stored batch in a request or response.
+/// A stored batch, encoded for a request or response between shards: the bytes of its envelope (its
+/// metadata), followed by the bytes of the batch.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SentBatch(Bytes, Bytes);
 
@@ -270,16 +298,17 @@ impl From<&StoredBatch> for SentBatch {
 }
 
 impl SentBatch {
-    /// Whether it is a single record that exceeds the size of a batch of several.
+    /// Whether this batch exceeds the size limit for batches of several records, and so consists of
+    /// one large record.
     #[must_use]
     pub fn is_large(&self) -> bool {
         self.1.len() > logmill_model::limits::SHARED_BATCH_BYTES_MAX
     }
 
-    /// Decodes it, and verifies its checksum.
+    /// Decodes the envelope and the batch, and verifies the batch's checksum.
     ///
     /// # Errors
-    /// [`Error::Invalid`].
+    /// [`Error::Invalid`] if either is malformed, or the checksum does not match.
     pub fn check(&self) -> Result<(Envelope, RecordBatch), Error> {
         let envelope = Envelope::decode(&self.0)?;
         if envelope.encoded_bytes() != self.0.len() {
@@ -290,96 +319,113 @@ impl SentBatch {
     }
 }
 
-/// A part of a table's partition.
+/// Batches that were read from one partition for another shard, together with the state of that
+/// partition.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TableChunk {
     /// The partition's number.
     pub partition: u32,
-    /// Its first offset.
+    /// The partition's start offset.
     pub start: Offset,
-    /// Its stable end.
+    /// The partition's last stable offset: its end, or the first offset of its oldest open
+    /// transaction.
     pub end: Offset,
-    /// The transactions that may hold the end back: the ID of each producer, and the transaction's number.
+    /// The open transactions that may hold `end` back, each as its producer's ID and its
+    /// [number](TransactionRef::number).
     pub open: Vec<(u64, u64)>,
-    /// Batches from the requested offset on. They may stop before the end.
+    /// The batches from the requested offset on. They stop before `end` if the response has reached
+    /// its size limit.
     pub batches: Vec<SentBatch>,
 }
 
-/// The watermark of the deployments that write to a topic.
+/// The event-time watermark of a topic, as determined by the deployments that write to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Upstream {
-    /// The lowest output watermark, and its deployment.
+    /// The lowest output watermark among the topic's writers, and the deployment that has it.
     At(OutputWatermark, DeploymentName),
-    /// This writer has no watermark.
+    /// This deployment writes to the topic but does not track event time, so the topic has no
+    /// watermark.
     WithoutEventTime(DeploymentName),
-    /// No deployment writes to it.
+    /// No deployment writes to the topic.
     NoWriter,
 }
 
-/// The lowest output watermark of some lanes.
+/// The lowest output watermark among some lanes of stream modules: the event time before which they
+/// will write no more records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputWatermark {
-    /// Its value.
+    /// The watermark's event time.
     pub at: Timestamp,
-    /// When the last of the lanes began. The watermarks of earlier batches do not account for that lane.
+    /// When the most recently started of those lanes began. The watermarks on batches from before
+    /// this time do not account for that lane.
     pub since: Timestamp,
 }
 
-/// How far a shard has applied the controller shard's definitions.
+/// A shard's report of how far it has applied the controller shard's catalog.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replication {
-    /// The shard.
+    /// The shard that reports.
     pub shard: ShardId,
-    /// The last [revision](Definitions::revision) that it has applied since it was opened.
+    /// The last [revision](Definitions::revision) that the shard has applied; `None` if it has
+    /// applied none since it was opened.
     pub applied: Option<Offset>,
-    /// Why it cannot apply a later one.
+    /// The error that keeps the shard from applying a later revision, if any.
     pub failure: Option<String>,
 }
 
-/// Records of the controller shard's catalog.
+/// Records of the controller shard's catalog: either recent changes, or a page of a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Definitions {
-    /// The end of that catalog.
+    /// The revision that these records bring the catalog to: the end offset of the controller
+    /// shard's `_catalog`.
     pub revision: Offset,
-    /// Whether the records belong to a copy of the whole catalog. Otherwise they are those at the last offsets before its end.
+    /// Whether the records belong to a snapshot of the whole catalog. Otherwise they are the
+    /// changes at the last offsets before `revision`.
     pub is_snapshot: bool,
-    /// The encoded records.
+    /// The encoded catalog records, in the order in which to apply them.
     pub records: Vec<Record>,
-    /// Whether the snapshot [continues](PeerRequest::Snapshot).
+    /// Whether the snapshot has more pages, which [`PeerRequest::Snapshot`] fetches.
     pub has_more: bool,
 }
 
-/// What the lanes of a stream module share.
+/// The state that the lanes of a stream module share across shards.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct LaneReport {
-    /// The activity of lanes, by their numbers.
+    /// Whether each lane is busy or idle, with the lane's number.
     pub activities: Vec<(u32, Activity)>,
-    /// The partitioners that their keys have ruled out, as a bit for each.
+    /// The partitioners that the module's input cannot have been written with, judging by the
+    /// partitions in which its keys were found. Has one bit for each
+    /// [`Partitioner`](logmill_model::Partitioner).
     pub excluded_partitioners: u8,
 }
 
-/// Whether a lane of a stream module has recent records.
+/// Whether a lane of a stream module has received records recently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Activity {
-    /// With the lane's watermark.
+    /// The lane has recent records, and has this watermark.
     Busy(Timestamp),
-    /// All of its partitions are idle.
+    /// None of the lane's partitions has recent records.
     Idle {
-        /// When the last one became idle.
+        /// When the last of the lane's partitions became idle.
         since: Timestamp,
-        /// The highest watermark of its partitions, if any has had a record.
+        /// The highest watermark among the lane's partitions; `None` if none of them has had a
+        /// record.
         highest: Option<Timestamp>,
     },
 }
 
-/// A shard's links to the others, and what they have reported.
+/// Sends this shard's requests to the other shards, and keeps the state that depends on them.
 pub struct Peers {
+    /// The transport; unset until the broker has [connected](Self::connect) this shard.
     links: OnceLock<Arc<dyn ShardLinks>>,
-    /// Read-locked while the catalog changes, or records of another shard are appended. A backup of the
-    /// cluster write-locks it in all shards, so that none is copied ahead of another.
+    /// The backup gate. It is read-locked while the catalog changes, or while records from another
+    /// shard are appended. A backup of the cluster write-locks it in all shards, so that no shard's
+    /// copy depends on a commit that is missing from another's.
     pub gate: Arc<RwLock<()>>,
-    /// The output watermarks of other shards, for local topics.
+    /// The watermarks that other shards have reported for their writers of local topics, by topic
+    /// and reporting shard.
     pub upstream: Mutex<HashMap<(TopicId, ShardId), Upstream>>,
+    /// See [`is_current`](Self::is_current).
     is_current: watch::Sender<bool>,
 }
 
@@ -393,13 +439,14 @@ impl Peers {
         }
     }
 
-    /// Sets the links. Only the first call has an effect.
+    /// Sets the transport for requests to other shards. Only the first call has an effect.
     pub fn connect(&self, links: Arc<dyn ShardLinks>) {
         self.links.get_or_init(|| links);
     }
 
-    /// Whether this shard may use its catalog. If not, the controller shard may have changed it, so no lane runs,
-    /// and no topic accepts records.
+    /// Whether this shard's catalog is current enough to use. If not, the controller shard may have
+    /// changed definitions that this shard has not applied, so no lane runs, and no topic accepts
+    /// records. The controller shard is always current.
     pub fn is_current(&self) -> bool {
         *self.is_current.borrow()
     }
@@ -409,18 +456,25 @@ impl Peers {
         self.is_current.send_replace(is_current)
     }
 
-    /// Checks that this shard [is current](Self::is_current).
+    /// Checks that this shard's catalog [is current](Self::is_current).
+    ///
+    /// # Errors
+    /// [`Error::NoController`] if it is not.
     pub fn require_current(&self) -> Result<(), Error> {
-        self.is_current().then_some(()).ok_or(Error::NoController)
+        if self.is_current() { Ok(()) } else { Err(Error::NoController) }
     }
 
-    /// Waits a few seconds at most until this shard [is current](Self::is_current), as after a failover.
+    /// Waits until this shard's catalog [is current](Self::is_current), which takes a moment after
+    /// a start or a failover.
+    ///
+    /// # Errors
+    /// [`Error::NoController`] after 5 seconds.
     pub async fn wait_until_current(&self) -> Result<(), Error> {
         let mut is_current = self.is_current.subscribe();
-        timeout(CURRENT_WAIT, is_current.wait_for(|is| *is))
-            .await
-            .map(drop)
-            .map_err(|_| Error::NoController)
+        match timeout(CURRENT_WAIT, is_current.wait_for(|is_current| *is_current)).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(Error::NoController),
+        }
     }
 
     /// Sends a request to the current owner of `shard`, and waits up to 15 seconds for the response.

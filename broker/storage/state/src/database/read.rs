@@ -1,8 +1,14 @@
-//! The reader that all features share.
+//! The reader through which all features read the log.
 //!
-//! **It returns only committed records.** It stops at the first offset of the oldest open transaction, and a
-//! batch of an aborted one comes without its records, as after compaction. It passes removed offsets that had
-//! only markers and aborted records.
+//! **It returns only committed records**, like Kafka's `read_committed`. It stops at the *stable
+//! end*: the first offset of the oldest open transaction. A batch of an aborted transaction is
+//! returned without its records, as after compaction, so that the caller still advances past its
+//! offsets. The same applies to offsets that retention has removed, if they had only transaction
+//! markers and aborted records.
+//!
+//! The views know the offsets of each aborted transaction as an *aborted range*. Maintenance
+//! forgets a range once its records are removed from the log. A read that overlaps with that is
+//! repeated.
 
 use std::sync::Arc;
 
@@ -17,12 +23,13 @@ use crate::read_memory::{ReadMemory, Source};
 use crate::views::Views;
 use crate::views::quarantine::Quarantine;
 
-/// Which records of transactions a reader gets.
+/// Selects which records of transactions a read returns, like Kafka's `isolation.level`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Isolation {
-    /// Those of committed transactions, and nothing after an open one.
+    /// Omits the records of aborted transactions, and stops before the first open transaction.
     Committed,
-    /// All. Only Kafka clients may request this.
+    /// Returns all records, including those of open and aborted transactions. Only Kafka clients
+    /// may request this.
     Uncommitted,
 }
 
@@ -33,16 +40,20 @@ pub struct Reader {
     pub views: Arc<Views>,
     pub quarantine: Arc<Quarantine>,
     pub clock: Clock,
+    /// The budget for the memory of batches that are being read or are held by readers.
     pub(super) memory: Arc<ReadMemory>,
 }
 
 impl Reader {
-    /// Reads batches starting at `from`, from memory if they are cached. Returns at least one if `from` is
-    /// before the [stable end](Views::stable_end). May wait for the memory of a large record,
-    /// so drop any earlier one first.
+    /// Reads about `bytes_max` bytes of committed batches, starting with the batch that contains
+    /// `from`. Uses the log's cache if possible. Returns at least one batch if `from` is before the
+    /// [stable end](Views::stable_end).
+    ///
+    /// A large record may have to wait for memory, so drop the results of earlier reads first.
     ///
     /// # Errors
-    /// [`Error::ReadInterrupted`], which is retryable; those of the log.
+    /// [`Error::ReadInterrupted`], which is retryable; any error of the log, such as
+    /// [`Error::OffsetOutOfRange`].
     pub async fn read(
         &self,
         partition: PartitionId,
@@ -52,8 +63,11 @@ impl Reader {
         Ok(self.read_with(None, Isolation::Committed, partition, from, bytes_max).await?.0)
     }
 
-    /// Like [`read`](Self::read), for clients: waits for one of these permits before it reads from disk, and
-    /// starts after accepted losses. Also returns the permit, if it needed one.
+    /// Like [`read`](Self::read), for the requests of clients. A read from disk first waits for one
+    /// of `permits`, and skips damaged offsets whose loss an operator has accepted.
+    ///
+    /// Returns the batches, and the permit if the read needed one, so that the caller can hold it
+    /// until the batches are sent.
     pub async fn read_limited<'a>(
         &self,
         permits: &'a Semaphore,
@@ -65,7 +79,9 @@ impl Reader {
         self.read_with(Some(permits), isolation, partition, from, bytes_max).await
     }
 
-    /// `client_permits` is set for [`read_limited`](Self::read_limited).
+    /// Implements [`read`](Self::read) and, if `client_permits` is set,
+    /// [`read_limited`](Self::read_limited). Reads again if the batches had to wait for memory, or
+    /// if an aborted range was forgotten during the read.
     async fn read_with<'a>(
         &self,
         client_permits: Option<&'a Semaphore>,
@@ -88,7 +104,8 @@ impl Reader {
                     from = self.log.after_accepted(partition, from);
                 }
                 let _load = memory.begin_load().await;
-                // A removal during the wait does not affect the read.
+                // Count again, since a range that was removed during the wait does not affect the
+                // read.
                 removed = self.removed_ranges();
                 let batches = self.read_disk(partition, from, bytes_max).await?;
                 memory.admit(batches, Source::Storage, reserved.take())
@@ -110,7 +127,8 @@ impl Reader {
         Err(Error::ReadInterrupted)
     }
 
-    /// The record at an offset, and the envelope of its batch; `None` if it was removed, or is not committed.
+    /// Reads the record at an offset, together with the envelope (the metadata) of its batch.
+    /// Returns `None` if the record was removed or is not committed.
     pub async fn record_at(
         &self,
         partition: PartitionId,
@@ -124,46 +142,45 @@ impl Reader {
         Ok(stored.record_at(offset)?.map(|record| (stored.envelope, record)))
     }
 
-    /// The current offset of a position. May read from disk.
+    /// Resolves a start position to an offset of a partition. A time may require a read from disk.
+    ///
+    /// # Errors
+    /// [`Error::OffsetOutOfRange`] for an offset before the start or after the end; any error of
+    /// the log.
     pub async fn position(
         &self,
         partition: PartitionId,
         at: StartPosition,
     ) -> Result<Offset, Error> {
         match at {
+            StartPosition::Earliest => Ok(self.log.start_offset(partition)),
+            // The records of an open transaction are still to come.
+            StartPosition::Latest => Ok(self.views.stable_end(partition)),
+            StartPosition::Offset(asked) => {
+                let start = self.log.start_offset(partition);
+                let end = self.log.end_offset(partition);
+                if (start..=end).contains(&asked) {
+                    Ok(asked)
+                } else {
+                    Err(Error::OffsetOutOfRange { asked, start, end })
+                }
+            }
             StartPosition::Time(time) => self.offset_at(partition, time).await,
             StartPosition::Ago(ms) => {
                 self.offset_at(partition, self.clock.now().minus_ms(ms)).await
             }
-            at => self.untimed_position(partition, at).map(Option::unwrap_or_default),
         }
     }
 
-    /// The current offset of a position; None if the position is a time, which has to be looked up in the
-    /// log.
-    fn untimed_position(
-        &self,
-        partition: PartitionId,
-        at: StartPosition,
-    ) -> Result<Option<Offset>, Error> {
-        let start = self.log.start_offset(partition);
-        let end = self.log.end_offset(partition);
-        match at {
-            StartPosition::Earliest => Ok(Some(start)),
-            // An open transaction is still to come.
-            StartPosition::Latest => Ok(Some(self.views.stable_end(partition))),
-            StartPosition::Offset(asked) if (start..=end).contains(&asked) => Ok(Some(asked)),
-            StartPosition::Offset(asked) => Err(Error::OffsetOutOfRange { asked, start, end }),
-            StartPosition::Time(_) | StartPosition::Ago(_) => Ok(None),
-        }
-    }
-
-    /// The first offset that was appended at this time or later; the end if there is none yet.
+    /// Returns the first offset that was appended at `time` or later; the partition's end if there
+    /// is none yet.
     async fn offset_at(&self, partition: PartitionId, time: Timestamp) -> Result<Offset, Error> {
         let found = self.log.offset_at(partition, time).await;
         found.map_err(|error| Error::from_read(error, &self.views.catalog()))
     }
 
+    /// Reads batches from storage. If `from` is among removed offsets that had only transaction
+    /// markers and aborted records, returns an empty batch that leads to the partition's start.
     async fn read_disk(
         &self,
         partition: PartitionId,
@@ -184,15 +201,18 @@ impl Reader {
         })
     }
 
+    /// Returns how many aborted ranges the views have forgotten so far. A change during a read
+    /// means that its batches may include aborted records that can no longer be recognized.
     fn removed_ranges(&self) -> u64 {
         self.views.transactions().index.removed_count()
     }
 
-    /// The committed part of the batches that a read at `from` has returned. `removed` is the result of
-    /// `removed_ranges` before that read.
+    /// Reduces the batches that a read at `from` has returned to their committed records. `removed`
+    /// is the result of [`removed_ranges`](Self::removed_ranges) before that read.
     ///
-    /// Returns `None` if the read must be repeated: it may have records that were removed in the meantime,
-    /// together with their aborted range. That is rare, since ranges are removed once a minute.
+    /// Returns `None` if the read must be repeated: it may have records that were removed in the
+    /// meantime, together with their aborted range. That is rare, since ranges are removed once a
+    /// minute.
     fn committed(
         &self,
         partition: PartitionId,
@@ -202,8 +222,12 @@ impl Reader {
     ) -> Result<Option<Vec<StoredBatch>>, Error> {
         if let Some(first) = self.views.first_open(partition) {
             let stable = batches.partition_point(|stored| stored.envelope.base_offset < first);
-            if let Some(next) = batches.first().filter(|_| stable == 0 && from < first) {
-                // Compaction has removed everything up to the transaction. The reader must get there.
+            if stable == 0
+                && from < first
+                && let Some(next) = batches.first()
+            {
+                // Compaction has removed everything from `from` up to the open transaction. An
+                // empty batch lets the caller advance to there.
                 let base_offset = Offset(first.0 - 1);
                 let envelope =
                     Envelope { base_offset, producer: None, transaction: None, ..next.envelope };
@@ -211,6 +235,7 @@ impl Reader {
             }
             batches.truncate(stable);
         }
+
         for stored in batches.iter_mut().filter(|stored| stored.envelope.transaction.is_some()) {
             self.quarantine.require_transactions()?;
             let transactions = self.views.transactions();
@@ -225,12 +250,15 @@ impl Reader {
     }
 }
 
+/// Creates a batch that has no records, but spans the offsets from the envelope's base offset to
+/// `last_delta` after it.
 fn without_records(partition: PartitionId, envelope: &Envelope, last_delta: u32) -> StoredBatch {
     let batch = RecordBatch::empty(last_delta);
     StoredBatch { partition, envelope: envelope.for_batch(&batch), batch }
 }
 
-/// A batch without records that takes a reader past a removed offset. It is older than any stored batch.
+/// Creates a batch without records that takes a reader past the removed offset `base_offset`. Its
+/// append time is zero, and so earlier than that of any stored batch.
 fn removed_batch(partition: PartitionId, base_offset: Offset) -> StoredBatch {
     let envelope = Envelope::without_batch(base_offset, Timestamp::ZERO);
     without_records(partition, &envelope, 0)

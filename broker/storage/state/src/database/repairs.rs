@@ -1,4 +1,9 @@
-//! Writes and reads the pages of `_repairs`, and derives what unfinished repairs hold.
+//! Stores the changes that repairs stage, and finds the records that unfinished repairs still need.
+//!
+//! A *repair* reprocesses a period of a deployment's input, and applies the result. It stages its
+//! changes in the internal topic `_repairs` as *pages*: encoded lists of any size, each split over
+//! consecutive records, of which only the last has a key. Until it is committed, a repair has a
+//! *hold* on the records that it reads.
 
 use bytes::Bytes;
 use logmill_model::{
@@ -14,9 +19,10 @@ use crate::internal::repairs::{CALLS_PAGE_HEADER, page_records};
 use crate::views::Views;
 use crate::{Append, Commit, Error};
 
-/// The bytes that a search of the pages reads at once.
+/// The size of each read in a search for pages, in bytes.
 const PAGES_READ_BYTES: usize = 1 << 20;
 
+/// Returns a deployment's partition of `_repairs`.
 fn partition(deployment: DeploymentId) -> PartitionId {
     PartitionId::repairs_of(deployment).expect("a consumer has internal partitions")
 }
@@ -24,19 +30,23 @@ fn partition(deployment: DeploymentId) -> PartitionId {
 /// The records that an unfinished repair reads, and that retention and compaction must therefore keep.
 #[derive(Debug)]
 pub struct HeldHistory {
+    /// The ID of the repair.
     pub replay: ReplayId,
+    /// The deployment that is being repaired.
     pub deployment: DeploymentId,
     pub name: DeploymentName,
     /// The append time of the oldest record that is held.
     pub since: Timestamp,
-    /// The deployment's sources.
+    /// The deployment's source topics.
     pub(crate) sources: Vec<TopicId>,
-    /// Its sources, outputs, dead-letter topic and timers topic.
+    /// All held topics: the deployment's sources and their corrections topics, its outputs, its
+    /// dead-letter topic and its timers topic.
     topics: Vec<TopicId>,
 }
 
 impl HeldHistory {
-    /// Whether the repair reads a partition.
+    /// Whether the hold covers a partition: one of its topics, or the deployment's partition of
+    /// `_decisions` or `_requests`.
     pub(crate) fn includes(&self, partition: PartitionId) -> bool {
         let internal =
             [PartitionId::decisions_of(self.deployment), PartitionId::requests_of(self.deployment)];
@@ -44,8 +54,8 @@ impl HeldHistory {
     }
 }
 
-/// The holds of the repairs that have neither been committed nor ended. They follow from `_replays`, so they are in
-/// force as soon as the views are recovered.
+/// Returns the holds of all repairs that have neither been committed nor ended. The holds are
+/// derived from `_replays`, so they are in force as soon as the views are recovered.
 pub fn history_holds(views: &Views) -> Vec<HeldHistory> {
     let catalog = views.catalog();
     let replays = views.replays();
@@ -55,6 +65,7 @@ pub fn history_holds(views: &Views) -> Vec<HeldHistory> {
         if record.state.has_ended() || replays.repair(id).is_some() {
             continue;
         }
+
         let settings = &record.version.version.settings;
         let id_of = |name| Some(catalog.topic(name)?.id);
         let corrections =
@@ -78,16 +89,17 @@ pub struct RepairPages {
 }
 
 impl RepairPages {
-    /// The offset of a deployment's next page.
+    /// Returns the offset at which a deployment's next page will begin.
     pub fn end_offset(&self, deployment: DeploymentId) -> Offset {
         self.reader.log.end_offset(partition(deployment))
     }
 
-    /// Appends a page that was encoded as a [`REPAIR_PAGE`]. A deployment has one writer at a time.
+    /// Appends a page that was encoded as a [`REPAIR_PAGE`], and waits until it is durable. The
+    /// page may take several commits, so only one task at a time may write such pages for a
+    /// deployment.
     ///
     /// # Errors
-    ///
-    /// Those of [`Committer::commit`]. A part of the page may be durable.
+    /// Any error of [`Committer::commit`]. A part of the page may be durable then.
     pub async fn write_page(&self, deployment: DeploymentId, page: &Bytes) -> Result<(), Error> {
         for record in page_records(page) {
             let batch = RecordBatch::from_records([&record])?;
@@ -97,12 +109,13 @@ impl RepairPages {
         Ok(())
     }
 
-    /// Appends a page with the results of HTTP calls, which [`calls_pages_since`](Self::calls_pages_since) finds even if no
-    /// repair refers to it. It takes one record, so several threads may write such pages at once.
+    /// Appends a page with the results of HTTP calls that a repair has made, and waits until it is
+    /// durable. [`calls_pages_since`](Self::calls_pages_since) finds the page even if no committed
+    /// repair refers to it. It takes only one record, so several threads may write such pages at
+    /// once.
     ///
     /// # Errors
-    ///
-    /// Those of [`Committer::commit`].
+    /// Any error of [`Committer::commit`].
     pub async fn write_calls_page(
         &self,
         deployment: DeploymentId,
@@ -117,11 +130,11 @@ impl RepairPages {
         Ok(())
     }
 
-    /// The offsets of the retained pages that [`write_calls_page`](Self::write_calls_page) has appended since a time.
+    /// Returns the offsets of the retained pages that [`write_calls_page`](Self::write_calls_page)
+    /// has appended since `time`.
     ///
     /// # Errors
-    ///
-    /// Those of a read.
+    /// Any error of [`Reader::read`].
     pub async fn calls_pages_since(
         &self,
         deployment: DeploymentId,
@@ -147,11 +160,11 @@ impl RepairPages {
         Ok(pages)
     }
 
-    /// Reads the page at `next`, and moves that past it.
+    /// Reads and decodes the page that begins at the offset `next`, and advances `next` past it.
     ///
     /// # Errors
-    ///
-    /// Those of a read; [`Error::Invalid`] if no such page is there.
+    /// Any error of [`Reader::read`]; [`Error::Invalid`] if the page is incomplete or cannot be
+    /// decoded.
     pub async fn read_page<T: DeserializeOwned>(
         &self,
         deployment: DeploymentId,

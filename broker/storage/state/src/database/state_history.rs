@@ -1,7 +1,9 @@
-//! How much of the history of module state is retained.
+//! Computes how long the history of module state is retained.
 //!
-//! A replay may start anywhere in the configured history. If compaction followed that limit exactly, the oldest start
-//! would be gone by the time the replay read it. So the history is retained for a [margin](StateRetention::margin_ms)
+//! The internal topic `_state` logs every change of a module's state. Compaction keeps all changes
+//! within a configured period, the *state history*, so that a replay can restore the state of any
+//! time in it. If compaction followed that limit exactly, the oldest start would be gone by the
+//! time the replay read it. So the history is retained for a [margin](StateRetention::margin_ms)
 //! longer, and an unfinished repair [holds](history_holds) it.
 
 use std::convert::identity;
@@ -21,7 +23,7 @@ use crate::views::Views;
 pub struct StateRetention {
     views: Arc<Views>,
     clock: Clock,
-    /// How long all records of `_state` are kept, unless their deployment has its own setting.
+    /// The length of the state history of deployments that do not set their own.
     default_history: Duration,
 }
 
@@ -30,21 +32,22 @@ impl StateRetention {
         Self { views, clock, default_history }
     }
 
-    /// The earliest time for which history is retained by default. For the state of a deployment, see
-    /// [`configured_since`](Self::configured_since).
+    /// Returns the time at which the state history begins under the broker's default setting. For a
+    /// particular deployment, see [`configured_since`](Self::configured_since).
     pub fn default_since(&self) -> Timestamp {
         self.clock.confirmed_now().minus_ms(as_ms(self.default_history))
     }
 
-    /// The start of a deployment's configured state history. `_state` has every change from then on.
+    /// Returns the time at which a deployment's configured state history begins. `_state` has every
+    /// change from then on.
     pub fn configured_since(&self, deployment: DeploymentId) -> Timestamp {
         let catalog = self.views.catalog();
-        let found = catalog.deployment_name(deployment);
-        found.map_or_else(|| self.default_since(), |name| self.since(&catalog, name, identity))
+        let Some(name) = catalog.deployment_name(deployment) else { return self.default_since() };
+        self.since(&catalog, name, identity)
     }
 
-    /// How much longer than configured a deployment's state history is retained: a day, or the configured time again if
-    /// that is shorter.
+    /// Returns how much longer than configured a deployment's state history is retained, in
+    /// milliseconds: a day, or the configured length again if that is shorter.
     pub fn margin_ms(&self, deployment: DeploymentId) -> u64 {
         let catalog = self.views.catalog();
         let settings = catalog.deployment_name(deployment).and_then(|name| catalog.settings(name));
@@ -52,7 +55,8 @@ impl StateRetention {
         own.unwrap_or_else(|| as_ms(self.default_history)).min(STATE_HISTORY_MARGIN_MS)
     }
 
-    /// The time from which `_state` has every change of a deployment, including the margin.
+    /// Returns the time from which `_state` has every change of a deployment: the start of its
+    /// configured history, minus the margin.
     pub fn retained_since(&self, deployment: DeploymentId) -> Timestamp {
         let catalog = self.views.catalog();
         let Some(name) = catalog.deployment_name(deployment) else { return self.default_since() };
@@ -61,14 +65,18 @@ impl StateRetention {
         })
     }
 
-    /// The time from which the changes and checkpoints of a deployment's state must be kept now.
+    /// Returns the time from which the changes and checkpoints of a deployment's state must be
+    /// kept: [`retained_since`](Self::retained_since), or earlier if an unfinished repair needs
+    /// that.
     pub(crate) fn needed_since(&self, deployment: DeploymentId) -> Timestamp {
         let holds = history_holds(&self.views).into_iter();
         let held = holds.filter(|hold| hold.deployment == deployment).map(|hold| hold.since);
         held.fold(self.retained_since(deployment), Timestamp::min)
     }
 
-    /// The oldest time that all versions of a deployment have kept, if each keeps `extend` of its configured history.
+    /// Returns the earliest time from which a deployment's state history is complete, given that
+    /// its versions may have configured different lengths. `extend` maps a configured length to the
+    /// length that counts, both in milliseconds.
     fn since(&self, catalog: &Catalog, name: &DeploymentName, extend: fn(u64) -> u64) -> Timestamp {
         let now = self.clock.confirmed_now();
         let kept_ms = |version: &VersionRecord| {
@@ -76,12 +84,17 @@ impl StateRetention {
             extend(own.unwrap_or_else(|| as_ms(self.default_history)))
         };
         let Some(active) = catalog.active_version(name) else { return self.default_since() };
-        let numbers = catalog.version_numbers(name);
+
         // A longer history does not bring back what was compacted under an earlier version.
-        let compacted = numbers.windows(2).filter_map(|pair| {
-            let replaced = catalog.version(name, pair[1])?.created_ts.min(now);
-            Some(replaced.minus_ms(kept_ms(catalog.version(name, pair[0])?)))
-        });
-        compacted.fold(now.minus_ms(kept_ms(active)), Timestamp::max)
+        let mut since = now.minus_ms(kept_ms(active));
+        for pair in catalog.version_numbers(name).windows(2) {
+            if let Some(earlier) = catalog.version(name, pair[0])
+                && let Some(successor) = catalog.version(name, pair[1])
+            {
+                let replaced_ts = successor.created_ts.min(now);
+                since = since.max(replaced_ts.minus_ms(kept_ms(earlier)));
+            }
+        }
+        since
     }
 }

@@ -1,4 +1,9 @@
-//! Copies the partitions of other shards that lanes read as tables.
+//! Keeps local copies of tables whose partitions are in other shards.
+//!
+//! A *table* is a topic whose latest value per key each lane of a stream module loads into its
+//! state. A lane reads only its own shard's log, so each remote partition of a table has a local
+//! *copy*, with the same offsets. Copies are updated on demand, by fetching *chunks* of batches
+//! from the shards that have the originals.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -16,11 +21,13 @@ use crate::Error;
 use crate::internal::TransactionResult;
 use crate::{Append, Commit};
 
-/// Bytes and batches of a table in one response. One batch may exceed the bytes.
+/// The maximum size of the batches in one response, in bytes. A single batch may exceed it.
 const TABLE_BYTES_MAX: usize = 2 << 20;
+/// The maximum number of batches in one response.
 const TABLE_BATCHES_MAX: usize = 1000;
 
-/// When the last complete update of a table's copies began. Locked during an update.
+/// When the last complete update of a table's copies began; `None` before the first. Locked during
+/// an update.
 type LastUpdate = tokio::sync::Mutex<Option<Instant>>;
 
 /// Keeps local copies of the table partitions that other shards store, and serves this shard's own to them.
@@ -52,10 +59,15 @@ impl TableCopies {
         }
     }
 
-    /// Reads partitions of a table for another shard, each from an offset or from its start.
+    /// Reads local partitions of a table for another shard, and returns one chunk for each.
+    ///
+    /// `from` has the number of each partition and the first offset to read, which may be before
+    /// the partition's start. `bytes_left` limits the size of all chunks together.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`Error::OtherShard`], [`Error::OffsetOutOfRange`]; those of reading.
+    /// [`CatalogError::UnknownTopic`]; [`Error::OtherShard`] for a partition that is not local;
+    /// [`Error::OffsetOutOfRange`] for an offset after the stable end; any error of
+    /// [`Reader::read`].
     pub async fn read_for_peer(
         &self,
         name: &TopicName,
@@ -67,21 +79,19 @@ impl TableCopies {
         for (partition, from) in from.iter().copied() {
             let id = self.topics.partition(name, partition)?;
             let start = self.reader.log.start_offset(id);
-            // Before the end, so that it accounts for each earlier transaction that is not listed.
+            // The open transactions are read before the end, so that the end accounts for each
+            // earlier transaction that is not listed.
             let open = self.reader.views.transactions().open_in(id);
             let end = self.reader.views.stable_end(id);
             if from > end {
                 return Err(Error::OffsetOutOfRange { asked: from, start, end });
             }
+
+            let from = from.max(start);
             let mut batches = Vec::new();
-            if from.max(start) < end && bytes_left > 0 && batches_left > 0 {
-                for stored in self
-                    .reader
-                    .read(id, from.max(start), bytes_left)
-                    .await?
-                    .iter()
-                    .take(batches_left)
-                {
+            if from < end && bytes_left > 0 && batches_left > 0 {
+                let read = self.reader.read(id, from, bytes_left).await?;
+                for stored in read.iter().take(batches_left) {
                     bytes_left = bytes_left.saturating_sub(stored.bytes());
                     batches.push(stored.into());
                 }
@@ -92,11 +102,14 @@ impl TableCopies {
         Ok(chunks)
     }
 
-    /// Copies the remote partitions of these tables up to their stable ends as of this call. A lane calls it
-    /// after it has read its records, so that each finds the rows that were written before it, or in its transaction.
+    /// Updates the copies of these tables up to the stable ends that their remote partitions have
+    /// now. Concurrent calls share an update if it began after both of them.
+    ///
+    /// A lane calls this after it has read its input records, so that each record finds the rows
+    /// that were written before it, or in its transaction.
     ///
     /// # Errors
-    /// [`Error::ShardUnavailable`]; those of a commit.
+    /// [`Error::ShardUnavailable`]; any error of [`Committer::commit`].
     pub async fn update(self: &Arc<Self>, tables: &[TopicName]) -> Result<(), Error> {
         let requested = Instant::now();
         let catalog = self.reader.views.catalog();
@@ -104,32 +117,33 @@ impl TableCopies {
             let Some(topic) = catalog.topic(name).filter(|topic| !topic.is_local()) else {
                 continue;
             };
-            let updated = {
+            let last_update = {
                 let mut updates = self.updates.lock();
                 updates.retain(|id, _| catalog.topic_name(*id).is_some());
                 Arc::clone(updates.entry(topic.id).or_default())
             };
-            let mut updated = updated.lock_owned().await;
-            if updated.is_some_and(|began| began >= requested) {
+            let mut last_update = last_update.lock_owned().await;
+            if last_update.is_some_and(|began| began >= requested) {
                 continue;
             }
+
+            // The update is spawned, so that it keeps its locks until its commits have an outcome,
+            // even if the calling lane stops.
             let this = Arc::clone(self);
             let name = name.clone();
             let topic = Arc::clone(topic);
-            // Spawned, so that a lane that stops leaves no commit in flight without the locks.
             let update = tokio::spawn(async move {
                 let began = Instant::now();
                 let mut by_shard = BTreeMap::<ShardId, Vec<PartitionId>>::new();
-                topic.queues().for_each(|(id, shard)| {
-                    by_shard.entry(shard).or_default().push(id.table_copy())
-                });
+                for (partition, shard) in topic.queues() {
+                    by_shard.entry(shard).or_default().push(partition.table_copy());
+                }
                 let copies =
                     by_shard.iter().map(|(shard, copies)| this.copy_table(*shard, &name, copies));
-                futures_util::future::join_all(copies)
-                    .await
-                    .into_iter()
-                    .collect::<Result<(), Error>>()?;
-                *updated = Some(began);
+                for result in futures_util::future::join_all(copies).await {
+                    result?;
+                }
+                *last_update = Some(began);
                 Ok::<_, Error>(())
             });
             update.await.map_err(|_| Error::Panicked("the update of a table panicked"))??;
@@ -137,7 +151,8 @@ impl TableCopies {
         Ok(())
     }
 
-    /// Brings copies up to the ends that one shard reports first.
+    /// Updates the `copies` of a table's partitions in `shard`. The target for each is the end that
+    /// the first response reports, so that a table which keeps growing cannot delay this forever.
     async fn copy_table(
         &self,
         shard: ShardId,
@@ -159,6 +174,7 @@ impl TableCopies {
             if self.pass_on_commits(shard, &chunks).await? {
                 chunks = read().await?;
             }
+
             let mut commit = Commit { class: CommitClass::Progress, ..Commit::default() };
             for (copy, chunk) in behind.iter().zip(&chunks) {
                 ends.entry(*copy).or_insert(chunk.end);
@@ -177,8 +193,10 @@ impl TableCopies {
                 let _gate = self.peers.gate.read().await;
                 self.committer.commit(commit).await?;
             }
+
             self.trim_table(&behind, &chunks).await?;
-            // Compaction may have removed the last records of a partition.
+            // Stop after a response without batches: compaction may have removed the last records
+            // before the target.
             behind.retain(|copy| {
                 has_batches && Some(&self.reader.log.end_offset(*copy)) < ends.get(copy)
             });
@@ -186,8 +204,11 @@ impl TableCopies {
         Ok(())
     }
 
-    /// Makes a shard store the markers of the transactions that are open in its chunks, but committed here: a
-    /// lane may have read their records, which must find their rows. Returns whether the chunks are outdated.
+    /// Tells `shard` to commit the transactions that are open in its chunks, but already committed
+    /// in this shard. A lane may have read their records here, and those must find their table
+    /// rows.
+    ///
+    /// Returns whether the chunks are outdated, and must be fetched again.
     async fn pass_on_commits(&self, shard: ShardId, chunks: &[TableChunk]) -> Result<bool, Error> {
         let open: BTreeSet<(u64, u64)> =
             chunks.iter().flat_map(|chunk| &chunk.open).copied().collect();
@@ -195,7 +216,8 @@ impl TableCopies {
         for (id, number) in open {
             let local = self.reader.views.transactions().participants.by_producer.get(&id).cloned();
             let Some(local) = local else { continue };
-            // The next transaction begins only once all shards have the markers.
+            // A producer's next transaction begins only once all shards have the markers of the
+            // previous one.
             is_outdated |= local.number > number;
             if local.number == number && local.result == Some(TransactionResult::Commit) {
                 let producer = ProducerIdentity { id, epoch: local.epoch };
@@ -208,7 +230,8 @@ impl TableCopies {
         Ok(is_outdated)
     }
 
-    /// Moves the starts of copies to those of their originals, so that a lane notices what it has lost.
+    /// Moves the start of each copy up to the start of its original, so that a lane notices which
+    /// rows it has lost.
     async fn trim_table(&self, copies: &[PartitionId], chunks: &[TableChunk]) -> Result<(), Error> {
         let starts = copies
             .iter()

@@ -1,4 +1,7 @@
-//! Looks up and describes topics.
+//! Looks up topics and their partitions by name, and describes them for clients.
+//!
+//! In a cluster, a partition may be in another shard. Its ID then stands for the local *forwarding
+//! queue* that buffers the records for it.
 
 use std::sync::Arc;
 
@@ -18,12 +21,18 @@ pub struct TopicLookup {
 }
 
 impl TopicLookup {
+    /// Returns the definition of a topic.
+    ///
+    /// # Errors
+    /// [`CatalogError::UnknownTopic`](crate::CatalogError::UnknownTopic); [`Error::Quarantined`]
+    /// instead if a part of the catalog is lost.
     pub fn get(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
         let topic = self.reader.views.catalog().topic(name).cloned();
         topic.ok_or_else(|| self.reader.quarantine.no_topic(name))
     }
 
-    /// A partition that groups read, in any shard.
+    /// Returns the ID under which consumer groups commit their offsets for a partition, which may
+    /// be in any shard. Fails if the topic or partition does not exist.
     pub fn group_partition(
         &self,
         TopicPartition { topic, partition }: &TopicPartition,
@@ -31,7 +40,11 @@ impl TopicLookup {
         self.partition_or_queue(topic, *partition)
     }
 
-    /// The id of one partition of a topic, if it exists and is in this shard.
+    /// Returns the ID of a partition that this shard stores.
+    ///
+    /// # Errors
+    /// [`Error::OtherShard`] if another shard stores the partition; otherwise as for
+    /// [`partition_or_queue`](Self::partition_or_queue).
     pub fn partition(&self, name: &TopicName, index: u32) -> Result<PartitionId, Error> {
         let id = self.partition_or_queue(name, index)?;
         match self.get(name)?.remote_shard(index) {
@@ -42,7 +55,11 @@ impl TopicLookup {
         }
     }
 
-    /// Like [`partition`](Self::partition), but returns the forwarding queue for a partition of another shard.
+    /// Returns the ID of a partition, or of its forwarding queue if another shard stores it.
+    ///
+    /// # Errors
+    /// [`Error::UnknownPartition`] if the topic has fewer partitions; otherwise as for
+    /// [`get`](Self::get).
     pub fn partition_or_queue(&self, name: &TopicName, index: u32) -> Result<PartitionId, Error> {
         let topic = self.get(name)?;
         if index >= topic.partitions {
@@ -55,7 +72,9 @@ impl TopicLookup {
         Ok(PartitionId::new(topic.id, index))
     }
 
-    /// The records that delete the start records of these partitions.
+    /// Returns the tombstones that delete the start offsets of these partitions from `_segments`,
+    /// for a commit that deletes the partitions. A partition that still starts at offset 0 has no
+    /// such record.
     pub fn start_tombstones(
         &self,
         partitions: impl Iterator<Item = PartitionId>,
@@ -66,14 +85,15 @@ impl TopicLookup {
             .collect()
     }
 
+    /// Describes a topic for clients. The offsets and sizes of partitions in other shards are
+    /// reported as zero.
     pub fn describe(&self, name: &TopicName, topic: &TopicRecord) -> TopicDescription {
         let partitions = (0..topic.partitions).map(|partition| {
             if topic.remote_shard(partition).is_some() {
-                let (start, end) = Default::default();
                 return PartitionDescription {
                     partition,
-                    start,
-                    end,
+                    start: Offset::ZERO,
+                    end: Offset::ZERO,
                     stable_end: None,
                     bytes: 0,
                     lost: 0,
@@ -83,11 +103,12 @@ impl TopicLookup {
             let start = self.reader.log.start_offset(id);
             let end = self.reader.log.end_offset(id);
             let records = self.reader.log.count_outside_losses(id, start..end);
+            let stable_end = self.reader.views.stable_end(id);
             PartitionDescription {
                 partition,
                 start,
                 end,
-                stable_end: Some(self.reader.views.stable_end(id)).filter(|stable| *stable < end),
+                stable_end: (stable_end < end).then_some(stable_end),
                 bytes: self.reader.log.partition_bytes(id),
                 lost: start.distance_to(end) - records,
             }
@@ -111,7 +132,8 @@ impl TopicLookup {
         }
     }
 
-    /// The number of retained corrections in the local partitions of a topic.
+    /// Counts the records that this shard retains in `TOPIC.corrections`, to which repairs write
+    /// the changed outputs for a topic.
     fn count_corrections(&self, topic: &TopicName) -> u64 {
         let catalog = self.reader.views.catalog();
         let Some((_, corrections)) = catalog.corrections_of(topic) else { return 0 };

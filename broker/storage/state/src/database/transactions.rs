@@ -1,4 +1,5 @@
-//! Changes the records of transactions, and resolves their pending offsets.
+//! Builds the changes of Kafka transactions for commits, and looks up their *pending offsets*: the
+//! offsets of consumer groups that a transaction will commit when it ends.
 
 use std::collections::BTreeSet;
 
@@ -11,31 +12,41 @@ use crate::internal::{PendingOffset, TransactionsRecord};
 use crate::views::Views;
 use crate::{Append, Commit, Error, Precondition};
 
-/// The partitions for which an open transaction has an offset of this group.
+/// Returns the existing partitions for which an unfinished transaction has a pending offset of this
+/// consumer group.
 pub fn pending_partitions(views: &Views, group: &GroupName) -> BTreeSet<TopicPartition> {
     let catalog = views.catalog();
     let transactions = views.transactions();
-    let pending = transactions.active().filter_map(|(_, record)| record.groups.get(group));
-    let partition = |offset: &PendingOffset| TopicPartition {
-        topic: offset.topic.clone(),
-        partition: offset.partition,
-    };
-    let exists = |offset: &&PendingOffset| pending_partition(&catalog, offset).is_some();
-    pending.flatten().filter(exists).map(partition).collect()
+    let mut partitions = BTreeSet::new();
+    for (_, transaction) in transactions.active() {
+        let Some(offsets) = transaction.groups.get(group) else { continue };
+        for offset in offsets {
+            if pending_partition(&catalog, offset).is_some() {
+                let topic = offset.topic.clone();
+                partitions.insert(TopicPartition { topic, partition: offset.partition });
+            }
+        }
+    }
+    partitions
 }
 
-/// Adds to a commit the removal of a group's pending offsets in these partitions, so that their
-/// transactions cannot undo its changes. The commit then conflicts with other changes of those transactions.
+/// Extends a commit that sets a group's offsets in `partitions`, so that it also removes the
+/// group's pending offsets there. Their transactions then cannot overwrite the new offsets when
+/// they end. The commit conflicts with any concurrent change of those transactions.
+///
+/// # Errors
+/// [`Error::Invalid`] if a changed transaction does not fit a batch.
 pub fn supersede_pending(
     reader: &Reader,
     group: &GroupName,
     partitions: &BTreeSet<PartitionId>,
     commit: &mut Commit,
 ) -> Result<(), Error> {
-    // No transaction can commit.
+    // While transactions are quarantined, none can commit its offsets.
     if reader.quarantine.require_transactions().is_err() {
         return Ok(());
     }
+
     let catalog = reader.views.catalog();
     let is_superseded = |offset: &PendingOffset| {
         pending_partition(&catalog, offset).is_some_and(|id| partitions.contains(&id))
@@ -55,7 +66,8 @@ pub fn supersede_pending(
     if changed.is_empty() { Ok(()) } else { replace(commit, &changed) }
 }
 
-/// The partition of a pending offset; None if its topic was deleted.
+/// Returns the partition that a pending offset refers to; `None` if its topic was deleted, even if
+/// the name was used again.
 pub fn pending_partition(catalog: &Catalog, offset: &PendingOffset) -> Option<PartitionId> {
     let topic = catalog.topic(&offset.topic)?;
     let is_same = offset.topic_id.is_none_or(|id| id == topic.id);
@@ -63,15 +75,20 @@ pub fn pending_partition(catalog: &Catalog, offset: &PendingOffset) -> Option<Pa
         .then(|| PartitionId::new(topic.id, offset.partition))
 }
 
-/// Adds records to a commit, each on the condition that it replaces this revision.
+/// Adds records for `__transaction_state` to a commit. Each comes with the revision of the stored
+/// record that it replaces, and the commit is rejected if that revision has changed.
+///
+/// # Errors
+/// [`Error::Invalid`] if a record does not fit a batch.
 pub fn replace(commit: &mut Commit, records: &[(u64, TransactionsRecord)]) -> Result<(), Error> {
     for (revision, record) in records {
-        let condition = |(key, _)| Precondition::Revision { key, revision: (0, *revision) };
-        commit.preconditions.extend(record.revision().map(condition));
+        if let Some((key, _)) = record.revision() {
+            commit.preconditions.push(Precondition::Revision { key, revision: (0, *revision) });
+        }
     }
     let batches = RecordBatch::pack(records.iter().map(|(_, record)| record.encode()))?;
-    commit
-        .appends
-        .extend(batches.into_iter().map(|batch| Append::new(PartitionId::TRANSACTIONS, batch)));
+    for batch in batches {
+        commit.appends.push(Append::new(PartitionId::TRANSACTIONS, batch));
+    }
     Ok(())
 }
