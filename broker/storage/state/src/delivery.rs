@@ -1,16 +1,24 @@
-//! A consumer's progress on one partition: which record is next, and how each is settled.
+//! A consumer's progress on one partition: which record is next, and what happens to each after an
+//! attempt.
 //!
-//! Every record before `next` has an outcome, except *parked* records, which wait for a retry, for the result of an
-//! HTTP call or for an earlier record with their key, and leased records. A driver, such as a lane,
-//! reads the records, reports the result of each attempt, and commits the
-//! [changes](Delivery::commit). While nothing is parked, a successful record costs no hash,
-//! allocation or lookup.
+//! The *cursor* has the offset `next` of the first *new* record, which the consumer has not fetched
+//! yet. Every earlier record has its *outcome* (done, dropped or dead-lettered), except for the
+//! *open* records:
 //!
-//! Only a memory budget limits the parked and leased records, so there may be millions. No step of a running lane
-//! may scan them, and no commit can [hold](Delivery::is_commit_full) them all.
+//! - A *parked* record waits for a retry, for the result of an HTTP call, or for an earlier record
+//!   with its key. A *redriven* record, which an operator has sent back from a dead-letter topic,
+//!   is parked too.
+//! - A *leased* record is held by an external worker.
 //!
-//! Pure: no threads, modules, log or clock. Nothing is rolled back: after a rejected commit, the
-//! driver drops the `Delivery` and [loads](Delivery::load) the durable state.
+//! A *driver*, such as a lane, reads the records, [settles](Delivery::settle) each by reporting the
+//! result of its attempt, and commits the [changes](Delivery::commit). While nothing is parked, a
+//! successful record costs no hash, allocation or lookup.
+//!
+//! Only a memory budget limits the open records, so there may be millions. No step of a running
+//! lane may scan them, and no commit can [hold](Delivery::is_commit_full) them all.
+//!
+//! This code is pure: it uses no threads, modules, log or clock. Nothing is rolled back: after a
+//! rejected commit, the driver drops the `Delivery` and [loads](Delivery::load) the durable state.
 
 mod attempt;
 mod changes;
@@ -47,70 +55,83 @@ pub use lane::{InputOffset, LaneDelivery, align_keys, take_freed_keys};
 pub use parked::ordering_key;
 pub use redrive::{RedriveCandidate, RedriveOutcome};
 
-/// How a consumer orders and retries records.
+/// The settings that determine how a consumer orders and retries records.
 #[derive(Debug, Clone, Default)]
 pub struct DeliveryPolicy {
+    /// The number of failed attempts after which a record is given up.
     pub max_attempts: u32,
+    /// Whether a record that is given up is dead-lettered or dropped.
     pub on_failure: FailureAction,
     pub backoff: Backoff,
-    /// For the jitter of the backoff.
+    /// The seed for the random jitter of the backoff.
     pub seed: u64,
+    /// Which later records must wait behind a parked or leased one: all, those with its key, or
+    /// none.
     pub order: Order,
-    /// The number of parked and leased records from which new records wait.
+    /// The number of parked and leased records at which new records have to wait.
     pub max_parked: u32,
 }
 
-/// The metadata needed to park a record.
+/// The facts about a record that are needed to park or lease it.
 #[derive(Debug, Clone, Copy)]
 pub struct RecordInfo {
-    /// A hash of the record's key, never 0. Unique for a record without a key.
+    /// A hash of the record's key, which is never 0. A record without a key gets a unique value.
     pub key: u64,
-    /// See [`ParkedRecord::priority`].
+    /// The record's priority, in a queue that has priorities. Higher ones are delivered first.
     pub priority: u8,
 }
 
 impl RecordInfo {
-    /// A record without a priority.
+    /// Describes a record with this key hash and the lowest priority.
     pub fn new(key: u64) -> Self {
         Self { key, priority: 0 }
     }
 }
 
-/// Whether a new record may be handled now.
+/// The decision whether a new record may be handled now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
+    /// The record may be handled now.
     Now,
-    /// It is parked until an earlier record of its key has its outcome.
+    /// The record has to be parked until an earlier record with its key has its outcome.
     Later,
-    /// No new record may be handled until a parked one has its outcome.
+    /// The limit of parked and leased records is reached. No new record may be handled until one of
+    /// them has its outcome.
     Full,
 }
 
+/// The delivery state of one consumer on one partition: its cursor, its parked and leased records,
+/// and the changes that are not committed yet.
 #[derive(Debug)]
 pub struct Delivery {
     policy: DeliveryPolicy,
+    /// The current cursor, including changes that are not committed yet.
     cursor: CursorRecord,
-    /// As of the last [`commit`](Self::commit), whether that is durable yet or not.
+    /// The cursor as of the last call of [`commit`](Self::commit), whether that commit is durable
+    /// yet or not.
     committed: CursorRecord,
     parked: ParkedQueue,
     leases: LeaseQueue,
     /// How many parked and leased records the memory budget allows.
     capacity: u64,
-    /// How many leases the next commit grants.
+    /// How many lease IDs have been allocated for the next commit.
     granted: u64,
-    /// The keys that the next commit writes or deletes.
+    /// The records of `_cursors` that the next commit writes or deletes, besides the cursor.
     changed: BTreeSet<Change>,
-    /// How many records those keys had or have, at most.
+    /// An upper bound on the number of parked and leased records that `changed` covers.
     changed_records: usize,
 }
 
+/// Identifies a record of the internal topic `_cursors` that has changed since the last commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Change {
+    /// The parked record at this offset.
     Parked(Offset),
+    /// A group of leased records that are stored together.
     Lease(LeasePart),
 }
 
-/// A placeholder for use while the real value is moved out.
+/// Creates an empty placeholder, for use while the real value is moved out.
 impl Default for Delivery {
     fn default() -> Self {
         Self::stopped(DeliveryPolicy::default(), &LaneCursor::new(0, Offset::ZERO))
@@ -118,6 +139,7 @@ impl Default for Delivery {
 }
 
 impl DeliveryPolicy {
+    /// Creates the policy for a deployment's settings. `seed` determines the jitter of its backoff.
     pub fn new(spec: &DeliverySpec, seed: u64) -> Self {
         let DeliverySpec { max_attempts, ref backoff, order, max_parked, .. } = *spec;
         let on_failure = match spec.on_failure {
@@ -127,15 +149,16 @@ impl DeliveryPolicy {
         Self { max_attempts, on_failure, backoff: backoff.clone(), seed, order, max_parked }
     }
 
-    /// Whether a record is dropped instead of dead-lettered.
+    /// Whether a record that has failed its last attempt is dropped instead of dead-lettered.
     pub fn drops_failed(&self) -> bool {
         self.on_failure == FailureAction::Drop
     }
 }
 
 impl Delivery {
-    /// Resumes from the state in `_cursors`. A failure time after `now`, caused by a wrong clock,
-    /// is clamped to `now`.
+    /// Resumes delivery from a lane's durable cursor, and indexes its parked and leased records. If
+    /// a record's last failure is after `now`, because the clock was ahead, its retry moves earlier
+    /// by the difference.
     pub fn load(policy: DeliveryPolicy, durable: &LaneCursor, now: Timestamp) -> Self {
         let mut loaded = Self::stopped(policy, durable);
         loaded.parked.build_index(&durable.leases, now);
@@ -143,8 +166,9 @@ impl Delivery {
         loaded
     }
 
-    /// Like [`load`](Self::load), in constant time, to redrive or skip records of a lane that does not run. The
-    /// result does not know which records are due, blocked or expired.
+    /// Like [`load`](Self::load), but in constant time, for redriving or skipping records of a lane
+    /// that does not run. The result has no indexes, so it does not know which records are due,
+    /// blocked or expired.
     pub fn stopped(policy: DeliveryPolicy, durable: &LaneCursor) -> Self {
         Self {
             parked: ParkedQueue::new(policy.order, durable.parked_records.clone()),
@@ -159,13 +183,14 @@ impl Delivery {
         }
     }
 
-    /// The memory to charge for the parked and leased records, in bytes.
+    /// Returns the memory to charge for the parked and leased records, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         (self.open_records() + self.leases.lessee_count() as u64) * OPEN_RECORD_BYTES
     }
 
-    /// Sets by how many bytes its [memory](Self::memory_bytes) may grow from now on. One record is always
-    /// allowed, so that a lane whose records succeed never waits.
+    /// Sets by how many bytes the [memory](Self::memory_bytes) of the parked and leased records may
+    /// grow from now on. One record is always allowed, so that a lane whose records succeed never
+    /// waits.
     pub fn set_room(&mut self, bytes: u64) {
         self.capacity = (self.open_records() + bytes / OPEN_RECORD_BYTES).max(1);
     }
@@ -175,12 +200,14 @@ impl Delivery {
         self.open_records() >= self.capacity
     }
 
-    /// Whether a record may be parked out of turn.
+    /// Whether both `max_parked` and the memory budget allow one more parked record, such as a
+    /// redriven one.
     fn may_park(&self) -> bool {
         self.open_records() < self.policy.max_parked.into() && !self.is_at_capacity()
     }
 
-    /// Whether a record from `next` on may be handled now. Calls `info` only while records are parked or leased.
+    /// Decides whether the new record at `offset` may be handled now, and parks it if the result is
+    /// [`Admission::Later`]. Calls `info` only while any record is parked or leased.
     #[inline]
     pub fn admit(&mut self, offset: Offset, info: impl FnOnce() -> RecordInfo) -> Admission {
         if self.open_records() == 0 {
@@ -194,7 +221,9 @@ impl Delivery {
         admission
     }
 
-    /// Parks the next new record until `due`, to reach a later one. Returns `false` if there is no room.
+    /// Parks the next new record without an attempt until the time `due`, so that the driver can
+    /// reach a later record. Returns `false`, and changes nothing, if no more records may be
+    /// parked.
     pub fn pass_over(
         &mut self,
         offset: Offset,
@@ -207,13 +236,15 @@ impl Delivery {
         }
         self.skip_to(offset);
         self.cursor.next = offset.next();
-        // Without a time, it would precede all retries, and a steady backlog could starve them.
+        // The record gets a due time even if that is now. Without one, it would precede all
+        // retries, and a steady backlog could starve them.
         let failed = Some(postponed(None, now, now.ms_until(due)));
         self.park(offset, ParkedRecord { failed, ..ParkedRecord::from(info) });
         true
     }
 
-    /// Settles an attempt at a new or parked record. Calls `info` only to park a new record.
+    /// Applies the result of an attempt at a new or parked record: counts it, advances the cursor,
+    /// and parks the record if it is to be retried. Calls `info` only to park a new record.
     #[inline]
     pub fn settle(
         &mut self,
@@ -225,6 +256,7 @@ impl Delivery {
         if result == AttemptResult::Expired {
             self.note_skipped(offset);
         }
+
         let is_new = offset >= self.cursor.next;
         if is_new {
             self.skip_to(offset);
@@ -240,6 +272,8 @@ impl Delivery {
         }
     }
 
+    /// Applies a result that is not final by itself to a record that has been taken out of the
+    /// parked or leased ones. Parks the record again, unless this was its last attempt.
     fn settle_failed(
         &mut self,
         offset: Offset,
@@ -264,9 +298,12 @@ impl Delivery {
             }
             self.cursor.counts.retried += 1;
             record.failed = Some(Box::new(failed));
-            record.calls = record.calls.and(Some(ParkedCalls::Retrying));
+            if record.calls.is_some() {
+                record.calls = Some(ParkedCalls::Retrying);
+            }
             record.changed_calls = None;
         }
+
         if let AttemptResult::Waiting { ticket } = result {
             record.calls = Some(ParkedCalls::Awaiting(ticket));
             record.changed_calls = None;
@@ -280,7 +317,8 @@ impl Delivery {
         Settlement::Retry
     }
 
-    /// Makes a record due if it awaits the call with this ticket. This changes nothing durable.
+    /// Notes that the response to an HTTP call has arrived: makes the parked record at `offset`
+    /// due, if it awaits the call with this ticket number. This changes nothing durable.
     pub fn answer_call(&mut self, offset: Offset, ticket: u32) {
         let awaits = |record: &ParkedRecord| record.calls == Some(ParkedCalls::Awaiting(ticket));
         if self.parked.get(offset).is_some_and(awaits)
@@ -291,36 +329,39 @@ impl Delivery {
         }
     }
 
-    /// Counts a call that has ended without a response.
+    /// Counts an HTTP call that has ended without a response.
     pub fn count_failed_call(&mut self) {
         self.cursor.counts.failed_calls += 1;
     }
 
-    /// The number of records that are [calling](ParkedRecord::is_calling).
+    /// Returns the number of parked records that are [in the middle of an HTTP
+    /// call](ParkedRecord::is_calling).
     pub fn calling_records(&self) -> usize {
         self.parked.calling()
     }
 
-    /// Whether this result would dead-letter the record.
+    /// Whether settling the new or parked record at `offset` with this result would dead-letter it.
     pub fn is_last(&self, offset: Offset, result: AttemptResult) -> bool {
         let failed = self.policy.fail(offset, self.parked.get(offset), result);
         failed.is_some_and(|(_, is_last)| is_last) && !self.policy.drops_failed()
     }
 
-    /// The parked records to read now, in order: those that are due, and those that will be as soon as the
-    /// one before them is settled.
+    /// Returns the offsets of up to `max` parked records to read now: those that are due, and the
+    /// untried ones that will be due as soon as the one before them with their key is settled.
     pub fn due_records(&self, now: Timestamp, max: usize) -> BTreeSet<Offset> {
         self.parked.due_records(now, max)
     }
 
-    /// The first due records by priority and offset, however long each has been due, and then those that were
-    /// [moved to the back](Self::move_to_back). At most one of each key.
+    /// Returns the offsets of up to `max` parked records that are due, at most one of each key, in
+    /// the order in which a queue delivers them. That is by priority and then by offset, regardless
+    /// of how long each has been due. Within a priority, records that were [moved to the
+    /// back](Self::move_to_back) come last.
     pub fn oldest_due_records(&mut self, now: Timestamp, max: usize) -> VecDeque<Offset> {
         self.parked.oldest_due_records(now, max)
     }
 
-    /// Moves a parked record behind the other parked ones, and behind the new ones before `end`. With an
-    /// order, it keeps its position.
+    /// Moves a parked record behind the other parked ones, and behind the new records before the
+    /// offset `end`. Does nothing if the consumer preserves an order.
     pub fn move_to_back(&mut self, offset: Offset, end: Offset) {
         if self.policy.order == Order::None
             && let Some(record) = self.unpark(offset)
@@ -330,32 +371,37 @@ impl Delivery {
         }
     }
 
-    /// Whether the next new record precedes a parked one. That is still due, so that it can make room if no
-    /// new record is admitted.
+    /// Whether a parked record was [moved to the back](Self::move_to_back), so that the next new
+    /// record goes first. The parked record still counts as due, so that it can make room if no new
+    /// record is admitted.
     pub fn is_behind_new(&self, offset: Offset) -> bool {
         let requeued = self.parked.get(offset).and_then(|record| record.requeued.as_deref());
         requeued.is_some_and(|requeued| self.cursor.next < requeued.end)
     }
 
-    /// Of the longest due records that are first for their keys, the one that was tried least recently. One that
-    /// was never tried comes before all others.
+    /// Chooses a parked record with which to probe a failing host: the one whose last attempt is
+    /// the oldest, or one that was never tried. Considers only the records that have been due the
+    /// longest, and are first for their keys.
     pub fn least_recently_tried(&self, now: Timestamp) -> Option<Offset> {
         let due = self.parked.first_due(now).take(PROBE_CANDIDATES_MAX);
         due.min_by_key(|offset| (self.tried_ts(*offset), *offset))
     }
 
-    /// When a parked record's last attempt failed; `None` if it had none.
+    /// Returns when a parked record's last attempt failed; `None` if it has had no attempt, or is
+    /// not parked.
     pub fn tried_ts(&self, offset: Offset) -> Option<Timestamp> {
         let failed = self.parked.get(offset)?.failed.as_deref()?;
         (failed.attempts > 0).then_some(failed.last_failed_ts)
     }
 
-    /// Whether a parked record may be handled now.
+    /// Whether a parked record may be handled now: its retry time has come, and no other record of
+    /// its key precedes it.
     pub fn is_due(&self, offset: Offset, now: Timestamp) -> bool {
         self.parked.is_due(offset, now)
     }
 
-    /// When the next parked record is due; `None` if none is parked.
+    /// Returns when the next parked record is due; `None` if none is parked, or all wait for leases
+    /// or HTTP calls.
     pub fn next_due(&self) -> Option<Timestamp> {
         self.parked.next_due()
     }
@@ -368,8 +414,8 @@ impl Delivery {
         self.parked.range(range.clone()).map(|(offset, _)| offset)
     }
 
-    /// Increments a parked record's crash count. Commit it before the next attempt, so that it
-    /// survives another crash.
+    /// Increments the number of times that a parked record has crashed the broker. Commit this
+    /// before the next attempt, so that it survives another crash.
     pub fn count_crash(&mut self, offset: Offset) {
         if let Some(record) = self.unpark(offset) {
             let crashes = record.crashes.saturating_add(1);
@@ -377,12 +423,14 @@ impl Delivery {
         }
     }
 
-    /// The first offset of the source that is still to be read. Records that were redriven or have made calls are read elsewhere.
+    /// Returns the lowest offset that the consumer still has to read from its source partition.
+    /// Parked records that were redriven or have made HTTP calls do not count, since they are read
+    /// from elsewhere.
     pub fn low_watermark(&self) -> Offset {
         first_in_source(&self.parked, &self.leases).unwrap_or(self.cursor.next)
     }
 
-    /// The first offset at or after `from` that has no outcome.
+    /// Returns the first offset at or after `from` whose record has no outcome yet.
     pub fn first_unsettled(&self, from: Offset) -> Offset {
         if from >= self.cursor.next {
             return from;
@@ -396,31 +444,35 @@ impl Delivery {
         &self.cursor
     }
 
-    /// How many records are parked or leased.
+    /// Returns how many records are parked or leased.
     pub fn open_records(&self) -> u64 {
         (self.parked.len() + self.leases.len()) as u64
     }
 
-    /// How many records are not leased and have no outcome, if the source ends here.
+    /// Returns how many records wait to be delivered, if the source partition ends at `end`: the
+    /// new and the parked ones, but not the leased ones.
     pub fn waiting_records(&self, end: Offset) -> u64 {
         self.parked.len() as u64 + self.cursor.next.distance_to(end)
     }
 
-    /// Whether new records may be handled.
+    /// Whether new records may be handled, or the parked and leased records are at their limit.
     pub fn has_room(&self) -> bool {
         std::slice::from_ref(self).has_room()
     }
 
-    /// See [`LaneDelivery::describe_limit`].
+    /// Describes for an operator why new records are blocked; see [`LaneDelivery::describe_limit`].
     pub fn describe_limit(&self) -> Option<String> {
         std::slice::from_ref(self).describe_limit()
     }
 
+    /// Parks a record, and notes the change for the next commit.
     fn park(&mut self, offset: Offset, record: ParkedRecord) {
         self.changed_records += usize::from(self.changed.insert(Change::Parked(offset)));
         self.parked.insert(offset, record);
     }
 
+    /// Removes a parked record, and notes the change for the next commit. Returns `None` if no
+    /// record is parked at `offset`.
     fn unpark(&mut self, offset: Offset) -> Option<ParkedRecord> {
         let record = self.parked.remove(offset)?;
         self.changed_records += usize::from(self.changed.insert(Change::Parked(offset)));

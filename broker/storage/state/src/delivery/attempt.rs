@@ -1,4 +1,7 @@
-//! Settles an attempt based on its result, the earlier attempts and the policy.
+//! The results of an attempt to handle a record, and the retry policy that decides what follows a
+//! failure.
+//!
+//! A record that is *parked* stays without an outcome, and is delivered again when it is due.
 
 use logmill_model::{Counts, FailureReason, Offset, Timestamp};
 
@@ -6,35 +9,39 @@ use super::DeliveryPolicy;
 use crate::internal::{FailedAttempts, ParkedRecord};
 use crate::seed::mix;
 
-/// The result of an attempt.
+/// The result of one attempt to handle a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttemptResult {
+    /// The record was handled successfully.
     Done {
+        /// The number of records that handling it has produced.
         outputs: u64,
     },
+    /// The consumer has dropped the record on purpose.
     Dropped,
-    /// Not handled, because an earlier record has its idempotency key.
+    /// The record was not handled, because an earlier record had the same idempotency key.
     Duplicate,
-    /// Not handled, because its time to live has passed.
+    /// The record was not handled, because its time to live has passed.
     Expired,
-    /// Failed at time `at`. `after_ms` is a retry delay requested by the consumer.
+    /// The attempt has failed. The record is retried, unless the reason is permanent or this was
+    /// its last attempt.
     Failed {
         reason: FailureReason,
+        /// When the attempt failed.
         at: Timestamp,
+        /// The retry delay that the consumer requests, in milliseconds; `None` to use the backoff.
         after_ms: Option<u64>,
     },
-    /// Released unhandled: parked and due immediately. Does not count as an attempt.
+    /// The record was given back unhandled. It is parked, and no delay is added. This does not
+    /// count as an attempt.
     Released,
-    /// Like `Released`, but due after a delay.
-    Postponed {
-        at: Timestamp,
-        after_ms: u64,
-    },
-    /// The module has made the HTTP call with this [ticket](crate::internal::ParkedCalls). The record is parked until the
-    /// call is [answered](super::Delivery::answer_call). Does not count as an attempt.
-    Waiting {
-        ticket: u32,
-    },
+    /// The record was given back unhandled. It is parked, and due `after_ms` milliseconds after the
+    /// time `at`. This does not count as an attempt.
+    Postponed { at: Timestamp, after_ms: u64 },
+    /// The module has made the HTTP call with this [ticket number](crate::internal::ParkedCalls).
+    /// The record is parked until the [response arrives](super::Delivery::answer_call). This does
+    /// not count as an attempt.
+    Waiting { ticket: u32 },
 }
 
 /// The state of a record after an attempt.
@@ -44,16 +51,19 @@ pub enum Settlement {
     Final,
     /// The record is parked for another attempt.
     Retry,
-    /// The record is dead-lettered. The dead letter must be in the same commit.
+    /// The record has failed for the last time, after these attempts. The caller must write its
+    /// dead letter in the same commit.
     DeadLetter(FailedAttempts),
 }
 
 impl AttemptResult {
+    /// Whether this result is the record's outcome by itself, regardless of the retry policy.
     #[inline]
     pub(super) fn is_final(self) -> bool {
         matches!(self, Self::Done { .. } | Self::Dropped | Self::Duplicate | Self::Expired)
     }
 
+    /// Adds this result to a lane's counters.
     #[inline]
     pub(super) fn count(self, counts: &mut Counts) {
         match self {
@@ -71,6 +81,7 @@ impl AttemptResult {
     }
 }
 
+/// Adds a failed attempt to the counter for its kind of reason, if there is one.
 fn count_failure(counts: &mut Counts, reason: FailureReason) {
     match reason {
         FailureReason::Rejected
@@ -100,8 +111,12 @@ fn count_failure(counts: &mut Counts, reason: FailureReason) {
 }
 
 impl DeliveryPolicy {
-    /// Returns the record's failed attempts, including this one, and whether it was the last;
-    /// `None` if it did not fail. A crash result accounts for all counted crashes.
+    /// Applies the retry policy to the result of an attempt. `record` is the record's parked or
+    /// leased state; `None` for a new record.
+    ///
+    /// Returns the record's failed attempts including this one, and whether this was its last
+    /// attempt. Returns `None` if `result` is not a failure. A failure for a crash also adds each
+    /// of the record's earlier crashes as an attempt.
     pub fn fail(
         &self,
         offset: Offset,
@@ -109,17 +124,23 @@ impl DeliveryPolicy {
         result: AttemptResult,
     ) -> Option<(FailedAttempts, bool)> {
         let AttemptResult::Failed { reason, at, after_ms } = result else { return None };
-        let before =
+        let earlier =
             record.and_then(|record| record.failed.as_deref()).filter(|failed| failed.attempts > 0);
-        let crashes =
-            record.filter(|_| reason == FailureReason::Crash).map_or(0, |record| record.crashes);
-        let this = u32::from(!reason.is_undelivered());
-        let attempts =
-            before.map_or(0, |failed| failed.attempts).saturating_add(crashes).saturating_add(this);
+
+        let mut attempts = earlier.map_or(0, |failed| failed.attempts);
+        if reason == FailureReason::Crash
+            && let Some(record) = record
+        {
+            attempts = attempts.saturating_add(record.crashes);
+        }
+        if !reason.is_undelivered() {
+            attempts = attempts.saturating_add(1);
+        }
+
         let wait_ms = || self.backoff.wait_ms(attempts, mix(self.seed, offset.0, attempts));
         let failed = FailedAttempts {
             attempts,
-            first_failed_ts: before.map_or(at, |failed| failed.first_failed_ts),
+            first_failed_ts: earlier.map_or(at, |failed| failed.first_failed_ts),
             last_failed_ts: at,
             retry_at: at.plus_ms(after_ms.unwrap_or_else(wait_ms)),
         };
@@ -127,21 +148,26 @@ impl DeliveryPolicy {
     }
 }
 
-/// Returns `failed` with a new retry time.
+/// Returns `failed` with its retry time set to `after_ms` milliseconds after `at`. For a record
+/// that has never failed, creates a value with zero attempts to carry that time.
 pub(super) fn postponed(
     failed: Option<Box<FailedAttempts>>,
     at: Timestamp,
     after_ms: u64,
 ) -> Box<FailedAttempts> {
     let retry_at = at.plus_ms(after_ms);
-    let untried = || {
-        let first_failed_ts = at;
-        let last_failed_ts = at;
-        Box::new(FailedAttempts { attempts: 0, first_failed_ts, last_failed_ts, retry_at })
-    };
-    let mut failed = failed.unwrap_or_else(untried);
-    failed.retry_at = retry_at;
-    failed
+    match failed {
+        Some(mut failed) => {
+            failed.retry_at = retry_at;
+            failed
+        }
+        None => Box::new(FailedAttempts {
+            attempts: 0,
+            first_failed_ts: at,
+            last_failed_ts: at,
+            retry_at,
+        }),
+    }
 }
 
 #[cfg(test)]

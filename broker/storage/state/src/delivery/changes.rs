@@ -1,4 +1,5 @@
-//! The changes that a commit writes to `_cursors`: the cursor, parked records and leases.
+//! Collects what a [`Delivery`] has changed since its last commit, as records for the internal
+//! topic `_cursors`: the cursor, parked records and leases.
 
 use logmill_model::{LaneId, Offset};
 
@@ -8,41 +9,52 @@ use crate::internal::{CursorRecord, CursorsRecord, LeasePart, LeasedRecord, Park
 use crate::limits::OPEN_CHANGES_MAX;
 use crate::views::cursors::revision_precondition;
 
+/// The changes of one partition's delivery state that a commit must store.
 #[derive(Debug)]
 pub struct DeliveryChanges {
-    /// The cursor after the previous commit, which is this commit's precondition.
+    /// The cursor after the previous commit. This commit requires that the stored cursor still has
+    /// its revision.
     pub before: CursorRecord,
+    /// The cursor that this commit stores.
     pub after: CursorRecord,
-    /// `None`: the record has its outcome.
+    /// The parked records that have changed, by offset; `None` for one that is no longer parked.
     parked: Vec<(Offset, Option<ParkedRecord>)>,
-    /// Each with its remaining records.
+    /// The lease parts that have changed, each with all the records that it still has.
     leases: Vec<(LeasePart, Vec<(Offset, LeasedRecord)>)>,
 }
 
 impl DeliveryChanges {
+    /// Returns the records to append to `_cursors`, with the cursor first.
     pub fn records(&self, lane: LaneId) -> impl Iterator<Item = CursorsRecord> + '_ {
         let set = self.after.open_set(lane);
-        let parked = self.parked.iter();
-        let parked =
-            parked.map(move |(at, record)| CursorsRecord::Parked(set, *at, record.clone()));
-        let leases = self.leases.iter();
-        let leases = leases.map(move |(part, all)| CursorsRecord::Leased(set, *part, all.clone()));
+        let parked = self
+            .parked
+            .iter()
+            .map(move |(offset, record)| CursorsRecord::Parked(set, *offset, record.clone()));
+        let leases = self
+            .leases
+            .iter()
+            .map(move |(part, records)| CursorsRecord::Leased(set, *part, records.clone()));
         let cursor = CursorsRecord::Cursor(lane, Some(self.after.clone()));
         [cursor].into_iter().chain(parked).chain(leases)
     }
 
-    /// The records that it parks.
+    /// Returns the offsets of the records that this commit parks, or updates while they stay
+    /// parked.
     pub fn parked(&self) -> impl Iterator<Item = Offset> + '_ {
         self.parked.iter().filter(|(_, record)| record.is_some()).map(|(offset, _)| *offset)
     }
 
+    /// Returns the commit's precondition: that the lane's stored cursor is still
+    /// [`before`](Self::before).
     pub fn precondition(&self, lane: LaneId) -> Precondition {
         revision_precondition(lane, Some(&self.before))
     }
 }
 
 impl Delivery {
-    /// Whether there is anything to commit.
+    /// Whether anything has changed since the last [`commit`](Self::commit). Changed counts alone
+    /// do not qualify.
     pub fn has_changes(&self) -> bool {
         let Self { cursor, committed, .. } = self;
         !self.changed.is_empty()
@@ -56,13 +68,15 @@ impl Delivery {
         self.changed_records >= OPEN_CHANGES_MAX
     }
 
-    /// The changes since the last call.
+    /// Takes the changes since the last call, and advances the cursor's revision. The caller must
+    /// store them in a commit.
     pub fn commit(&mut self) -> DeliveryChanges {
         self.cursor.revision += 1;
         let after = self.cursor.clone();
         let before = std::mem::replace(&mut self.committed, after.clone());
         self.granted = 0;
         self.changed_records = 0;
+
         let mut changes = DeliveryChanges { before, after, parked: Vec::new(), leases: Vec::new() };
         for change in std::mem::take(&mut self.changed) {
             match change {

@@ -1,38 +1,47 @@
-//! Record expiry: expired records are not delivered to consumers.
+//! Decides whether a record has outlived its time to live (TTL). An expired record is not
+//! delivered, but dropped or dead-lettered.
 //!
-//! The caller exempts redriven records, which are handled regardless of their age.
+//! The caller exempts records that an operator has redriven from a dead-letter topic, which are
+//! handled regardless of their age.
 
 use logmill_model::limits::HOPS_MAX;
 use logmill_model::{DeadLetter, Failure, FailureReason, OnExpired, RecordView, Timestamp, expiry};
 
 use crate::internal::TopicRecord;
 
-/// A topic's policy for expired records.
+/// Determines when the records of a topic expire, and what happens to them then.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ExpiryPolicy {
+    /// The default time to live, in milliseconds; `None` if only records with their own expiry
+    /// expire.
     ttl_ms: Option<u64>,
     on_expired: OnExpired,
-    /// Whether expired records are routed, which restarts their hop count.
+    /// Whether the queue routes its failed and expired records to another topic, which restarts
+    /// their hop count.
     is_routed: bool,
 }
 
 impl ExpiryPolicy {
+    /// Creates the policy from a topic's settings.
     pub fn new(topic: &TopicRecord) -> Self {
         Self { ttl_ms: topic.policy.ttl_ms, on_expired: topic.policy.on_expired, is_routed: false }
     }
 
-    /// Adds the settings of a queue. The shorter TTL applies, and a queue with a route for failed records
-    /// routes the expired ones too.
+    /// Combines the topic's policy with the settings of a queue. The shorter TTL applies. If the
+    /// queue `is_routed`, which means that it has a route for failed records, expired records take
+    /// that route too.
     #[must_use]
     pub fn for_queue(self, ttl_ms: Option<u64>, is_routed: bool) -> Self {
         let on_expired = if is_routed { OnExpired::DeadLetter } else { self.on_expired };
         Self { ttl_ms: self.ttl_ms.into_iter().chain(ttl_ms).min(), on_expired, is_routed }
     }
 
-    /// When a record expires; `None` if it never does.
+    /// Returns when a record expires; `None` if it never does. `hops` is the number of modules that
+    /// it has passed through.
     ///
-    /// A dead letter does not expire if that would drop it. So that cycles of expiries end, no record
-    /// is dead-lettered by expiry if its last failure was an expiry, or if it is at the hop limit.
+    /// A dead letter does not expire if that would drop it. And to end cycles of expiries, no
+    /// record is dead-lettered by expiry if its last failure was an expiry, or if it is at the hop
+    /// limit.
     #[inline]
     pub fn expires_at(
         self,
@@ -40,16 +49,18 @@ impl ExpiryPolicy {
         hops: u8,
         record: &impl RecordView,
     ) -> Option<Timestamp> {
-        let is_exempt = || match self.on_expired {
+        let expires = expiry(self.ttl_ms, append_ts, record)?;
+        let is_exempt = match self.on_expired {
             OnExpired::Drop => record.find_control(DeadLetter::MARKER).is_some(),
             OnExpired::DeadLetter => {
                 (hops >= HOPS_MAX && !self.is_routed) || is_expired_dead_letter(record)
             }
         };
-        expiry(self.ttl_ms, append_ts, record).filter(|_| !is_exempt())
+        if is_exempt { None } else { Some(expires) }
     }
 
-    /// Returns a failure if the record has expired.
+    /// Returns the failure with which to settle a record if it has expired by `now`; otherwise
+    /// `None`.
     #[inline]
     pub fn check(
         self,

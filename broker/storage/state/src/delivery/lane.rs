@@ -1,8 +1,11 @@
-//! Ordering and limits across the inputs of a lane.
+//! Orders and limits parked records across the *inputs* of a lane: the partitions that it reads.
 //!
-//! A stream module's lane reads several partitions, each with its own [`Delivery`]. The parked records of
-//! a key form one queue across them, in the order of their [`Arrival`], and they share one limit. Any
-//! other lane has a single input.
+//! A stream module's lane has several inputs, each with its own [`Delivery`]. The parked records of
+//! a key form one queue across them, in the order of their [`Arrival`], and all inputs share one
+//! limit. Any other lane has a single input.
+//!
+//! A stream module has two *clocks*, processing time and the watermark. A parked record holds them
+//! back for its key, so that a retry sees the same times as the first attempt.
 
 use itertools::Itertools as _;
 use logmill_model::{Clocks, Offset, Order, Timestamp};
@@ -11,61 +14,73 @@ use super::parked::UNKNOWN_KEY;
 use super::{Admission, Delivery};
 use crate::internal::{Arrival, ParkedRecord, StreamProgress};
 
-/// A record of one of a lane's inputs.
+/// Identifies a record in one of a lane's inputs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InputOffset {
-    /// The index of the input. A stream module's timers are input 0.
+    /// The index of the input partition among the lane's inputs. A stream module's timers are input
+    /// 0.
     pub input: usize,
     pub offset: Offset,
 }
 
-/// The place of a parked record in the queue of its key. A redriven record has the number 0,
-/// and a timer precedes the record whose sequence number it shares.
+/// The sort key of a parked record in the queue of its key: its arrival sequence number, then its
+/// input and offset. A redriven record has the number 0, and a timer precedes the record whose
+/// number it shares.
 type Rank = (u64, InputOffset);
 
-/// The deliveries of a lane's inputs, of which there is at least one. They have the same order and limits.
+/// Questions about the parked and leased records of a whole lane. It is implemented for a slice
+/// with the [`Delivery`] of each input, of which there must be at least one. All must have the same
+/// order and limits.
 pub trait LaneDelivery {
-    /// Whether any record is parked or leased.
+    /// Whether any input has a parked or leased record.
     fn has_open(&self) -> bool;
 
-    /// The number of records that are [calling](ParkedRecord::is_calling).
+    /// Returns the number of parked records that are [in the middle of an HTTP
+    /// call](ParkedRecord::is_calling).
     fn calling_records(&self) -> usize;
 
-    /// Whether new records may be handled.
+    /// Whether new records may be handled, because the parked and leased records are below
+    /// `max_parked` and the memory budget. With partition order, that requires that there are none.
     fn has_room(&self) -> bool;
 
-    /// Describes why new records are blocked. `None` if they are not, or if blocking is expected, as with
-    /// partition order.
+    /// Describes for an operator which limit blocks new records. Returns `None` if they are not
+    /// blocked, or if blocking is expected, as with partition order.
     fn describe_limit(&self) -> Option<String>;
 
-    /// Whether a new record with this key hash may be handled now.
+    /// Decides whether a new record with this key hash may be handled now.
     fn admission(&self, key: u64) -> Admission;
 
-    /// Whether a record with this key hash has to wait for a parked or leased one.
+    /// Whether a new record with this key hash has to wait for a parked or leased record.
     fn blocks(&self, key: u64) -> bool;
 
-    /// Whether a parked record is due, and first among those of its key.
+    /// Whether a parked record is due, and is the first of its key across all inputs.
     fn is_due(&self, record: InputOffset, now: Timestamp) -> bool;
 
-    /// When the next parked record is due; `None` if none is parked, or all wait for calls.
+    /// Returns when the next parked record is due; `None` if none is parked, or all wait for leases
+    /// or HTTP calls.
     fn next_due(&self) -> Option<Timestamp>;
 
-    /// Whether a parked record has had no attempt, and is first among those of its key.
+    /// Whether any parked record has had no attempt yet and is the first of its key, so that it can
+    /// be handled at once.
     fn has_untried_ready(&self) -> bool {
         self.next_due() == Some(Timestamp::ZERO)
     }
 
-    /// As [`Delivery::due_records`], in the order in which to handle them.
+    /// Returns up to `max` parked records to read now, across all inputs, in the order in which to
+    /// handle them. See [`Delivery::due_records`].
     fn due_records(&self, now: Timestamp, max: usize) -> Vec<InputOffset>;
 
-    /// The clocks of a parked record's key, if parked records hold them.
+    /// Returns the clocks that apply to the key of a parked record: those from when the key's
+    /// oldest parked record arrived. Returns `None` if `record` is not parked, or no record of its
+    /// key has an [`Arrival`].
     fn key_clocks(&self, record: InputOffset) -> Option<Clocks>;
 
-    /// The lane's `clocks`, held back to those of its parked records.
+    /// Returns the clocks up to which the lane has finished all work: its current `clocks`, held
+    /// back to the earliest clocks of its parked records.
     fn settled_clocks(&self, clocks: Clocks) -> Clocks;
 
-    /// Whether parked records block only their own keys, and the first of each key awaits a retry. The
-    /// recorded attempts then tell which keys are blocked.
+    /// Whether each blocked key is blocked by a record of its own that has had an attempt. The
+    /// attempts that the lane has logged then show which keys are blocked.
     fn blocks_only_retried_keys(&self) -> bool;
 }
 
@@ -99,7 +114,7 @@ impl<D: AsRef<Delivery>> LaneDelivery for [D] {
 
     fn describe_limit(&self) -> Option<String> {
         let is_full = self[0].as_ref().policy.order != Order::Partition && !self.has_room();
-        is_full.then(|| format!("{}; new records wait", describe_parked(self)))
+        if is_full { Some(format!("{}; new records wait", describe_parked(self))) } else { None }
     }
 
     fn admission(&self, key: u64) -> Admission {
@@ -132,6 +147,9 @@ impl<D: AsRef<Delivery>> LaneDelivery for [D] {
             let due = only.as_ref().due_records(now, max).into_iter();
             return due.map(|offset| InputOffset { input: 0, offset }).collect();
         }
+
+        // Each due key contributes its first record if that is a retry, and otherwise its untried
+        // records up to the first retry.
         let due = firsts(self).take_while(|(due_at, _)| *due_at <= now).take(max);
         let queues = due.map(|(_, first)| {
             let mut queue = queue_of(self, first).peekable();
@@ -164,22 +182,26 @@ fn deliveries<D: AsRef<Delivery>>(inputs: &[D]) -> impl Iterator<Item = &Deliver
     inputs.iter().map(AsRef::as_ref)
 }
 
-/// The number of parked and leased records.
+/// Returns the number of parked and leased records in all inputs.
 fn open_total<D: AsRef<Delivery>>(inputs: &[D]) -> u64 {
     deliveries(inputs).map(Delivery::open_records).sum()
 }
 
+/// Describes the limit that the parked and leased records have reached, and names the setting that
+/// determines it.
 pub(super) fn describe_parked<D: AsRef<Delivery>>(inputs: &[D]) -> String {
     let records = open_total(inputs);
-    let setting = match records < inputs[0].as_ref().policy.max_parked.into() {
-        true => "the broker's delivery_memory",
-        false => "--max-parked",
-    };
+    let max_parked = u64::from(inputs[0].as_ref().policy.max_parked);
+    let setting =
+        if records < max_parked { "the broker's delivery_memory" } else { "--max-parked" };
     format!("parked and leased records are at their limit: {records} records, set by {setting}")
 }
 
-/// Keeps the records that wait for one of another input out of the due records of their own, where each search
-/// for due records would have to pass them. From the first call on, call it between a change and such a search.
+/// Updates each input's index of due records, so that it omits the records which wait for one with
+/// the same key in another input. Otherwise each search for due records would have to skip them.
+///
+/// Once this has been called for a lane, it must be called again between each change of the parked
+/// records and the next such search.
 pub fn align_keys<D: AsRef<Delivery> + AsMut<Delivery>>(inputs: &mut [D]) {
     if inputs.len() == 1 {
         return;
@@ -193,16 +215,24 @@ pub fn align_keys<D: AsRef<Delivery> + AsMut<Delivery>>(inputs: &mut [D]) {
     }
 }
 
-/// The keys that may have stopped [blocking](LaneDelivery::blocks) since the last call, in a lane without leases.
-/// `None` if any key may have.
+/// Returns the hashes of the keys that may have stopped [blocking](LaneDelivery::blocks) since the
+/// last call. Returns `None` if any key may have, as on the first call. It is valid only for a lane
+/// without leases.
 pub fn take_freed_keys<D: AsMut<Delivery>>(inputs: &mut [D]) -> Option<Vec<u64>> {
-    let take = |input: &mut D| input.as_mut().parked.freed_keys.replace(Vec::new());
-    let freed: Vec<Option<Vec<u64>>> = inputs.iter_mut().map(take).collect();
-    let freed = freed.into_iter().collect::<Option<Vec<_>>>()?.concat();
-    (!freed.contains(&UNKNOWN_KEY)).then_some(freed)
+    // Each input starts a new list, even if the result is `None`.
+    let mut freed = Vec::new();
+    let mut is_complete = true;
+    for input in inputs {
+        match input.as_mut().parked.freed_keys.replace(Vec::new()) {
+            Some(keys) => freed.extend(keys),
+            None => is_complete = false,
+        }
+    }
+    if is_complete && !freed.contains(&UNKNOWN_KEY) { Some(freed) } else { None }
 }
 
-/// The parked records that share the key of a parked one, in order.
+/// Iterates over the parked records of all inputs that have the same key as `member`, in the order
+/// in which to handle them. It is empty if `member` is not parked.
 fn queue_of<D: AsRef<Delivery>>(
     inputs: &[D],
     member: InputOffset,
@@ -210,12 +240,14 @@ fn queue_of<D: AsRef<Delivery>>(
     queue_of_key(inputs, key_of(inputs, member))
 }
 
-/// The key under which a record waits; `None` if it is not parked.
+/// Returns the key by which a parked record is ordered; `None` if the record is not parked.
 fn key_of<D: AsRef<Delivery>>(inputs: &[D], at: InputOffset) -> Option<u64> {
     let parked = &inputs[at.input].as_ref().parked;
     parked.get(at.offset).map(|record| parked.key_of(at.offset, record))
 }
 
+/// Iterates over the parked records of all inputs that have this key, in the order in which to
+/// handle them. It is empty for `None`.
 fn queue_of_key<D: AsRef<Delivery>>(
     inputs: &[D],
     key: Option<u64>,
@@ -241,12 +273,14 @@ fn queue_of_key<D: AsRef<Delivery>>(
     with_calls.into_iter().chain(by_rank.filter(move |(rank, _)| Some(*rank) != first_rank))
 }
 
+/// Whether no other input has a parked record that precedes `record` in the queue of its key.
 fn is_first<D: AsRef<Delivery>>(inputs: &[D], record: InputOffset) -> bool {
     inputs.len() == 1
         || queue_of(inputs, record).next().is_some_and(|((_, first), _)| first == record)
 }
 
-/// The first record of each key, by when it is due.
+/// Iterates over the first parked record of each key across all inputs, with its due time, earliest
+/// first.
 fn firsts<D: AsRef<Delivery>>(inputs: &[D]) -> impl Iterator<Item = (Timestamp, InputOffset)> {
     let by_input = deliveries(inputs).enumerate().map(|(input, delivery)| {
         delivery
@@ -257,16 +291,17 @@ fn firsts<D: AsRef<Delivery>>(inputs: &[D]) -> impl Iterator<Item = (Timestamp, 
     by_input.kmerge().filter(|(_, record)| is_first(inputs, *record))
 }
 
-/// The parts of a cursor that only the lanes of stream modules use.
 impl Delivery {
-    /// Notes when a record arrived that has just been parked.
+    /// Stores the arrival of a record that a stream module's lane has just parked: its position in
+    /// the queue of its key, and the clocks that its attempts see.
     pub fn set_arrival(&mut self, offset: Offset, arrival: Arrival) {
         if let Some(record) = self.unpark(offset) {
             self.park(offset, ParkedRecord { arrival: Some(Box::new(arrival)), ..record });
         }
     }
 
-    /// Raises the partition's [event time](crate::internal::CursorRecord::event_ts). Returns whether it rose.
+    /// Raises the partition's [highest event time](crate::internal::CursorRecord::event_ts) to
+    /// `time`, if that is later. Returns whether it was.
     pub fn raise_event_time(&mut self, time: Timestamp) -> bool {
         let is_higher = self.cursor.event_ts < Some(time);
         if is_higher {
@@ -275,12 +310,14 @@ impl Delivery {
         is_higher
     }
 
-    /// Sets the progress of the lane whose timers partition this is.
+    /// Stores the progress of a whole stream lane in this cursor, which must be that of the lane's
+    /// timers partition.
     pub fn set_progress(&mut self, progress: StreamProgress) {
         self.cursor.stream = Some(Box::new(progress));
     }
 
-    /// Returns the clocks to their start, for a reset.
+    /// Removes the event time and the stream progress from the cursor, so that a stream lane's
+    /// clocks start over after a reset.
     pub fn forget_clocks(&mut self) {
         self.cursor.event_ts = None;
         self.cursor.stream = None;

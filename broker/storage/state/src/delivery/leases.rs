@@ -1,9 +1,11 @@
-//! Leases: records held by an external worker until a deadline. A worker's ack settles a record
-//! like the result of an attempt; an expired lease counts as a failed attempt.
+//! Leases: records that an external worker holds until a deadline, or until its *session* ends. A
+//! worker's ack settles a record like the result of an attempt; an expired lease counts as a failed
+//! attempt.
 //!
-//! A lease covers all records that a worker received at once. Its ID is never reused, so a lease
-//! that has ended cannot affect a later one. Only its [ack](Delivery::lease_for_ack) may still count, unless it is
-//! [resumed](Delivery::resume_lease) before there is a later one.
+//! A lease covers all records that a worker received at once. Its ID, `id` below, is never reused,
+//! so a lease that has ended cannot affect a later one. There are two exceptions for a slow worker:
+//! its [ack](Delivery::lease_for_ack) may still count, and its lease can be
+//! [resumed](Delivery::resume_lease) if the record has not been leased again.
 
 use std::collections::BTreeSet;
 
@@ -16,26 +18,28 @@ use crate::internal::{
 };
 use crate::views::cursors::Leases;
 
-/// Maximum leases per commit, and thus the distance between the first IDs of two commits.
+/// The maximum number of leases that one commit grants. Each commit reserves this many lease IDs.
 pub(crate) const LEASES_PER_COMMIT: u64 = 1 << 10;
-/// Spaces the lease ids of two milliseconds 2,048 commits apart.
+/// The number of bits by which the time in milliseconds is shifted before it is added to a lease
+/// ID. One millisecond then advances the IDs as much as 2,048 commits.
 const TIME_SHIFT: u32 = 21;
 
-/// The leased records, and when their leases end.
+/// The leased records of a partition, with indexes for finding those whose leases have ended.
 #[derive(Debug, Default, derive_more::Deref)]
 pub(super) struct LeaseQueue {
     #[deref]
     leases: Leases,
-    /// The records that have a deadline.
+    /// The deadline and offset of each leased record that has a deadline.
     by_deadline: ChunkSet<(Timestamp, Offset)>,
-    /// The records that sessions hold.
+    /// The session ID and offset of each record that a session holds.
     by_session: ChunkSet<(u64, Offset)>,
-    /// The sessions that have ended, and still hold records.
+    /// The IDs of the sessions that have ended, but still hold records.
     ended: BTreeSet<u64>,
 }
 
 impl LeaseQueue {
-    /// A queue whose indexes lack these leases until they are [built](Self::build_index).
+    /// Creates a queue with these leases. Its indexes are empty until
+    /// [`build_index`](Self::build_index) is called.
     pub(super) fn new(leases: Leases) -> Self {
         Self { leases, ..Self::default() }
     }
@@ -46,7 +50,7 @@ impl LeaseQueue {
         self.by_session = all().filter_map(|(lease, at)| Some((lease.session()?, at))).collect();
     }
 
-    /// The record at this offset, if this lease covers it.
+    /// Returns the record at `offset`, if the lease `id` covers it.
     fn record(&self, id: u64, offset: Offset) -> Option<&LeasedRecord> {
         self.leases.get(offset).filter(|leased| leased.lease.id == id)
     }
@@ -80,28 +84,33 @@ impl LeaseQueue {
     }
 }
 
+/// Returns when a lease times out; `None` if it has no deadline.
 fn deadline(lease: &Lease) -> Option<Timestamp> {
     Some(lease.until).filter(|until| *until != Lessee::NO_DEADLINE)
 }
 
 impl Delivery {
-    /// Allocates a lease ID for the next commit; `None` if that commit is at its limit.
+    /// Allocates a lease ID for the next commit. Returns `None` if that commit already grants the
+    /// maximum number of leases.
     ///
-    /// The revision makes it unique within a log. The time keeps it unique when a restore repeats revisions.
+    /// The ID is derived from the cursor's revision, which makes it unique within a log, and from
+    /// the time, which keeps it unique when restoring a backup repeats revisions.
     pub fn new_lease(&mut self, now: Timestamp) -> Option<u64> {
-        // The earlier IDs were not used, and no commit will release them.
+        // The IDs that were allocated so far were not used, and no commit will reset their count.
         if !self.has_changes() {
             self.granted = 0;
         }
+        if self.granted >= LEASES_PER_COMMIT {
+            return None;
+        }
         let first = (self.cursor.revision + 1).checked_mul(LEASES_PER_COMMIT)?;
         let id = (first + self.granted).wrapping_add(now.0 << TIME_SHIFT);
-        (self.granted < LEASES_PER_COMMIT).then(|| {
-            self.granted += 1;
-            id
-        })
+        self.granted += 1;
+        Some(id)
     }
 
-    /// Leases a deliverable record to a worker, and returns its number of failed attempts.
+    /// Leases a new record, or a parked one that is due, to a worker. Returns the number of the
+    /// record's failed attempts. Calls `info` only for a new record.
     pub fn lease(
         &mut self,
         lease: Lease,
@@ -122,19 +131,22 @@ impl Delivery {
         !self.leases.is_empty()
     }
 
-    /// The ID of the session that holds a record, if any.
+    /// Returns the ID of the session that holds the record at `offset`; `None` if the record is not
+    /// leased by a session.
     pub fn session_of(&self, offset: Offset) -> Option<u64> {
         self.leases.get(offset)?.lease.session()
     }
 
-    /// Makes the leases of sessions that have ended [expire](Self::expired_leases) at once. This alone
-    /// needs no commit, so repeat it after each [load](Self::load).
+    /// Makes the leases of all sessions that are no longer open count as
+    /// [expired](Self::expired_leases). This is not stored, so repeat it after each
+    /// [`load`](Self::load).
     pub fn expire_sessions(&mut self, is_open: impl Fn(u64) -> bool) {
         let sessions = self.leases.sessions().map(|(session, _)| session);
         self.leases.ended = sessions.filter(|session| !is_open(*session)).collect();
     }
 
-    /// Releases all leased records because their workers are gone. Does not count as an attempt.
+    /// Parks all leased records again, because their workers are gone. This does not count as an
+    /// attempt.
     pub fn release_all(&mut self) {
         let leased: Vec<_> =
             self.leases.range(..).map(|(offset, leased)| (leased.lease.id, offset)).collect();
@@ -143,17 +155,19 @@ impl Delivery {
         }
     }
 
-    /// Returns the record if this lease still covers it.
+    /// Returns the delivery state of the record at `offset`, if the lease `id` still covers it.
     pub fn leased_record(&self, id: u64, offset: Offset) -> Option<&ParkedRecord> {
         self.leases.record(id, offset).map(|leased| &leased.record)
     }
 
-    /// The current lease of a record, and the number of its attempt.
+    /// Returns the current lease of a record, and the number of its current attempt, from 1.
+    /// Returns `None` if the record is not leased.
     pub fn lease_of(&self, offset: Offset) -> Option<(&Lease, u32)> {
         self.leases.get(offset).map(|leased| (&leased.lease, leased.record.next_attempt()))
     }
 
-    /// Replaces the lease of a leased record, which is then in this attempt, from 1. The earlier lease is lost.
+    /// Moves a leased record to another lease, and sets the number of its current attempt, from 1.
+    /// The previous lease no longer covers it. Does nothing if the record is not leased.
     pub fn transfer(&mut self, offset: Offset, lease: Lease, attempt: u32, now: Timestamp) {
         let Some(LeasedRecord { mut record, .. }) = self.take_leased(offset) else { return };
         let first_failed_ts = record.failed.map_or(now, |failed| failed.first_failed_ts);
@@ -169,23 +183,27 @@ impl Delivery {
         self.put_leased(offset, LeasedRecord { lease, record });
     }
 
-    /// The lease with which to settle a record that the holder of lease `id` has acked; `None` if
-    /// the ack does not count. A parked record is leased for this, and must be settled next.
+    /// Checks an ack that the holder of the lease `id` has sent for a record, possibly late.
+    /// Returns the ID of the lease under which to [settle](Self::settle_leased) the record; `None`
+    /// if the ack does not count. If the record was parked, this leases it, and the caller must
+    /// settle it next.
     ///
-    /// An ack counts after its lease has ended, until the record has an outcome. With an order, it
-    /// counts only until the record is leased again: the next record of its key must not start while
-    /// another worker has this one.
+    /// An ack still counts after its lease has ended, until the record has an outcome. If the queue
+    /// preserves an order, it counts only until the record is leased again: the next record of its
+    /// key must not start while another worker has this one.
     pub fn lease_for_ack(&mut self, id: u64, offset: Offset) -> Option<u64> {
         let is_ordered = self.policy.order != Order::None;
-        let counts = |record: &ParkedRecord| {
+        let was_held_by_lease = |record: &ParkedRecord| {
             record.ended_leases.as_deref().is_some_and(|ended| {
                 id == ended.last || (!is_ordered && (ended.first..ended.last).contains(&id))
             })
         };
         if let Some(LeasedRecord { lease, record }) = self.leases.get(offset) {
-            return (lease.id == id || (!is_ordered && counts(record))).then_some(lease.id);
+            let counts = lease.id == id || (!is_ordered && was_held_by_lease(record));
+            return counts.then_some(lease.id);
         }
-        if !counts(self.parked.get(offset)?) {
+
+        if !was_held_by_lease(self.parked.get(offset)?) {
             return None;
         }
         let record = self.unpark(offset)?;
@@ -193,8 +211,11 @@ impl Delivery {
         Some(id)
     }
 
-    /// Returns a parked record to the worker that had it last, if that was under lease `id` and no other worker
-    /// has a record of its key. The attempt that ended with that lease continues, and must be extended or settled next.
+    /// Gives a parked record back to the worker whose lease `id` has ended. Does nothing unless
+    /// that was the record's last lease, and no other worker has a record of its key.
+    ///
+    /// The attempt that ended with the lease continues, and no longer counts as failed. The caller
+    /// must extend or settle the lease next.
     pub fn resume_lease(&mut self, id: u64, offset: Offset, now: Timestamp) {
         let Some(parked) = self.parked.get(offset) else { return };
         let was_last = parked.ended_leases.as_deref().is_some_and(|ended| ended.last == id);
@@ -206,6 +227,7 @@ impl Delivery {
         if !was_last || has_other_worker {
             return;
         }
+
         let Some(mut record) = self.unpark(offset) else { return };
         record.requeued = None;
         record.failed.take_if(|failed| failed.attempts <= 1);
@@ -216,7 +238,8 @@ impl Delivery {
         self.put_leased(offset, LeasedRecord { lease, record });
     }
 
-    /// Settles a leased record; `None` if its lease is lost.
+    /// Applies a worker's result to a leased record. Returns `None`, and changes nothing, if the
+    /// lease `id` no longer covers the record.
     pub fn settle_leased(
         &mut self,
         id: u64,
@@ -226,7 +249,7 @@ impl Delivery {
         self.leases.record(id, offset)?;
         let LeasedRecord { mut record, .. } = self.take_leased(offset)?;
         result.count(&mut self.cursor.counts);
-        // Workers cannot drop a record, so a dropped one was not selected.
+        // Workers cannot drop a record, so a dropped one did not match the queue's selection.
         let is_skipped = matches!(result, AttemptResult::Dropped | AttemptResult::Expired);
         if is_skipped && record.place.is_none() {
             self.note_skipped(offset);
@@ -242,13 +265,15 @@ impl Delivery {
         Some(self.settle_failed(offset, record, result))
     }
 
-    /// Whether this result would dead-letter a leased record.
+    /// Whether settling the record at `offset` of the lease `id` with this result would dead-letter
+    /// it.
     pub fn is_last_leased(&self, id: u64, offset: Offset, result: AttemptResult) -> bool {
         let failed = self.policy.fail(offset, self.leased_record(id, offset), result);
         failed.is_some_and(|(_, is_last)| is_last) && !self.policy.drops_failed()
     }
 
-    /// Extends a record's lease to `until`. Returns `false` if the lease is lost.
+    /// Sets the deadline of one record of the lease `id` to `until`. Returns `false` if that lease
+    /// no longer covers the record.
     pub fn extend(&mut self, id: u64, offset: Offset, until: Timestamp) -> bool {
         let Some(mut leased) = self.leases.record(id, offset).cloned() else { return false };
         leased.lease.until = until;
@@ -257,7 +282,8 @@ impl Delivery {
         true
     }
 
-    /// The records whose leases have expired, each with its lease. Those of a session are in order.
+    /// Iterates over the lease ID and offset of each record whose deadline has passed, or whose
+    /// session has ended. The records of a session are in the order of their offsets.
     pub fn expired_leases(&self, now: Timestamp) -> impl Iterator<Item = (u64, Offset)> + '_ {
         let leases = &self.leases;
         let timed_out = leases.by_deadline.keys(..=last_at(now)).map(|(_, offset)| offset);
@@ -265,20 +291,23 @@ impl Delivery {
         timed_out.chain(abandoned).filter_map(|offset| Some((leases.get(offset)?.lease.id, offset)))
     }
 
-    /// When the next lease expires.
+    /// Returns when the next lease expires, which is time zero if an ended session still holds
+    /// records. Returns `None` if no lease has a deadline.
     pub fn next_lease_expiry(&self) -> Option<Timestamp> {
-        match self.leases.ended.is_empty() {
-            true => self.leases.by_deadline.first_key().map(|(end, _)| *end),
-            false => Some(Timestamp::ZERO),
+        if !self.leases.ended.is_empty() {
+            return Some(Timestamp::ZERO);
         }
+        self.leases.by_deadline.first_key().map(|(deadline, _)| *deadline)
     }
 
+    /// Adds a leased record, which blocks its key, and notes the change for the next commit.
     fn put_leased(&mut self, offset: Offset, leased: LeasedRecord) {
         self.change_part(LeasePart::new(leased.lease.id, offset));
         self.parked.begin_lease(offset, &leased.record);
         self.leases.insert(offset, leased);
     }
 
+    /// Removes a leased record, which unblocks its key, and notes the change for the next commit.
     pub(super) fn take_leased(&mut self, offset: Offset) -> Option<LeasedRecord> {
         let leased = self.leases.remove(offset)?;
         self.change_part(LeasePart::new(leased.lease.id, offset));
@@ -286,9 +315,13 @@ impl Delivery {
         Some(leased)
     }
 
-    /// Notes a change of one record of a part. The next commit also writes its other records.
+    /// Notes that one record of a stored lease part has changed. The next commit rewrites the whole
+    /// part, so its other records count toward the size of that commit too.
     fn change_part(&mut self, part: LeasePart) {
-        let is_first = self.changed.insert(Change::Lease(part));
-        self.changed_records += 1 + if is_first { self.leases.of_part(part).count() } else { 0 };
+        self.changed_records += 1;
+        let is_first_change = self.changed.insert(Change::Lease(part));
+        if is_first_change {
+            self.changed_records += self.leases.of_part(part).count();
+        }
     }
 }

@@ -1,9 +1,14 @@
-//! Parked records, which wait for a retry or for an earlier record with their key. To preserve
-//! order, only the first record of each key is ever due, and only if no leased record
-//! [blocks](ParkedQueue::blocking_leases) it.
+//! The parked records of one partition, with the indexes that find the next one to deliver without
+//! a scan.
 //!
-//! The first record of a key is the one with the lowest offset, unless another one has made HTTP calls. A redriven record must
-//! not overtake that one: it could change the key's state, and with it a call that was already sent.
+//! A *parked* record waits for a retry, or for an earlier record with its *ordering key*. That key
+//! is the hash of the record's key if the consumer preserves key order, the same for all records
+//! with partition order, and unique without an order. Only the first record of each ordering key is
+//! ever *due*, and only if no leased record [blocks](ParkedQueue::blocking_leases) it.
+//!
+//! The first record of a key is the one with the lowest offset, unless another one has made HTTP
+//! calls. A record that is redriven from a dead-letter topic must not overtake that one: it could
+//! change the key's state, and with it a call that was already sent.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -14,48 +19,60 @@ use logmill_model::{ChunkMap, ChunkSet, Clocks, Offset, Order, TimeDomain, Times
 use crate::internal::{Arrival, ParkedCalls, ParkedRecord};
 use crate::views::cursors::{Leases, ParkedRecords};
 
-/// Stands for an unknown key, which blocks all others. With partition order, all records use it.
+/// The ordering key that blocks the records of all keys. A record has it if its key is unknown, and
+/// with partition order, all records have it.
 pub(super) const UNKNOWN_KEY: u64 = 0;
-/// The due time of a record that awaits the result of a call.
+/// The due time of a record that awaits the response to an HTTP call.
 const NEVER: Timestamp = Timestamp(u64::MAX);
-/// The due time of a record whose call has its result. Zero would mean that the record has not been tried.
+/// The due time of a record whose HTTP call has its response: in the past, but not zero, which
+/// would mean that the record has not been tried.
 const ANSWERED: Timestamp = Timestamp(1);
 
-/// The key under which a record with this key hash waits behind parked records.
+/// Returns the key by which a record with this key hash is ordered behind parked records: the hash
+/// itself, or with partition order one key that all records share.
 pub fn ordering_key(order: Order, key: u64) -> u64 {
     if order == Order::Partition { UNKNOWN_KEY } else { key }
 }
 
+/// The parked records of one partition, and their indexes.
 #[derive(Debug, derive_more::Deref)]
 pub(super) struct ParkedQueue {
     order: Order,
     #[deref]
     records: ParkedRecords,
+    /// The ordering key and offset of each parked record.
     keys: ChunkSet<(u64, Offset)>,
-    /// As `keys`, for the leased records. Empty without an order.
+    /// The ordering key and offset of each leased record. Empty if the consumer preserves no order.
     leased_keys: ChunkSet<(u64, Offset)>,
-    /// As `keys`, for the records that have an [`Arrival`]. Redriven records have none, and any number
-    /// of them may precede these.
+    /// The ordering key and offset of each parked record that has an [`Arrival`]. Redriven records
+    /// have none, and any number of them may precede these.
     arrived_keys: ChunkSet<(u64, Offset)>,
-    /// As `keys`, for the records that have made HTTP calls.
+    /// The ordering key and offset of each parked record that has made HTTP calls.
     keys_with_calls: ChunkSet<(u64, Offset)>,
-    /// The first record of each key, by when it is due.
+    /// The due time and offset of the first record of each key, unless a lease blocks it.
     due: ChunkSet<(Timestamp, Offset)>,
-    /// Those of `due` that are due by `ready_ts`, by [`position`]. Only sessions need it.
+    /// The records in `due` that are due by `ready_ts`, ordered by [`position`]. Only queues use
+    /// it.
     ready: ChunkSet<(u64, Offset)>,
+    /// The time of the last call of [`oldest_due_records`](Self::oldest_due_records). Until the
+    /// first call, it is `None`, and `ready` is not maintained.
     ready_ts: Option<Timestamp>,
-    /// The highest sequence number of a requeued record.
+    /// The highest sequence number among the records that were moved to the back of the queue.
     last_sequence: u64,
-    /// How many records hold each of the [`clock_times`] back to each time.
+    /// For each of the three [`clock_times`], how many parked records hold that clock back to each
+    /// time.
     clocks: [ChunkMap<Timestamp, u64>; 3],
-    /// Tracked from the first call of [`take_changed_keys`](Self::take_changed_keys).
+    /// The keys whose first record has changed since the last call of
+    /// [`take_changed_keys`](Self::take_changed_keys); `None` until the first call.
     changed_keys: Option<Vec<u64>>,
-    /// The keys of removed records. Tracked from the first call of [`take_freed_keys`](super::take_freed_keys).
+    /// The keys of the records that were removed since the last call of
+    /// [`take_freed_keys`](super::take_freed_keys); `None` until the first call.
     pub(super) freed_keys: Option<Vec<u64>>,
 }
 
 impl ParkedQueue {
-    /// A queue whose indexes lack these records until they are [built](Self::build_index).
+    /// Creates a queue with these records. Its indexes are empty until
+    /// [`build_index`](Self::build_index) is called.
     pub(super) fn new(order: Order, records: ParkedRecords) -> Self {
         Self {
             order,
@@ -74,11 +91,13 @@ impl ParkedQueue {
         }
     }
 
-    /// Indexes the records of a new queue. The retry of one that failed after `now` moves back by the difference.
+    /// Builds the indexes of a new queue. If a record's last failure is after `now`, because the
+    /// clock was ahead, moves its retry earlier by the difference.
     pub(super) fn build_index(&mut self, leases: &Leases, now: Timestamp) {
         let mut keys = Vec::with_capacity(self.records.len());
         for (offset, record) in self.records.clone().range(..) {
-            let ahead_ms = record.failed.as_ref().map_or(0, |at| now.ms_until(at.last_failed_ts));
+            let ahead_ms =
+                record.failed.as_ref().map_or(0, |failed| now.ms_until(failed.last_failed_ts));
             let mut due = due_at(record);
             if ahead_ms > 0 {
                 let mut record = record.clone();
@@ -88,17 +107,19 @@ impl ParkedQueue {
                 due = due_at(&record);
                 self.records.insert(offset, record);
             }
-            self.count(offset, record);
+            self.track_arrival_and_clocks(offset, record);
             let key = self.key_of(offset, record);
             if record.calls.is_some() {
                 self.keys_with_calls.insert((key, offset), ());
             }
             keys.push((key, offset, due));
         }
+
         if self.order != Order::None {
             let leased = leases.range(..).map(|(at, leased)| (self.key_of(at, &leased.record), at));
             self.leased_keys = leased.collect();
         }
+
         keys.sort_unstable();
         let may_be_first = |(key, offset, _): &&(u64, Offset, Timestamp)| {
             self.first_with_calls(*key).is_none_or(|first| first == *offset)
@@ -112,7 +133,7 @@ impl ParkedQueue {
     /// Adds a record that is not in the queue yet.
     pub(super) fn insert(&mut self, offset: Offset, record: ParkedRecord) {
         let key = self.key_of(offset, &record);
-        self.count(offset, &record);
+        self.track_arrival_and_clocks(offset, &record);
         self.update(key, |queue| {
             queue.keys.insert((key, offset), ());
             if record.calls.is_some() {
@@ -137,12 +158,14 @@ impl ParkedQueue {
         for (clock, time) in self.clocks.iter_mut().zip(clock_times(&record)) {
             clock.decrement(&time);
         }
-        self.freed_keys.iter_mut().for_each(|freed| freed.push(key));
+        if let Some(freed_keys) = &mut self.freed_keys {
+            freed_keys.push(key);
+        }
         Some(record)
     }
 
-    /// Accounts for the position and the clocks of a record that is added.
-    fn count(&mut self, offset: Offset, record: &ParkedRecord) {
+    /// Adds a record that is being parked to `arrived_keys`, `last_sequence` and `clocks`.
+    fn track_arrival_and_clocks(&mut self, offset: Offset, record: &ParkedRecord) {
         if record.arrival.is_some() {
             self.arrived_keys.insert((self.key_of(offset, record), offset), ());
         }
@@ -152,7 +175,7 @@ impl ParkedQueue {
         }
     }
 
-    /// Tracks a leased record, which is not parked.
+    /// Notes that a record is leased, so that it blocks the parked records of its key.
     pub(super) fn begin_lease(&mut self, offset: Offset, record: &ParkedRecord) {
         // Without an order, no other record has its key.
         if self.order != Order::None {
@@ -161,7 +184,8 @@ impl ParkedQueue {
         }
     }
 
-    /// Stops tracking a leased record.
+    /// Notes that a record is no longer leased, so that the next parked record of its key can
+    /// become due.
     pub(super) fn end_lease(&mut self, offset: Offset, record: &ParkedRecord) {
         if self.order != Order::None {
             let key = self.key_of(offset, record);
@@ -169,20 +193,23 @@ impl ParkedQueue {
         }
     }
 
-    /// The earliest value of each clock that a record holds back; `None` if none does.
+    /// Returns the earliest value to which any parked record holds back each clock of a stream
+    /// module; `None` if no record does.
     pub(super) fn earliest_clocks(&self) -> Option<Clocks> {
-        let [processing, due, watermark] = self.clocks.each_ref().map(|at| at.first_key().copied());
+        let [processing, due, watermark] =
+            self.clocks.each_ref().map(|counts| counts.first_key().copied());
         let held_ms = due?.ms_until(processing?);
         Some(Clocks { processing: processing?, watermark: watermark?, held_ms })
     }
 
-    /// The arrival of the first record of a key that has one.
+    /// Returns the [`Arrival`] of the parked record with the lowest offset, among those of this key
+    /// that have one.
     pub(super) fn first_arrival(&self, key: u64) -> Option<&Arrival> {
         let offset = with_key(&self.arrived_keys, key, Offset::ZERO).next()?;
         self.records.get(offset)?.arrival.as_deref()
     }
 
-    /// Whether a later record of this key has to wait.
+    /// Whether a new record with this key hash has to wait for a parked or leased record.
     pub(super) fn blocks(&self, key: u64) -> bool {
         self.order != Order::None && [key, UNKNOWN_KEY].into_iter().any(|key| self.has_key(key))
     }
@@ -190,27 +217,33 @@ impl ParkedQueue {
     pub(super) fn is_due(&self, offset: Offset, now: Timestamp) -> bool {
         let Some(record) = self.records.get(offset) else { return false };
         let first = self.first_of(self.key_of(offset, record));
-        due_at(record) <= now && first.is_some_and(|(_, (_, first))| first == offset)
+        due_at(record) <= now && first.is_some_and(|first| first.offset() == offset)
     }
 
     pub(super) fn next_due(&self) -> Option<Timestamp> {
         self.firsts().next().map(|(due_at, _)| due_at)
     }
 
-    /// The first record of each key, by when it is due. Omits those that await the result of a call.
+    /// Iterates over the due time and offset of the first record of each key, earliest first. Omits
+    /// records that await the response to an HTTP call.
     pub(super) fn firsts(&self) -> impl Iterator<Item = (Timestamp, Offset)> + '_ {
         self.due.keys(..(NEVER, Offset::ZERO))
     }
 
-    /// The first record of each key, if it is due.
+    /// Iterates over the offsets of the records that are first for their keys and due by `now`, the
+    /// longest due first.
     pub(super) fn first_due(&self, now: Timestamp) -> impl Iterator<Item = Offset> + '_ {
         self.due.keys(..=last_at(now)).map(|(_, offset)| offset)
     }
 
-    /// Takes the lowest offsets across the due keys, since neighbors share a batch. Taking one key after
-    /// the other would read each batch once for every key.
+    /// Returns up to `max` parked records to read now: the due first record of each key and, if
+    /// that is untried, the untried records that follow it.
+    ///
+    /// Prefers the lowest offsets across all due keys, since neighbors share a batch. Taking one
+    /// key after the other would read each batch once for every key.
     pub(super) fn due_records(&self, now: Timestamp, max: usize) -> BTreeSet<Offset> {
-        let untried = |offset: Offset| self.records.get(offset).filter(|at| at.failed.is_none());
+        let untried =
+            |offset: Offset| self.records.get(offset).filter(|record| record.failed.is_none());
         let queues = self.first_due(now).take(max).map(|first| {
             let key = untried(first).map(|record| self.key_of(first, record));
             let later =
@@ -220,7 +253,8 @@ impl ParkedQueue {
         queues.kmerge().take(max).collect()
     }
 
-    /// Up to `max` records that are first for their keys and due, by [`position`].
+    /// Returns up to `max` records that are first for their keys and due by `now`, ordered by
+    /// [`position`].
     pub(super) fn oldest_due_records(&mut self, now: Timestamp, max: usize) -> VecDeque<Offset> {
         let before = self.ready_ts.replace(now);
         // The records between the two times enter `ready`, or leave it if the clock has gone back.
@@ -237,24 +271,28 @@ impl ParkedQueue {
         self.ready.keys(..).take(max).map(|(_, offset)| offset).collect()
     }
 
-    /// The sequence number that puts a requeued record behind all others.
+    /// Returns the sequence number that puts a record behind all others that were moved to the back
+    /// of the queue.
     pub(super) fn next_sequence(&self) -> u64 {
         self.last_sequence + 1
     }
 
-    /// The keys whose records have changed since the last call. At first, all have.
+    /// Returns the keys whose first record has changed since the last call. The first call returns
+    /// all keys.
     pub(super) fn take_changed_keys(&mut self) -> Vec<u64> {
         let all = || self.keys.keys(..).map(|(key, _)| key).dedup().collect();
         self.changed_keys.replace(Vec::new()).unwrap_or_else(all)
     }
 
-    /// Sets whether the first record of a key is also the first among all inputs of the lane, and can be due.
+    /// Sets whether this partition's first record of a key is also the first among all inputs of
+    /// the lane. If not, it is not due.
     pub(super) fn set_first(&mut self, key: u64, is_first: bool) {
         if let Some(first) = self.first_of(key) {
             self.set_due(first, is_first);
         }
     }
 
+    /// Whether any parked or leased record has this ordering key.
     fn has_key(&self, key: u64) -> bool {
         self.is_leased(key) || self.offsets_with_key(key, Offset::ZERO).next().is_some()
     }
@@ -263,8 +301,9 @@ impl ParkedQueue {
         !self.leased_keys.is_empty() && self.leased_with_key(key, Offset::ZERO).next().is_some()
     }
 
-    /// The leased records that a parked one waits for: those with its key, except for the rest of a key run that it
-    /// has left.
+    /// Iterates over the leased records that the parked record at `offset` has to wait for. Those
+    /// are all with its key. But if the parked record was itself leased together with later records
+    /// of its key, and came back, it waits only for earlier ones.
     pub(super) fn blocking_leases(
         &self,
         key: u64,
@@ -282,6 +321,8 @@ impl ParkedQueue {
         !self.leased_keys.is_empty() && self.blocking_leases(key, offset).next().is_some()
     }
 
+    /// Returns the ordering key of a record. Without an order, it is derived from the offset, so
+    /// that no other record shares it.
     pub(super) fn key_of(&self, offset: Offset, record: &ParkedRecord) -> u64 {
         match self.order {
             Order::Partition | Order::Key => ordering_key(self.order, record.key),
@@ -305,7 +346,7 @@ impl ParkedQueue {
         with_key(&self.leased_keys, key, from)
     }
 
-    /// The first of a key's records that has made HTTP calls.
+    /// Returns the lowest offset among the parked records of a key that have made HTTP calls.
     pub(super) fn first_with_calls(&self, key: u64) -> Option<Offset> {
         if self.keys_with_calls.is_empty() {
             return None;
@@ -313,35 +354,49 @@ impl ParkedQueue {
         with_key(&self.keys_with_calls, key, Offset::ZERO).next()
     }
 
-    /// The next deliverable record of a key.
-    fn first_of(&self, key: u64) -> Option<First> {
+    /// Returns the next parked record of a key to deliver; `None` if the key has none, or a lease
+    /// blocks it.
+    fn first_of(&self, key: u64) -> Option<FirstOfKey> {
         let lowest = || self.offsets_with_key(key, Offset::ZERO).next();
         let offset = self.first_with_calls(key).or_else(lowest)?;
-        let record = self.records.get(offset).filter(|_| !self.waits_for_lease(key, offset))?;
-        Some((due_at(record), position(offset, record)))
+        let record = self.records.get(offset)?;
+        if self.waits_for_lease(key, offset) {
+            return None;
+        }
+        Some(FirstOfKey { due_at: due_at(record), position: position(offset, record) })
     }
 
-    /// The first parked record of a key, and when it is due unless the key is leased.
+    /// Returns the due time and offset of the parked record of a key with the lowest offset,
+    /// regardless of any leases that block it.
     pub(super) fn first_parked(&self, key: u64) -> Option<(Timestamp, Offset)> {
         let first = self.offsets_with_key(key, Offset::ZERO).next()?;
         Some((due_at(self.records.get(first)?), first))
     }
 
-    /// Updates the records of a key, and which of them is due.
+    /// Calls `update` to change the parked or leased records of one key, and then updates which of
+    /// the key's records is in the index of due records.
     fn update<T>(&mut self, key: u64, update: impl FnOnce(&mut Self) -> T) -> T {
         let before = self.first_of(key);
         let updated = update(self);
         let after = self.first_of(key);
         if before != after {
-            before.into_iter().for_each(|first| self.set_due(first, false));
-            after.into_iter().for_each(|first| self.set_due(first, true));
-            self.changed_keys.iter_mut().for_each(|keys| keys.push(key));
+            if let Some(first) = before {
+                self.set_due(first, false);
+            }
+            if let Some(first) = after {
+                self.set_due(first, true);
+            }
+            if let Some(changed_keys) = &mut self.changed_keys {
+                changed_keys.push(key);
+            }
         }
         updated
     }
 
-    fn set_due(&mut self, (due_at, position): First, is_due: bool) {
-        let (_, offset) = position;
+    /// Adds the first record of a key to the indexes `due` and `ready`, or removes it from them.
+    fn set_due(&mut self, first: FirstOfKey, is_due: bool) {
+        let FirstOfKey { due_at, position } = first;
+        let offset = first.offset();
         if is_due {
             self.due.insert((due_at, offset), ());
             if Some(due_at) <= self.ready_ts {
@@ -354,9 +409,21 @@ impl ParkedQueue {
     }
 }
 
-/// When the first record of a key is due, and its [`position`].
-type First = (Timestamp, (u64, Offset));
+/// The parked record of a key that is next to be delivered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FirstOfKey {
+    due_at: Timestamp,
+    /// The record's sort key among the due records; see [`position`].
+    position: (u64, Offset),
+}
 
+impl FirstOfKey {
+    fn offset(self) -> Offset {
+        self.position.1
+    }
+}
+
+/// Iterates over the offsets from `from` on that an index has for one ordering key.
 fn with_key(
     index: &ChunkSet<(u64, Offset)>,
     key: u64,
@@ -365,27 +432,35 @@ fn with_key(
     index.keys((key, from)..=last_at(key)).map(|(_, offset)| offset)
 }
 
-/// The highest entry of an index that begins with this value.
+/// Returns the highest possible entry of a `(value, offset)` index that has this value, for use as
+/// an inclusive upper bound.
 pub(super) fn last_at<T>(value: T) -> (T, Offset) {
     (value, Offset(u64::MAX))
 }
 
-/// The processing time, its due time and the watermark that a record holds back, in a stream module's lane.
+/// Returns the three times to which a parked record holds back the clocks of a stream module's
+/// lane: the processing time, the time up to which processing-time timers are due, and the
+/// watermark. It is empty for a record without an [`Arrival`].
 fn clock_times(record: &ParkedRecord) -> impl Iterator<Item = Timestamp> {
     let clocks = record.arrival.as_ref().map(|arrival| arrival.settled()).into_iter();
-    clocks.flat_map(|at| [at.processing, at.get(TimeDomain::Processing), at.watermark])
+    clocks.flat_map(|held| [held.processing, held.get(TimeDomain::Processing), held.watermark])
 }
 
-/// Orders records by priority. Within one, they are ordered by offset, followed by those that were moved to the back.
+/// Returns the sort key by which a queue delivers due records: the highest priority first, and
+/// within a priority by offset, followed by the records that were moved to the back. The priority
+/// takes the top 8 bits of the first field, and the sequence number the rest.
 fn position(offset: Offset, record: &ParkedRecord) -> (u64, Offset) {
     ((u64::from(u8::MAX - record.priority) << 56) | sequence(record), offset)
 }
 
+/// Returns the sequence number of a record that was moved to the back of the queue, from 1; 0 for
+/// any other record.
 fn sequence(record: &ParkedRecord) -> u64 {
     record.requeued.as_ref().map_or(0, |requeued| requeued.sequence)
 }
 
-/// When a record is due once it is the first of its key.
+/// Returns when a record is due, once it is the first of its key. That is time zero if it has had
+/// no attempt and no delay.
 fn due_at(record: &ParkedRecord) -> Timestamp {
     match record.calls {
         Some(ParkedCalls::Awaiting(_)) => NEVER,

@@ -1,7 +1,10 @@
-//! Tracks which records a lane has handled again after a reset, which supersedes their dead letters.
+//! Tracks which records a lane has handled again after an operator has reset its cursor. The dead
+//! letter of such a record is *superseded*, and must not be redriven.
 //!
-//! Each backward reset begins a [`Pass`]. The cursor holds the passes, so they change in the same commit as
-//! the outcomes, and do not depend on the retention of decisions.
+//! Each backward reset begins a [`Pass`] over the offsets that the lane repeats. The cursor holds
+//! the last few passes, so they change in the same commit as the outcomes, and do not depend on the
+//! retention of any other topic. A pass notes only the span and the number of the records that it
+//! skips, so the answer for a record within that span may be unknown.
 
 use std::ops::Range;
 
@@ -11,7 +14,8 @@ use super::Delivery;
 use crate::internal::Pass;
 use crate::limits::PASSES_MAX;
 
-/// Whether a record was handled again. The maximum over several passes is their combined result.
+/// Whether a record was handled again after a reset. The variants are ordered so that the maximum
+/// over several passes is their combined result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Repeated {
     No,
@@ -20,21 +24,23 @@ pub(super) enum Repeated {
 }
 
 impl Pass {
-    /// The passes of a new cursor that may replace a deleted one. Any record before `end` may have been
-    /// handled again since an existing dead letter was written.
+    /// Returns the initial passes for a new cursor that may replace a deleted one. They state that
+    /// any record before `end` may have been handled again since an existing dead letter was
+    /// written.
     pub(crate) fn forgotten(end: Offset, now: Timestamp) -> Box<[Self]> {
-        // The new cursor's own dead letters are later. The second pass is the current one, so that
-        // skips and resets do not change the first.
+        // The time precedes that of the new cursor's own dead letters. The second, empty pass is
+        // the current one, so that skips and resets do not change the first.
         let time = now.minus_ms(1);
         Box::new([Self::unknown(time, Offset::ZERO..end), Self::unknown(time, end..end)])
     }
 
-    /// A pass that may have handled any of these records.
+    /// Creates a pass that may or may not have handled each record in `offsets`.
     fn unknown(reset_ts: Timestamp, offsets: Range<Offset>) -> Self {
         Self { reset_ts, skipped_span: offsets.clone(), offsets, skipped: 0 }
     }
 
-    /// Whether it has handled a record that is no longer pending in it.
+    /// Whether this pass has handled the record at `offset`. The caller must ensure that the record
+    /// is not still pending in this pass.
     fn repeated(&self, offset: Offset) -> Repeated {
         let span = &self.skipped_span;
         if !self.offsets.contains(&offset) {
@@ -50,8 +56,9 @@ impl Pass {
 }
 
 impl Delivery {
-    /// Notes that a reset has moved the cursor from the end of `offsets` back to their start. This also
-    /// starts a new generation of idempotency keys for the lane's HTTP requests.
+    /// Notes that a reset has moved the cursor from the end of `offsets` back to their start. This
+    /// also changes the cursor's reset time, and with it the idempotency keys of the lane's HTTP
+    /// requests.
     pub fn begin_pass(&mut self, offsets: Range<Offset>, now: Timestamp) {
         let corrections = self.cursor.corrections_progress().after_reset(offsets.start, now);
         self.cursor.corrections = Some(Box::new(corrections));
@@ -67,17 +74,21 @@ impl Delivery {
         });
     }
 
-    /// Notes that a reset may repeat the records so far under other offsets, as it does with timers.
+    /// Notes that a reset may repeat any of the records so far under other offsets, as happens with
+    /// the timers of a stream module.
     pub fn begin_unknown_pass(&mut self, now: Timestamp) {
         let offsets = Offset::ZERO..self.cursor.next;
         self.push_pass(now, |reset_ts| Pass::unknown(reset_ts, offsets));
     }
 
-    /// Notes that a record from the source has left the lane without being handled. Call it once per record.
+    /// Notes in the current pass, if there is one, that a record of the source has left the lane
+    /// without being handled. Call this only once per record.
     pub fn note_skipped(&mut self, offset: Offset) {
         self.note_skipped_range(offset..offset.next());
     }
 
+    /// Notes in the current pass, if there is one, that the records at these offsets were not
+    /// handled.
     pub(super) fn note_skipped_range(&mut self, offsets: Range<Offset>) {
         let Some(pass) = self.current_pass() else { return };
         let offsets = offsets.start.max(pass.offsets.start)..offsets.end.min(pass.offsets.end);
@@ -87,13 +98,13 @@ impl Delivery {
         }
     }
 
-    /// Whether a record was handled in a pass that began at `since` or later.
+    /// Whether the record at `offset` was handled in a pass that began at `since` or later.
     pub(super) fn repeated(&self, offset: Offset, since: Timestamp) -> Repeated {
         let mut passes = self.passes();
         let leased = || self.leases.get(offset).map(|leased| &leased.record);
         let open = self.parked.get(offset).or_else(leased);
         if offset >= self.cursor.next || open.is_some_and(|record| record.place.is_none()) {
-            // It has no outcome in the current pass yet.
+            // The record has no outcome in the current pass yet, so only earlier passes count.
             passes.pop();
         }
         let later = passes.iter().filter(|pass| pass.reset_ts >= since);
@@ -108,6 +119,9 @@ impl Delivery {
         self.cursor.passes.as_deref().unwrap_or_default().to_vec()
     }
 
+    /// Adds the pass that `new` creates from its reset time, which is `now` or just after the
+    /// previous reset. At the limit of passes, first merges the oldest two into one with unknown
+    /// outcomes.
     fn push_pass(&mut self, now: Timestamp, new: impl FnOnce(Timestamp) -> Pass) {
         let mut passes = self.passes();
         passes.retain(|pass| !pass.offsets.is_empty());
@@ -123,7 +137,7 @@ impl Delivery {
     }
 }
 
-/// The smallest range that contains both. Only `one` may be empty.
+/// Returns the smallest range that contains both ranges. Only `one` may be empty.
 fn span(one: &Range<Offset>, other: &Range<Offset>) -> Range<Offset> {
     if one.is_empty() { other.clone() } else { one.start.min(other.start)..one.end.max(other.end) }
 }

@@ -1,4 +1,9 @@
-//! Moves the cursor past records that no longer exist, or to a position set by an operator.
+//! Moves a lane's cursor without handling records: past records that no longer exist, or to a
+//! position that an operator sets.
+//!
+//! A record is *new* if it is at or after the cursor, and *lost* if it was removed or damaged
+//! before it had an outcome. A *redriven* record is read from its dead letter, so removing it from
+//! the source partition does not affect it.
 
 use logmill_model::{Offset, Timestamp};
 use logmill_wire::LostOffsets;
@@ -11,7 +16,8 @@ use crate::limits::OPEN_CHANGES_MAX;
 use crate::views::cursors::{LaneCursor, ParkedRecords};
 
 impl Delivery {
-    /// Continues at `next` if that is later: compaction removed the records before it.
+    /// Advances the cursor to `next`, if that is later. The records in between are not counted as
+    /// lost: call this for a gap that compaction has left.
     #[inline]
     pub fn skip_to(&mut self, next: Offset) {
         if next > self.cursor.next {
@@ -20,14 +26,15 @@ impl Delivery {
         }
     }
 
-    /// Skips records of the source that are lost, and counts those without an outcome. Parked and leased ones
-    /// that do not fit one commit stay, for another call.
+    /// Skips the lost offsets of the source, and counts those without an outcome as lost. Removes
+    /// only as many parked and leased records as fit one commit; call it again for the rest.
     pub fn skip_lost(&mut self, lost: LostOffsets) {
         let parked = self.parked.in_source(lost.from..lost.to).take(OPEN_CHANGES_MAX);
         let parked: Vec<Offset> = parked.collect();
         let leased =
             self.leases.in_source(lost.from..lost.to).take(OPEN_CHANGES_MAX - parked.len());
         let leased: Vec<Offset> = leased.collect();
+
         let new = self.cursor.next.max(lost.from).distance_to(lost.to);
         self.cursor.counts.lost += new + (parked.len() + leased.len()) as u64;
         self.skip_to(lost.to);
@@ -41,7 +48,8 @@ impl Delivery {
         }
     }
 
-    /// As [`skip_lost`](Self::skip_lost), and keeps the offsets of the unfetched records in the cursor.
+    /// Like [`skip_lost`](Self::skip_lost), for a loss that an operator accepts. Also stores the
+    /// range of the skipped new records in the cursor, as its last loss.
     pub fn accept_loss(&mut self, lost: LostOffsets) {
         let unfetched = self.cursor.next.max(lost.from)..lost.to;
         if !unfetched.is_empty() {
@@ -50,8 +58,8 @@ impl Delivery {
         self.skip_lost(lost);
     }
 
-    /// Skips the new records before `start`, which retention has removed, and up to `max` parked ones.
-    /// Counts them as lost, and returns their number.
+    /// Skips the records before `start`, which retention has removed: all new ones, and up to `max`
+    /// parked ones. Counts them as lost, and returns their number.
     ///
     /// Leased records stay: their workers have a copy, and their keys must remain blocked.
     pub fn skip_removed(&mut self, start: Offset, max: usize, now: Timestamp) -> u64 {
@@ -63,14 +71,18 @@ impl Delivery {
         removed
     }
 
-    /// Like [`skip_removed`](Self::skip_removed), for up to `max` leased records.
+    /// Skips up to `max` leased records before `start`, which retention has removed. Counts them as
+    /// lost, and returns their number.
     pub fn skip_removed_leases(&mut self, start: Offset, max: usize, now: Timestamp) -> u64 {
         let leased: Vec<Offset> = self.leases.in_source(..start).take(max).collect();
-        leased.iter().for_each(|offset| self.skip_removed_record(*offset, now));
+        for &offset in &leased {
+            self.skip_removed_record(offset, now);
+        }
         leased.len() as u64
     }
 
-    /// Skips the new records before `end`, and up to `max` parked ones that were not redriven. Returns their number.
+    /// Skips the records before `end` that wait for delivery: all new ones, and up to `max` parked
+    /// ones that are read from the source. Returns their number, and does not count them as lost.
     pub fn skip_waiting(&mut self, end: Offset, max: usize) -> u64 {
         let parked: Vec<Offset> = self.parked.in_source(..end).take(max).collect();
         let skipped = self.cursor.next.distance_to(end) + parked.len() as u64;
@@ -94,30 +106,41 @@ impl Delivery {
         self.cursor.counts.dropped += u64::from(was_open);
     }
 
-    /// Continues at `next`, before or after the cursor. All parked records and leases become orphans.
+    /// Resets the cursor to `next`, which may be before or after it, and abandons all parked and
+    /// leased records. Later commits delete their stored records.
     pub fn reset_to(&mut self, next: Offset) {
         let empty = ParkedQueue::new(self.policy.order, ParkedRecords::default());
         let parked = std::mem::replace(&mut self.parked, empty);
         let leases: LeaseQueue = std::mem::take(&mut self.leases);
+        // After a backward reset, the cursor tracks which records were not handled again.
         if self.cursor.passes.is_some() {
-            let unredriven = parked.range(..).filter(|(_, record)| record.place.is_none());
-            for offset in unredriven.map(|(offset, _)| offset).chain(leases.in_source(..)) {
+            for (offset, record) in parked.range(..) {
+                if record.place.is_none() {
+                    self.note_skipped(offset);
+                }
+            }
+            for offset in leases.in_source(..) {
                 self.note_skipped(offset);
             }
         }
+
         self.skip_to(next);
         self.cursor.resets = self.cursor.resets.wrapping_add(1);
         self.cursor.next = next;
     }
 
-    /// Records that the lane's state was deleted.
+    /// Notes in the cursor that the lane's module state was deleted, so that its replayable history
+    /// begins at `start`. The stored time is later than that of any previous start.
     pub fn restart_history(&mut self, start: HistoryStart) {
         let time = start.time.max(self.cursor.history_ts().plus_ms(1));
         self.cursor.history_start = Some(Box::new(HistoryStart { time, ..start }));
     }
 
-    /// Removes a parked record that no longer exists. Compaction removes a record for a newer one of its
-    /// key, but nothing replaces a dead letter: then the record is lost, and this returns where it was.
+    /// Removes a parked record that can no longer be read.
+    ///
+    /// If it was redriven, its dead letter is gone: the record counts as lost, and this returns the
+    /// dead letter's position. Otherwise compaction has replaced it with a newer record of its key,
+    /// and this returns `None`.
     pub fn remove_missing(&mut self, offset: Offset) -> Option<RecordPosition> {
         let Some(dead_letter) = self.unpark(offset)?.place else {
             self.note_skipped(offset);
@@ -127,7 +150,8 @@ impl Delivery {
         Some(*dead_letter)
     }
 
-    /// Changes the progress of a stopped lane of a stream module. The cursor stays where it is and keeps its generation.
+    /// Returns the changes that apply `update` to the progress of a stopped lane of a stream
+    /// module. The cursor stays where it is, and keeps its generation.
     pub fn change_progress(
         durable: &LaneCursor,
         update: impl FnOnce(&mut StreamProgress),
@@ -137,7 +161,8 @@ impl Delivery {
         delivery.commit()
     }
 
-    /// Notes how far a repair has applied the corrections of a stopped lane's source. The cursor keeps its generation.
+    /// Returns the changes that store how far a repair has applied the corrections of a stopped
+    /// lane's source. The cursor keeps its generation.
     pub fn apply_corrections(
         durable: &LaneCursor,
         progress: CorrectionsProgress,
@@ -147,8 +172,9 @@ impl Delivery {
         delivery.commit()
     }
 
-    /// Moves the cursor of a stopped lane for an operator. It gets a new generation, so that commits which
-    /// the lane may still have in flight are rejected.
+    /// Returns the changes with which `update` moves the cursor of a stopped lane for an operator.
+    /// The cursor gets a new generation, so that commits which the lane may still have in flight
+    /// are rejected.
     pub fn move_cursor(durable: &LaneCursor, update: impl FnOnce(&mut Self)) -> DeliveryChanges {
         let mut delivery = Self::stopped(DeliveryPolicy::default(), durable);
         update(&mut delivery);
