@@ -1,9 +1,11 @@
 //! The records of the broker's internal topics.
 //!
-//! The record's type determines the form of its key. Its value begins with two bytes, type and
-//! version, followed by a CBOR map (RFC 8949) with the struct's field names. The structs that every commit
-//! of a lane writes have [field numbers](logmill_model::serialize_as_numbered_fields) instead. A record
-//! without a value deletes its key.
+//! All metadata of the broker is stored as records of these topics, in the same log as the users'
+//! records. Each record has a *type*, which determines the form of its key. Its value begins with
+//! two bytes, the type and a version, followed by a CBOR map (RFC 8949) with the struct's field
+//! names. The structs that every commit of a lane writes have
+//! [field numbers](logmill_model::serialize_as_numbered_fields) instead of names, to save space. A
+//! record without a value is a *tombstone*, and deletes its key.
 //!
 //! | type | struct | topic | key |
 //! |---:|---|---|---|
@@ -114,21 +116,22 @@ pub use transactions::{
     TransactionsRecord,
 };
 
-/// Bytes of a partition in a key or value.
+/// The size of an encoded partition ID in a key or value: 8 bytes of topic ID and 4 of index.
 const PARTITION_BYTES: usize = 12;
 
-/// The lane that a record of `_decisions` or `_state` belongs to, given its key. `None` if the key is too short.
+/// Returns the source partition, which identifies the lane, from the key of a record of
+/// `_decisions` or `_state`. Returns `None` if the key is too short.
 pub fn lane_of_key(key: &[u8]) -> Option<PartitionId> {
     key.get(..PARTITION_BYTES).map(|mut bytes| get_partition(&mut bytes))
 }
 
-/// Appends a partition, big-endian.
+/// Appends a partition ID to `bytes`, in big-endian order.
 fn put_partition(bytes: &mut Vec<u8>, partition: PartitionId) {
     bytes.put_u64(partition.topic.0);
     bytes.put_u32(partition.index);
 }
 
-/// Reads a partition from the next [`PARTITION_BYTES`], which must exist.
+/// Reads a partition ID from the next [`PARTITION_BYTES`] of `bytes`. Panics if there are fewer.
 fn get_partition(bytes: &mut &[u8]) -> PartitionId {
     PartitionId::new(TopicId(bytes.get_u64()), bytes.get_u32())
 }

@@ -1,15 +1,19 @@
-//! `_cursors`: the cursor of each lane, and its parked records.
+//! The internal topic `_cursors`: the cursor of each lane, and its parked and leased records.
 //!
-//! Records before the cursor have their outcome, except parked ones: those that await a retry, or
-//! an earlier record with the same key. Each is an internal record of its own, so a commit writes
-//! only what changed. A redriven dead letter is parked again at its original offset, and read from
-//! the dead-letter topic.
+//! A lane is one deployment on one source partition, and its *cursor* is its position there. The
+//! records before the cursor have their outcome, with two exceptions:
 //!
-//! Other records without an outcome are *leased* to a worker outside the broker, until a deadline.
-//! The records of a lease are stored in [parts](LeasePart).
+//! - A *parked* record awaits a retry, or an earlier record with the same key. Each is an internal
+//!   record of its own, so a commit writes only what has changed. A dead letter that an operator
+//!   *redrives* is parked again at its original offset, and read from the dead-letter topic.
+//! - A *leased* record is held by a worker outside the broker, until a deadline. The records of a
+//!   lease are stored in [parts](LeasePart).
 //!
-//! Parked and leased records belong to an [`OpenSet`]. A reset begins a new one, so it discards any number of them
-//! in one small commit.
+//! Parked and leased records belong to an [`OpenSet`]. A reset of the cursor begins a new set, so
+//! it discards any number of them in one small commit.
+//!
+//! A *repair* reprocesses past input, and writes the outputs that have changed as *corrections* to
+//! `TOPIC.corrections`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,45 +32,59 @@ use crate::RevisionKey;
 const CURSOR: Kind = Kind(4, "cursor");
 const PARKED: Kind = Kind(12, "parked record");
 const LEASE: Kind = Kind(32, "lease");
+/// The size of a cursor's key, which identifies its lane: the deployment ID and the source
+/// partition.
 const LANE_BYTES: usize = 8 + PARTITION_BYTES;
+/// The size of a parked record's key: the lane, its number of resets, and the offset.
 const PARKED_KEY_BYTES: usize = LANE_BYTES + 4 + 8;
+/// The size of a lease part's key: as for a parked record, followed by the lease ID.
 const LEASE_KEY_BYTES: usize = PARKED_KEY_BYTES + 8;
-/// The offsets that one part of a lease spans.
+/// The number of consecutive offsets that one stored part of a lease spans.
 const PART_OFFSETS: u64 = 32;
 
-/// A lane's cursor. Committed together with the outcome that moves it.
+/// The stored position of a lane in its source partition. It is committed together with the
+/// outcomes that move it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CursorRecord {
-    /// How often an operator reset the cursor, from 1.
+    /// Starts at 1, and grows each time an operator moves the cursor. It is 0 if the stored cursor
+    /// is lost.
     pub generation: u32,
-    /// How often it was committed, from 1.
+    /// Starts at 1, and grows with each commit of the cursor.
     pub revision: u64,
-    /// How often its parked and leased records were discarded.
+    /// How often a reset has discarded the lane's parked and leased records. It is part of their
+    /// keys.
     pub resets: u32,
     /// The first offset that the lane has not fetched. Earlier records have their outcome, except
-    /// parked ones.
+    /// parked and leased ones.
     pub next: Offset,
-    /// Counts of the records before `next`.
+    /// The counters of the lane's outcomes and attempts, such as how many records were done or
+    /// retried.
     pub counts: Counts,
-    /// When an operator last reset it. Part of the idempotency keys of HTTP requests: unlike the
-    /// generation, it does not recur after a restore.
+    /// When an operator last reset the cursor, if ever. This is part of the idempotency keys of
+    /// HTTP requests because, unlike the generation, it does not recur after a backup is restored.
     pub reset_ts: Option<Timestamp>,
-    /// When a queue or webhook last skipped records that retention had removed.
+    /// When a queue or webhook last skipped records that retention had removed, if ever.
     pub removed_ts: Option<Timestamp>,
-    /// In a source of a stream module: the partition's highest event time, or with `upstream` the
-    /// watermark of its writers as of `next`.
+    /// For a source of a stream module: the highest event time read from the partition. If the
+    /// module follows the watermark of its upstream writers instead, that watermark as of `next`.
     pub event_ts: Option<Timestamp>,
-    /// In the timers partition of a stream module's lane: the progress of the whole lane.
+    /// The progress of a stream module's whole lane. It is set only in the cursor of the lane's
+    /// timers partition.
     pub stream: Option<Box<StreamProgress>>,
-    /// Set if earlier decisions about the partition did not contribute to the module's state.
+    /// Where the history that led to the module's current state begins. It is set if the
+    /// deployment's earlier decisions about this partition did not contribute to that state.
     pub history_start: Option<Box<HistoryStart>>,
-    /// The unfetched records that an operator last skipped because retention had removed them.
+    /// The offsets that an operator last made the lane skip because retention had removed them
+    /// before they were fetched.
     pub last_lost: Option<Box<Range<Offset>>>,
-    /// Its passes since backward resets, oldest first. The last one is the current one.
+    /// The lane's repeated passes over records after backward resets, oldest first. The last is the
+    /// current one.
     pub passes: Option<Box<[Pass]>>,
-    /// In the receive cursor of another shard's forwarding queue: how long its records were in transit.
+    /// How long records were in transit. It is set only in a receive cursor, which tracks the
+    /// records that have arrived from another shard's forwarding queue.
     pub delays: Option<Box<[Delay]>>,
-    /// In a source of a consumer: how far repairs have applied the partition's corrections. `None` stands for the default.
+    /// For a source of a consumer: how far repairs have applied the partition's corrections. `None`
+    /// stands for the default value.
     pub corrections: Option<Box<CorrectionsProgress>>,
 }
 
@@ -93,7 +111,7 @@ serialize_as_numbered_fields!(CursorRecord {
 struct StoredCounts(Vec<u64>);
 
 impl StoredCounts {
-    /// The counts, in their stored order.
+    /// Returns references to all fields of `counts`, in their stored order.
     fn fields(counts: &mut Counts) -> [&mut u64; 13] {
         let Counts {
             done,
@@ -148,25 +166,28 @@ impl From<StoredCounts> for Counts {
     }
 }
 
-/// How far the repairs of a consumer have applied the corrections of one source partition. A lane reads the log as it was
-/// written, so only a repair gives it the corrections.
+/// How far the repairs of a consumer have applied the corrections of one source partition. A lane
+/// reads its source as that was first written, so only a repair of the consumer gives it the
+/// corrections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CorrectionsProgress {
     /// The first offset in the partition of `TOPIC.corrections` that no repair has read.
     pub applied: Offset,
-    /// Set if the lane lacks some of those corrections all the same, to the time from which a repair must give them to it. Either
-    /// its last repair has withheld records, or a reset has made it read uncorrected ones again.
+    /// Set if the lane lacks some of the corrections before `applied`, to the time from which a
+    /// repair must reprocess its input. That happens if its last repair has withheld records, or if
+    /// a reset has made it read uncorrected records again.
     pub lacks_since: Option<Timestamp>,
-    /// The start of the lane's last repair, if that was incomplete. Repeating the command repeats that repair, and so lists
-    /// what remains again.
+    /// The time from which the lane's last repair reprocessed its input, if that repair was
+    /// incomplete. Running the command again repeats that repair, and so lists what remains.
     pub incomplete_since: Option<Timestamp>,
     /// The offset at which the lane began to read, or to which it was last reset backward.
     pub start: Offset,
-    /// When that happened. Zero for a lane that began at offset 0.
+    /// When the lane began to read at `start`; zero for a lane that was created at offset 0.
     pub start_ts: Timestamp,
-    /// Of the records that a repair adds just before `start`, the lane would have read those from this time on.
+    /// The time from which the lane was meant to read. Of the records that an upstream repair
+    /// inserts just before `start`, it would have read those from this time on.
     pub reads_since: Timestamp,
-    /// Whether it was a reset.
+    /// Whether `start` was set by a reset, rather than by the creation of the lane.
     pub is_start_of_reset: bool,
 }
 
@@ -183,12 +204,14 @@ serialize_as_numbered_fields!(CorrectionsProgress {
 });
 
 impl CorrectionsProgress {
-    /// Whether the lane has read records without their corrections, which end at this offset.
+    /// Whether the lane has read records without their corrections, given that the partition of
+    /// those corrections ends at `corrections_end`.
     pub fn is_stale(&self, corrections_end: Offset) -> bool {
         self.applied < corrections_end || self.lacks_since.is_some()
     }
 
-    /// The progress after a backward reset to the offset `start`.
+    /// Returns the progress after a backward reset to the offset `start`. The lane then reads
+    /// uncorrected records again, so it lacks any corrections that were applied.
     #[must_use]
     pub fn after_reset(self, start: Offset, now: Timestamp) -> Self {
         let mut after =
@@ -201,71 +224,82 @@ impl CorrectionsProgress {
 }
 
 impl CursorRecord {
-    /// How far repairs have applied the corrections of its partition.
+    /// Returns how far repairs have applied the corrections of this cursor's partition.
     pub fn corrections_progress(&self) -> CorrectionsProgress {
         self.corrections.as_deref().copied().unwrap_or_default()
     }
 
-    /// The set of its parked and leased records.
+    /// Returns the set that the parked and leased records of this cursor belong to.
     pub fn open_set(&self, lane: LaneId) -> OpenSet {
         OpenSet { lane, resets: self.resets }
     }
 
-    /// The [time](HistoryStart::time) of the start of its history; zero for that of the deployment.
+    /// Returns the [time](HistoryStart::time) at which the history of the lane's state begins; zero
+    /// if it begins with the deployment.
     pub fn history_ts(&self) -> Timestamp {
         self.history_start.as_ref().map_or(Timestamp::ZERO, |start| start.time)
     }
 
-    /// Whether a reset after `time` has made the lane pass an offset again; without one, whether there was any reset.
+    /// Whether a reset after `time` has made the lane repeat `offset`. If `offset` is `None`,
+    /// whether there was any backward reset after `time`.
     pub fn is_reset_since(&self, time: Timestamp, offset: Option<Offset>) -> bool {
         let mut later = self.passes.iter().flatten().filter(|pass| pass.reset_ts > time);
         later.any(|pass| offset.is_none_or(|offset| pass.offsets.contains(&offset)))
     }
 }
 
-/// A lane's repeated pass over records, from one backward reset to the next.
+/// A lane's repeated pass over records, which lasts from one backward reset of its cursor to the
+/// next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pass {
-    /// The [`CursorRecord::reset_ts`] of its reset, or a time just before the cursor was created.
+    /// The [`CursorRecord::reset_ts`] of the reset that began this pass, or a time just before the
+    /// cursor was created.
     pub reset_ts: Timestamp,
-    /// The records that it has passed again, or for the current pass, that it is to pass again.
+    /// The offsets that the lane has repeated in this pass or, in the current pass, is to repeat.
     pub offsets: Range<Offset>,
-    /// Contains the records that it has skipped, such as removed, expired or unselected ones.
+    /// The smallest range that contains all records which this pass has skipped, such as removed,
+    /// expired or unselected ones.
     pub skipped_span: Range<Offset>,
-    /// Their number. If it is not the length of the span, any record in the span may have been handled.
+    /// The number of records that this pass has skipped. If it is not the length of `skipped_span`,
+    /// any record in that span may have been handled.
     pub skipped: u64,
 }
 
 serialize_as_array!(Pass [reset_ts, offsets, skipped_span, skipped]);
 
-/// The point at which a lane was last without state: its creation, or a reset that deleted the state.
+/// The point at which a lane's module state was last empty: the lane's creation, or a reset that
+/// deleted the state. A replay cannot go back further.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HistoryStart {
-    /// The end of the deployment's partition of `_decisions`.
+    /// The end offset that the deployment's partition of `_decisions` had at that point.
     pub decisions: Offset,
-    /// The time, which identifies it in the decisions that follow.
+    /// The time of that point, by which later records of `_decisions` refer to it.
     pub time: Timestamp,
 }
 
 serialize_as_array!(HistoryStart [decisions, time]);
 
-/// The state of a stream module's lane besides its entries and cursors. Each commit of the lane has it.
+/// The clocks and counters of a stream module's lane, apart from its module state and its cursors.
+/// Each commit of the lane stores it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StreamProgress {
-    /// The lane's clocks.
+    /// The lane's processing time and watermark.
     pub clocks: Clocks,
-    /// No later output has an earlier event time, unless its cause was late.
+    /// The watermark of the lane's outputs: no later output has an earlier event time, unless it is
+    /// caused by a late record.
     pub output_watermark: Timestamp,
-    /// The time of the lane's first run since its creation or reset.
+    /// The time of the lane's first run since its creation or reset; `None` before that run.
     pub started_ts: Option<Timestamp>,
-    /// An operator's request that has yet to take effect.
+    /// An operator's request to advance the watermark, until it has taken effect.
     pub advance: Option<WatermarkAdvance>,
-    /// The number of records and timers that the lane has parked.
+    /// How many records and timers the lane has parked so far. It provides their [sequence
+    /// numbers](Arrival::sequence).
     pub arrivals: u64,
-    /// The next offset to copy of each partition of the lane's tables, in order.
+    /// For each partition of the module's tables, the next offset to copy into the lane's state.
+    /// Sorted by partition.
     pub tables: Vec<(PartitionId, Offset)>,
-    /// The [`Partitioner`](logmill_model::Partitioner)s that the deployment's keys have ruled out, as
-    /// a bit for each index.
+    /// The [`Partitioner`](logmill_model::Partitioner)s that the module's input cannot have been
+    /// written with, judging by the partitions in which its keys were found. Has one bit for each.
     pub excluded_partitioners: u8,
     /// The number of records whose event time was too far ahead of their append time to move a watermark.
     pub future_records: u64,
@@ -287,7 +321,8 @@ serialize_as_numbered_fields!(StreamProgress {
     }
 });
 
-/// A request to advance a lane's watermark. It is due like a processing-time timer, so it overtakes no earlier record.
+/// An operator's request to advance a lane's watermark. It becomes due like a processing-time
+/// timer, so it overtakes no record that was appended before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatermarkAdvance {
     /// The new watermark.
@@ -297,20 +332,21 @@ pub struct WatermarkAdvance {
 }
 
 impl WatermarkAdvance {
-    /// Whether a lane with these clocks has read the records from before the request.
+    /// Whether a lane with these clocks has read all records that were appended before the request.
     pub fn is_due(self, clocks: Clocks) -> bool {
         clocks.get(TimeDomain::Processing) > self.requested_ts
     }
 }
 
 impl StreamProgress {
-    /// The next offset to copy of a table's partition.
+    /// Returns the next offset to copy from a table's partition; 0 if the lane has not copied from
+    /// it yet.
     pub fn table_position(&self, partition: PartitionId) -> Offset {
         let found = self.tables.binary_search_by_key(&partition, |(known, _)| *known);
         found.map_or(Offset::ZERO, |index| self.tables[index].1)
     }
 
-    /// Sets the next offset to copy of a table's partition.
+    /// Sets the next offset to copy from a table's partition.
     pub fn set_table_position(&mut self, partition: PartitionId, next: Offset) {
         match self.tables.binary_search_by_key(&partition, |(known, _)| *known) {
             Ok(index) => self.tables[index].1 = next,
@@ -319,84 +355,95 @@ impl StreamProgress {
     }
 }
 
-/// When a record or timer was parked in a stream module's lane.
+/// The moment at which a stream module's lane parked a record or timer: its order among the parked
+/// ones, and the lane's clocks at the time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
-    /// Orders the parked records of a key across the lane's partitions, from 1; 0 if it was redriven.
+    /// Orders the parked records of a key across the lane's partitions. It starts at 1, and is 0
+    /// for a redriven record.
     pub sequence: u64,
-    /// The clocks that each of its attempts sees.
+    /// The clocks that each attempt at the record sees.
     pub clocks: Clocks,
-    /// The due time of a timer.
+    /// When the timer was due, if a timer was parked rather than a record.
     pub timer: Option<Due>,
 }
 
 serialize_as_array!(Arrival [sequence, clocks, timer]);
 
 impl Arrival {
-    /// The clocks by which the lane has finished everything, as far as this record is concerned.
+    /// Returns the clocks up to which the lane may count its work as finished while this record is
+    /// parked. A timer holds its clock back to its due time.
     pub fn settled(&self) -> Clocks {
         self.timer.map_or(self.clocks, |due| self.clocks.held_at(due.domain, due.at))
     }
 }
 
-/// A record before a lane's cursor without an outcome.
+/// The delivery state of a record that is before its lane's cursor, but has no outcome yet.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ParkedRecord {
-    /// Hash of its key; 0 if unknown.
+    /// The hash of the record's key; 0 if the key is unknown.
     pub key: u64,
-    /// Its failed attempts. None if it only waits for an earlier record with its key.
+    /// The record's failed attempts, and the time of the next one. `None` if it has neither failed
+    /// nor been postponed, as when it only waits for an earlier record with its key.
     pub failed: Option<Box<FailedAttempts>>,
-    /// How often the process crashed while the record was handled in isolation.
+    /// How often the broker's process has crashed while this record was being handled alone.
     #[serde(default, skip_serializing_if = "is_default")]
     pub crashes: u32,
-    /// Its priority, in a queue that has priorities. Higher ones are delivered first.
+    /// The record's priority, in a queue that has priorities. Higher ones are delivered first.
     #[serde(default, skip_serializing_if = "is_default")]
     pub priority: u8,
-    /// Where to read the record if not from its source: the dead letter of a redriven record.
+    /// The position of the record's dead letter, if it was redriven. It is then read from there
+    /// instead of from its source.
     pub place: Option<Box<RecordPosition>>,
-    /// Its leases that ended without an outcome, since it was last fetched or redriven.
+    /// The leases of the record that have ended without an outcome, since it was last fetched or
+    /// redriven. A late ack is checked against them.
     pub ended_leases: Option<Box<EndedLeases>>,
-    /// Set in the lanes of stream modules, except before the first attempt after a redrive.
+    /// When the record was parked. It is set only in the lanes of stream modules, and there not
+    /// before the first attempt after a redrive.
     pub arrival: Option<Box<Arrival>>,
-    /// Set from when it is moved to the back of its queue until its next lease.
+    /// The record's position at the back of its queue, from when it is moved there until its next
+    /// lease.
     pub requeued: Option<Box<Requeued>>,
-    /// Set from its first HTTP call on. The record is then read from its [call history](super::CallHistory), and is the first
-    /// of its key.
+    /// The state of the record's HTTP calls, from its first call on. The record is then read from
+    /// its [call history](super::CallHistory), and precedes all other parked records of its key.
     pub calls: Option<ParkedCalls>,
-    /// The operator's choice in the redrive that has parked it, until its first run.
+    /// The operator's choice of what to do if the module no longer repeats the record's HTTP calls.
+    /// It is set by a redrive, until the record's next run.
     pub changed_calls: Option<ChangedCalls>,
 }
 
-/// The state of a parked record that has made HTTP calls. A *ticket* numbers the calls that a record has sent, from 1. It
-/// tells the result of one call from the result of an earlier one.
+/// The state of a parked record whose handler has made HTTP calls. A *ticket* numbers the calls
+/// that were sent for a record, from 1, so that the response to one call is not mistaken for that
+/// to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ParkedCalls {
-    /// It awaits the result of the call with this ticket, and is not due.
+    /// The record awaits the response to the call with this ticket, and is not due.
     Awaiting(u32),
-    /// That result has arrived, so the record is due. Results are only in memory until a run has used them, so this state is
-    /// stored as `Awaiting`.
+    /// The response to the call with this ticket has arrived, so the record is due. Responses are
+    /// only in memory until a run has used them, so this state is stored as `Awaiting`.
     Answered(u32),
-    /// Its attempt has failed, and it awaits the next one.
+    /// The record's attempt has failed, and it awaits the next one.
     Retrying,
 }
 
 /// The position of a record that was moved to the back of its queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requeued {
-    /// The end of the source at that time. The new records before this offset precede it.
+    /// The end offset of the source partition when the record was moved. The new records before
+    /// this offset are delivered first.
     pub end: Offset,
-    /// Orders the lane's requeued records, from 1.
+    /// Orders the lane's records that were moved to the back, from 1.
     pub sequence: u64,
 }
 
-/// The IDs of a record's first and latest ended lease. A lane's lease IDs grow, so a lease from
-/// before a reset, a redrive or a restore is outside this range.
+/// The range of the IDs of a record's leases that ended without an outcome. A lane's lease IDs
+/// grow, so a lease from before a reset, a redrive or a restore is outside this range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EndedLeases {
-    /// The ID of the first.
+    /// The ID of the record's first lease that has ended.
     pub first: u64,
-    /// The ID of the latest.
+    /// The ID of the record's latest lease that has ended.
     pub last: u64,
 }
 
@@ -409,7 +456,7 @@ impl AsRef<Self> for ParkedRecord {
 }
 
 impl ParkedRecord {
-    /// Creates a record without attempts, from the hash of its key.
+    /// Creates the state of a record that has had no attempt, from the hash of its key.
     pub fn new(key: u64) -> Self {
         Self {
             key,
@@ -425,17 +472,20 @@ impl ParkedRecord {
         }
     }
 
-    /// Whether it is read from its source, rather than from its dead letter or its call history.
+    /// Whether the record is read from its source partition, rather than from its dead letter or
+    /// its call history.
     pub fn is_in_source(&self) -> bool {
         self.place.is_none() && self.calls.is_none()
     }
 
-    /// Whether its attempt has made a call, and has not run with the result yet.
+    /// Whether the record's current attempt has made an HTTP call, and its handler has not run with
+    /// the response yet.
     pub fn is_calling(&self) -> bool {
         matches!(self.calls, Some(ParkedCalls::Awaiting(_) | ParkedCalls::Answered(_)))
     }
 
-    /// The record as a commit stores it.
+    /// Returns the record as a commit stores it: a call whose response is only in memory counts as
+    /// still awaited.
     pub fn to_stored(&self) -> Self {
         match self.calls {
             Some(ParkedCalls::Answered(ticket)) => {
@@ -445,17 +495,19 @@ impl ParkedRecord {
         }
     }
 
-    /// The number of its next attempt, from 1. While it is leased, that is the current one.
+    /// Returns the number of the record's next attempt, from 1. While the record is leased, that is
+    /// the current attempt.
     pub fn next_attempt(&self) -> u32 {
         self.failed.as_ref().map_or(0, |failed| failed.attempts).saturating_add(1)
     }
 
-    /// The position of its dead letter, if it was redriven.
+    /// Returns the position of the record's dead letter, if it was redriven.
     pub fn dead_letter(&self) -> Option<RecordPosition> {
         self.place.as_deref().copied()
     }
 
-    /// Whether it has any state besides its key.
+    /// Whether a leased record has any state besides its key, so that it needs the full form in a
+    /// [`LeaseLayout`].
     fn has_history(&self) -> bool {
         self.failed.is_some()
             || self.crashes > 0
@@ -465,41 +517,41 @@ impl ParkedRecord {
     }
 }
 
-/// Identifies the parked and leased records of a lane between two resets. Those of a set that no cursor has are
-/// *orphans*, which are deleted.
+/// Identifies the parked and leased records that a lane has between two resets. If no cursor refers
+/// to a set, its records are *orphans*, and are deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OpenSet {
-    /// The lane.
     pub lane: LaneId,
-    /// See [`CursorRecord::resets`].
+    /// The value of [`CursorRecord::resets`] while this set is the lane's current one.
     pub resets: u32,
 }
 
 /// The terms on which a worker holds a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
-    /// The same for the records that the worker received together.
+    /// The ID of the lease, which all records share that the worker received together.
     pub id: u64,
-    /// When it was granted. Extending it does not change this.
+    /// When the lease was granted. Extending it does not change this.
     pub since: Timestamp,
-    /// When it expires.
+    /// When the lease expires; [`Lessee::NO_DEADLINE`] if it has no timeout.
     pub until: Timestamp,
-    /// None for the broker's own leases.
+    /// The worker that holds the lease; `None` if the broker holds it itself.
     pub lessee: Option<Arc<Lessee>>,
 }
 
 impl Lease {
-    /// A lease that the broker holds itself.
+    /// Creates a lease that the broker holds itself, rather than a worker.
     pub fn own(id: u64, until: Timestamp) -> Self {
         Self { id, since: Timestamp::ZERO, until, lessee: None }
     }
 
-    /// Whether it lasts until it is settled: it has neither a deadline nor a session.
+    /// Whether the lease lasts until its record is settled, because it has neither a deadline nor a
+    /// session.
     pub fn is_unlimited(&self) -> bool {
         self.until == Lessee::NO_DEADLINE && self.session().is_none()
     }
 
-    /// The ID of the session that holds it, if any.
+    /// Returns the ID of the session that holds the lease, if any.
     pub fn session(&self) -> Option<u64> {
         self.lessee.as_ref()?.session
     }
@@ -508,9 +560,8 @@ impl Lease {
 /// A record that is leased to a worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeasedRecord {
-    /// Its lease.
     pub lease: Lease,
-    /// Its delivery state, as for a parked record.
+    /// The record's failed attempts and other delivery state, which it keeps if it is parked again.
     pub record: ParkedRecord,
 }
 
@@ -523,36 +574,38 @@ impl AsRef<ParkedRecord> for LeasedRecord {
 /// The worker that holds a lease.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lessee {
-    /// The ID of the session with which the lease ends, if it has no timeout.
+    /// The ID of the worker's session, if the lease ends with that session instead of at a timeout.
     pub session: Option<u64>,
-    /// The name that the worker gave, or else its protocol and address.
+    /// The name that the worker has given itself, or else its protocol and address.
     pub worker: String,
 }
 
 serialize_as_array!(Lessee [session, worker]);
 
 impl Lessee {
-    /// The deadline of unlimited leases, such as those of a session: the last millisecond of the year 9999.
+    /// The deadline of leases that have no timeout, such as those of a session: the last
+    /// millisecond of the year 9999.
     pub const NO_DEADLINE: Timestamp = Timestamp(253_402_300_799_999);
 }
 
-/// The unsettled records of one lease within 32 offsets. They are stored together: a batch is leased with few
-/// internal records, and an ack rewrites little.
+/// Identifies the unsettled records of one lease within an aligned block of 32 offsets. They are
+/// stored as one internal record, so that leasing a batch takes few of those, and an ack rewrites
+/// little.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeasePart {
-    /// The first offset that it spans.
+    /// The first offset of the block, which is a multiple of 32.
     pub start: Offset,
     /// The ID of the lease.
     pub id: u64,
 }
 
 impl LeasePart {
-    /// The part of a lease that has this offset.
+    /// Returns the part of the lease `id` that contains `offset`.
     pub fn new(id: u64, offset: Offset) -> Self {
         Self { start: Offset(offset.0 - offset.0 % PART_OFFSETS), id }
     }
 
-    /// The offsets that it spans.
+    /// Returns the block of offsets that this part spans.
     pub fn offsets(self) -> Range<Offset> {
         self.start..self.offset(PART_OFFSETS)
     }
@@ -562,21 +615,26 @@ impl LeasePart {
     }
 }
 
-/// The layout of a [`LeasePart`]: most records have the same deadline and no history.
+/// The stored form of a [`LeasePart`]. It is compact for the common case that the records have the
+/// same deadline, and no state besides their keys.
 struct LeaseLayout {
     since: Timestamp,
+    /// The deadline of the records in `plain`.
     until: Timestamp,
     lessee: Option<Lessee>,
-    /// Distance from the start of the part, hash of the key.
+    /// The records in the compact form, each as its offset relative to the part's start, and the
+    /// hash of its key.
     plain: Vec<(u64, u64)>,
-    /// The other records: distance, deadline, record.
+    /// The other records, each as its offset relative to the part's start, its deadline, and its
+    /// state.
     others: Vec<(u64, Timestamp, ParkedRecord)>,
 }
 
 serialize_as_array!(LeaseLayout [since, until, lessee, plain, others]);
 
 impl LeaseLayout {
-    /// `None` if there are no records.
+    /// Builds the stored form of a part from its records. Returns `None` if there are none, so that
+    /// the part is deleted.
     fn new(part: LeasePart, records: &[(Offset, LeasedRecord)]) -> Option<Self> {
         let Lease { since, until, ref lessee, .. } = records.first()?.1.lease;
         let lessee = lessee.as_deref().cloned();
@@ -592,6 +650,7 @@ impl LeaseLayout {
         Some(layout)
     }
 
+    /// Restores the leased records of `part`, in the order of their offsets.
     fn into_records(self, part: LeasePart) -> Vec<(Offset, LeasedRecord)> {
         let Self { since, until, lessee, plain, others } = self;
         let lessee = lessee.map(Arc::new);
@@ -606,23 +665,22 @@ impl LeaseLayout {
     }
 }
 
-/// The position of a record.
+/// The partition and offset of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RecordPosition {
-    /// The partition.
     pub partition: PartitionId,
-    /// The offset.
     pub offset: Offset,
 }
 
-/// The failed attempts at a record that will be retried.
+/// The failed attempts at a record, and the time of its next one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedAttempts {
-    /// Number of attempts, at least 1.
+    /// The number of failed attempts. It is 0 if the record was only postponed, or failed before it
+    /// was delivered.
     pub attempts: u32,
-    /// When the first one failed.
+    /// When the first attempt failed.
     pub first_failed_ts: Timestamp,
-    /// When the last one failed.
+    /// When the latest attempt failed.
     pub last_failed_ts: Timestamp,
     /// When the next attempt is due.
     pub retry_at: Timestamp,
@@ -630,19 +688,20 @@ pub struct FailedAttempts {
 
 serialize_as_array!(FailedAttempts [attempts, first_failed_ts, last_failed_ts, retry_at]);
 
-/// A record of `_cursors`; None means that the key was deleted.
+/// A record of the internal topic `_cursors`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CursorsRecord {
-    /// A lane's cursor; None if the lane was removed.
+    /// Sets a lane's cursor, or deletes it if the value is `None`.
     Cursor(LaneId, Option<CursorRecord>),
-    /// A parked record; None once it has an outcome.
+    /// Sets the state of the parked record at an offset, or deletes it if the value is `None`.
     Parked(OpenSet, Offset, Option<ParkedRecord>),
-    /// A part of a lease with its records, in order; none once all are settled.
+    /// Sets the records of a part of a lease, in the order of their offsets. An empty list deletes
+    /// the part.
     Leased(OpenSet, LeasePart, Vec<(Offset, LeasedRecord)>),
 }
 
 impl CursorsRecord {
-    /// Encodes the record to append.
+    /// Encodes this value as a record to append to `_cursors`.
     pub fn encode(&self) -> Record {
         match self {
             Self::Cursor(lane, cursor) => CURSOR.record(encode_lane(*lane), cursor.as_ref()),
@@ -657,10 +716,10 @@ impl CursorsRecord {
         }
     }
 
-    /// Decodes a record of `_cursors`.
+    /// Decodes a record of `_cursors`. The length of its key determines the variant.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the key or the value is malformed.
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let mut key = key.unwrap_or_default();
         if ![LANE_BYTES, PARKED_KEY_BYTES, LEASE_KEY_BYTES].contains(&key.len()) {
@@ -682,12 +741,12 @@ impl CursorsRecord {
         Ok(Self::Leased(set, part, records.unwrap_or_default()))
     }
 
-    /// The key of a lane's cursor, for commits that are conditional on it.
+    /// Returns the key of a lane's cursor, for commits that depend on its revision.
     pub fn key_of(lane: LaneId) -> RevisionKey {
         RevisionKey { topic: TopicId::CURSORS, key: encode_lane(lane).into() }
     }
 
-    /// The lane that the record belongs to.
+    /// Returns the lane that this record belongs to.
     pub fn lane(&self) -> LaneId {
         match self {
             Self::Cursor(lane, _) => *lane,

@@ -1,8 +1,8 @@
-//! `_letters`: the status of dead letters.
+//! The internal topic `_letters`: the status of dead letters.
 //!
-//! Dead letters are open by default; a redrive or a purge changes their status. A record has the statuses
-//! for [`StatusBlock::BLOCK_OFFSETS`] offsets of a partition, so millions of dead letters take
-//! two bits each in the log and in memory.
+//! A dead letter is open by default; a redrive or a purge changes its status. A record has the
+//! statuses of a *block* of [`StatusBlock::BLOCK_OFFSETS`] offsets of a dead-letter partition, so
+//! millions of dead letters take two bits each in the log and in memory.
 //!
 //! # Layout of a value, version 1
 //!
@@ -21,48 +21,51 @@ use logmill_wire::DeadLetterStatus;
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
 
 const STATUSES: Kind = Kind(22, "letters record");
+/// The size of a record's key: the partition and the block number.
 const KEY_BYTES: usize = PARTITION_BYTES + 8;
 const STATUSES_PER_BYTE: u64 = 4;
-/// The lower bit of each status in a byte.
+/// A mask that selects the lower bit of each of the four statuses in a byte.
 const LOWER: u8 = 0b0101_0101;
 
-/// The statuses of one block of a partition.
+/// The statuses of the dead letters in one block of a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StatusBlock {
-    /// Has no trailing zero byte, and no status code but those of [`DeadLetterStatus::ALL`].
+    /// Two bits for each offset, which are an index into [`DeadLetterStatus::ALL`]. Trailing zero
+    /// bytes are omitted.
     packed: Vec<u8>,
 }
 
-/// A record of `_letters`: the statuses of a block; None if the block has no dead letters left.
+/// A record of `_letters`, which replaces or deletes the statuses of one block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLettersRecord {
     /// The partition of the dead-letter topic.
     pub partition: PartitionId,
-    /// The number of the block, from 0.
+    /// The number of the block: its first offset divided by [`StatusBlock::BLOCK_OFFSETS`].
     pub block: u64,
-    /// The statuses.
+    /// The statuses of the block; `None` deletes the record, once the block's dead letters no
+    /// longer exist.
     pub statuses: Option<StatusBlock>,
 }
 
 impl StatusBlock {
-    /// Number of offsets per block.
+    /// The number of offsets in a block.
     pub const BLOCK_OFFSETS: u64 = 4096;
-    /// Maximum size of a block's statuses, in bytes.
+    /// The maximum size of a block's packed statuses, in bytes.
     pub const BYTES_MAX: usize = (Self::BLOCK_OFFSETS / STATUSES_PER_BYTE) as usize;
 
-    /// The block of an offset.
+    /// Returns the number of the block that contains an offset.
     pub fn block_of(offset: Offset) -> u64 {
         offset.0 / Self::BLOCK_OFFSETS
     }
 
-    /// The status of the dead letter at this offset of the block.
+    /// Returns the status of the dead letter at `offset`, which must be in this block.
     pub fn status(&self, offset: Offset) -> DeadLetterStatus {
         let (byte, shift) = Self::locate(offset);
         let code = self.packed.get(byte).map_or(0, |byte| (byte >> shift) & 0b11);
         DeadLetterStatus::ALL[usize::from(code)]
     }
 
-    /// Sets the status of the dead letter at this offset of the block.
+    /// Sets the status of the dead letter at `offset`, which must be in this block.
     pub fn set(&mut self, offset: Offset, status: DeadLetterStatus) {
         let (byte, shift) = Self::locate(offset);
         if self.packed.len() <= byte {
@@ -74,26 +77,34 @@ impl StatusBlock {
         }
     }
 
-    /// Counts the dead letters that are not open, in a range of positions within the block.
+    /// Counts the dead letters that are redriven or purged, in a range of offsets relative to the
+    /// block's first.
     pub fn count_not_open(&self, within: Range<u64>) -> u64 {
-        let bytes = self.packed.iter().zip(0_u64..);
-        let counts = bytes.map(|(byte, at)| {
-            let first = at * STATUSES_PER_BYTE;
+        let mut count = 0;
+        for (byte, index) in self.packed.iter().zip(0_u64..) {
+            let first = index * STATUSES_PER_BYTE;
+            // The lower bit of each status is set if either of its bits is.
             let not_open = (byte | (byte >> 1)) & LOWER;
             if within.start <= first && first + STATUSES_PER_BYTE <= within.end {
-                return u64::from(not_open.count_ones());
+                count += u64::from(not_open.count_ones());
+                continue;
             }
-            let inside = (0..STATUSES_PER_BYTE).filter(|slot| within.contains(&(first + slot)));
-            inside.map(|slot| u64::from((not_open >> (2 * slot)) & 1)).sum()
-        });
-        counts.sum()
+            for slot in 0..STATUSES_PER_BYTE {
+                if within.contains(&(first + slot)) {
+                    count += u64::from((not_open >> (2 * slot)) & 1);
+                }
+            }
+        }
+        count
     }
 
-    /// Size of the statuses, in bytes.
+    /// Returns the size of the packed statuses, in bytes.
     pub fn bytes(&self) -> usize {
         self.packed.len()
     }
 
+    /// Returns the index of the byte that has an offset's status, and the position of its lower bit
+    /// in that byte.
     fn locate(offset: Offset) -> (usize, u32) {
         let index = offset.0 % Self::BLOCK_OFFSETS;
         let byte = usize::try_from(index / STATUSES_PER_BYTE).expect("a block has few bytes");
@@ -102,7 +113,7 @@ impl StatusBlock {
 }
 
 impl DeadLettersRecord {
-    /// Encodes the record to append.
+    /// Encodes this value as a record to append to `_letters`.
     pub fn encode(&self) -> Record {
         let mut key = Vec::with_capacity(KEY_BYTES);
         put_partition(&mut key, self.partition);
@@ -114,7 +125,7 @@ impl DeadLettersRecord {
     /// Decodes a record of `_letters`.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the key or the value is malformed.
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let mut key = key
             .filter(|key| key.len() == KEY_BYTES)
@@ -124,6 +135,7 @@ impl DeadLettersRecord {
         if block > StatusBlock::block_of(Offset(u64::MAX)) {
             return Err(STATUSES.bad("block out of range"));
         }
+
         let Some(value) = value else { return Ok(Self { partition, block, statuses: None }) };
         let packed = STATUSES.body(value)?;
         if packed.len() > StatusBlock::BYTES_MAX {

@@ -209,7 +209,7 @@ fn only_a_lane_with_a_lost_cursor_record_is_reported_as_such() {
     let opened = logmill_log::open(Arc::new(storage), settings()).unwrap();
     let (views, start) = wait(DurableViews::recover(&opened.log, &[])).unwrap();
     assert_eq!(views.cursors.read().by_lane[&lane(7)].record.revision, 4);
-    let skipped = &start.losses[&PartitionId::CURSORS].skipped;
+    let skipped = &start.losses[&PartitionId::CURSORS].with_gaps;
     assert_eq!(*skipped, BTreeSet::from([CursorsRecord::key_of(lane(7))]));
     assert!(views.quarantine(&start.losses).has_losses());
 }

@@ -1,4 +1,5 @@
-//! The view of `_catalog`. The sequencer's copy includes commits that are not durable yet; the copy for readers does not.
+//! The view of the internal topic `_catalog`: the definitions of topics and deployments. Readers
+//! see only durable changes. The sequencer has its own copy, which also includes those in flight.
 
 use logmill_catalog::{Catalog, PartitionChange};
 use logmill_model::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, Record, RecordRef};
@@ -7,7 +8,8 @@ use super::view::{AppendPoint, LogChange, View, ViewCopy};
 use crate::CorruptRange;
 use crate::internal::CatalogRecord;
 
-/// The catalog as of an end of `_catalog`. Changes are conditional on that end.
+/// The catalog, with the end offset of `_catalog` up to which it is current. A change that is
+/// planned from it must require that the topic still ends there.
 pub type CatalogCopy = ViewCopy<Catalog>;
 
 impl View for Catalog {

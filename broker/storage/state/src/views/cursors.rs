@@ -1,4 +1,13 @@
-//! The cursors and parked records of all lanes: the view of `_cursors`.
+//! The view of the internal topic `_cursors`: the cursors of all lanes, with their parked and
+//! leased records.
+//!
+//! A lane is one deployment on one source partition, and its *cursor* is its position there. A
+//! record before the cursor that has no outcome is either *parked*, until it can be retried, or
+//! *leased* to a worker. A *redriven* record is a parked or leased one that is read from its dead
+//! letter.
+//!
+//! Deleting or resetting a lane turns its parked and leased records into *orphans*, which later
+//! commits delete.
 
 mod open;
 
@@ -21,27 +30,28 @@ use crate::{CorruptRange, Precondition, Revision, RevisionKey};
 pub(crate) use open::first_in_source;
 pub use open::{Leases, RecordMap};
 
-/// The parked records of a lane.
+/// The parked records of a lane, by offset.
 pub type ParkedRecords = RecordMap<ParkedRecord>;
 
-/// The position of a lane. A clone shares its parked and leased records.
+/// The durable delivery state of a lane: its cursor, and its parked and leased records. A clone
+/// takes constant time, since it shares those records.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LaneCursor {
     pub record: CursorRecord,
-    /// The records before `record.next` without an outcome, except leased ones.
+    /// The records before `record.next` that have no outcome and are not leased.
     pub parked_records: ParkedRecords,
     pub leases: Leases,
 }
 
 impl LaneCursor {
+    /// Creates a cursor at the offset `next`, with revision 1 and no parked or leased records.
     pub fn new(generation: u32, next: Offset) -> Self {
-        let counts = Counts::default();
         let record = CursorRecord {
             generation,
             revision: 1,
             resets: 0,
             next,
-            counts,
+            counts: Counts::default(),
             reset_ts: None,
             removed_ts: None,
             event_ts: None,
@@ -55,46 +65,52 @@ impl LaneCursor {
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
     }
 
-    /// Whether the position is lost, so that an operator must set it.
+    /// Whether the lane's stored cursor was lost to damage, so that an operator must set its
+    /// position.
     pub fn is_unknown(&self) -> bool {
         self.record.generation == 0
     }
 
-    /// The first offset of the source that is still needed. Redriven records are not read from the
-    /// source.
+    /// Returns the lowest offset that the lane still has to read from its source partition. Records
+    /// that were redriven or have made HTTP calls do not count, since they are read from elsewhere.
     pub fn low_watermark(&self) -> Offset {
         first_in_source(&self.parked_records, &self.leases).unwrap_or(self.record.next)
     }
 
-    /// The redriven dead letters that have no outcome yet.
+    /// Returns the positions of the dead letters that were redriven to this lane, and have no
+    /// outcome yet.
     pub fn dead_letters(&self) -> impl Iterator<Item = RecordPosition> + '_ {
         self.parked_records.dead_letters().chain(self.leases.dead_letters())
     }
 
-    /// Number of records that await a retry, or are blocked by one that does.
+    /// Returns the number of parked records: those that await a retry, or wait behind one that
+    /// does.
     pub fn parked(&self) -> u64 {
         self.parked_records.len() as u64
     }
 
-    /// The first record without an outcome, if it has failed.
+    /// Returns the parked record with the lowest offset, and its failed attempts. Returns `None` if
+    /// no record is parked, or if that one has not failed.
     pub fn first_failed(&self) -> Option<(Offset, &FailedAttempts)> {
         let (offset, parked_record) = self.parked_records.range(..).next()?;
         Some((offset, parked_record.failed.as_deref()?))
     }
 
-    /// Number of records without an outcome. `untouched` is their number from the next offset on.
+    /// Returns the number of records without an outcome: the parked and leased ones, plus
+    /// `untouched`, the number of records from the cursor to the end of the partition.
     pub fn lag(&self, untouched: u64) -> u64 {
         untouched + (self.parked_records.len() + self.leases.len()) as u64
     }
 
-    /// The state of a record that has no outcome, because the deployment has not fetched it yet or
-    /// has parked it.
+    /// Describes for a trace why the record at `offset` has no outcome yet: it has not been
+    /// fetched, or is parked or leased. Returns `None` if it has its outcome.
     pub fn waiting(&self, deployment: &DeploymentName, offset: Offset) -> Option<Waiting> {
         let leased = self.leases.get(offset);
         let open_record = self.parked_records.get(offset).or_else(|| Some(&leased?.record));
         if open_record.is_none() && offset < self.record.next {
             return None;
         }
+
         let failed = open_record.and_then(|open_record| open_record.failed.as_ref());
         let deployment = deployment.clone();
         let attempts = failed.map_or(0, |failed| failed.attempts);
@@ -105,7 +121,8 @@ impl LaneCursor {
         Some(Waiting { deployment, attempts, retry_at, leased_until, unselected: false, calling })
     }
 
-    /// Whether the lane has reached a record, so that it is settled, leased or parked.
+    /// Whether the lane has fetched the record at `offset`, so that the record is settled, leased
+    /// or parked.
     pub fn has_reached(&self, offset: Offset) -> bool {
         offset < self.record.next
             || self.parked_records.get(offset).is_some()
@@ -113,7 +130,8 @@ impl LaneCursor {
     }
 }
 
-/// Requires that a lane's cursor is still this one, or that the lane has none.
+/// Returns the precondition that a lane's stored cursor still has the revision of `cursor` or, for
+/// `None`, that the lane has no cursor.
 pub fn revision_precondition(lane: LaneId, cursor: Option<&CursorRecord>) -> Precondition {
     Precondition::Revision { key: CursorsRecord::key_of(lane), revision: revision_of(cursor) }
 }
@@ -122,21 +140,22 @@ fn revision_of(cursor: Option<&CursorRecord>) -> Revision {
     cursor.map_or((0, 0), |cursor| (cursor.generation, cursor.revision))
 }
 
-/// The cursors of all lanes.
+/// The cursors of all lanes in a shard, with their parked and leased records.
 #[derive(Debug, Clone, Default)]
 pub struct Cursors {
     pub by_lane: BTreeMap<LaneId, LaneCursor>,
-    /// The parked and leased records of sets that no cursor has; none is empty. During recovery, the cursor may
-    /// still follow; afterwards, the lane was deleted or reset.
+    /// The parked and leased records of the sets that no cursor refers to. No entry is empty.
+    /// During recovery, the set's cursor may still follow; afterward, an entry means that its lane
+    /// was deleted or reset.
     orphans: BTreeMap<OpenSet, OpenRecords>,
 }
 
-/// The records of a lane before its cursor that have no outcome.
+/// The parked and the leased records of one lane.
 type OpenRecords = (ParkedRecords, Leases);
 
 impl Cursors {
-    /// Applies one record. Compaction keeps the newest record of each key, so a lane's parked
-    /// records may come before its cursor.
+    /// Applies one record of `_cursors`. Compaction keeps only the newest record of each key, so a
+    /// lane's parked records may come before its cursor.
     pub fn apply(&mut self, record: CursorsRecord) {
         match record {
             CursorsRecord::Cursor(lane, record) => self.set_cursor(lane, record),
@@ -152,6 +171,8 @@ impl Cursors {
         }
     }
 
+    /// Sets or deletes a lane's cursor. If that ends the lane's current set of parked and leased
+    /// records, they become orphans. If orphans belong to the new cursor's set, it adopts them.
     fn set_cursor(&mut self, lane: LaneId, record: Option<CursorRecord>) {
         let resets = record.as_ref().map(|record| record.resets);
         if self.by_lane.get(&lane).is_some_and(|cursor| Some(cursor.record.resets) != resets)
@@ -159,6 +180,7 @@ impl Cursors {
         {
             self.add_orphans(record.open_set(lane), (parked_records, leases));
         }
+
         let Some(record) = record else { return };
         if let Some(cursor) = self.by_lane.get_mut(&lane) {
             cursor.record = record;
@@ -169,6 +191,8 @@ impl Cursors {
         }
     }
 
+    /// Calls `update` with the parked and leased records of a set, whether they belong to a cursor
+    /// or are orphans.
     fn update(&mut self, set: OpenSet, update: impl FnOnce(&mut ParkedRecords, &mut Leases)) {
         match self.by_lane.get_mut(&set.lane) {
             Some(cursor) if cursor.record.resets == set.resets => {
@@ -188,7 +212,9 @@ impl Cursors {
         }
     }
 
-    /// Ensures that each lane in the catalog has a position, even if it is unknown.
+    /// Gives each lane in the catalog that has no cursor a placeholder whose position is
+    /// [unknown](LaneCursor::is_unknown). Recovery calls this, since a cursor may have been lost to
+    /// damage.
     pub(crate) fn expect_lanes(&mut self, catalog: &Catalog) {
         for (lane, _) in lanes_in(catalog) {
             if !self.by_lane.contains_key(&lane) {
@@ -200,23 +226,26 @@ impl Cursors {
         }
     }
 
-    /// The tombstone for each orphan, with the redriven dead letters that it covers.
+    /// Iterates over the tombstones that delete the orphans. Each comes with the positions of the
+    /// dead letters that were redriven as those records.
     pub(crate) fn orphans(
         &self,
     ) -> impl Iterator<Item = (CursorsRecord, Vec<RecordPosition>)> + '_ {
         self.orphans.iter().flat_map(|(set, (parked_records, leases))| {
-            let parked = parked_records.range(..).map(|(at, record)| {
-                (CursorsRecord::Parked(*set, at, None), Vec::from_iter(record.dead_letter()))
+            let parked = parked_records.range(..).map(|(offset, record)| {
+                (CursorsRecord::Parked(*set, offset, None), Vec::from_iter(record.dead_letter()))
             });
             let leased = leases.parts().map(|part| {
-                let places = leases.of_part(part).filter_map(|(_, at)| at.record.dead_letter());
-                (CursorsRecord::Leased(*set, part, Vec::new()), places.collect())
+                let redriven =
+                    leases.of_part(part).filter_map(|(_, leased)| leased.record.dead_letter());
+                (CursorsRecord::Leased(*set, part, Vec::new()), redriven.collect())
             });
             parked.chain(leased)
         })
     }
 
-    /// The redriven dead letters that have no outcome yet, or that are not open again yet.
+    /// Returns the positions of all redriven dead letters that are still needed: those without an
+    /// outcome, and those of orphans, which have yet to be reopened.
     pub(crate) fn dead_letters(&self) -> impl Iterator<Item = RecordPosition> + '_ {
         let orphans = self.orphans.values();
         let orphans =
@@ -224,7 +253,7 @@ impl Cursors {
         self.by_lane.values().flat_map(LaneCursor::dead_letters).chain(orphans)
     }
 
-    /// The lanes of a deployment that have a cursor.
+    /// Returns the cursors of all lanes of a deployment.
     pub fn lanes_of(&self, deployment: DeploymentId) -> Vec<(LaneId, LaneCursor)> {
         let first = LaneId { deployment, source: PartitionId::new(TopicId(0), 0) };
         let lanes = self.by_lane.range(first..);
@@ -232,7 +261,7 @@ impl Cursors {
         lanes.map(|(lane, cursor)| (*lane, cursor.clone())).collect()
     }
 
-    /// The newest record of each key: the content of `_cursors` after compaction.
+    /// Returns the newest record of each key, which is the content of `_cursors` after compaction.
     pub fn records(&self) -> impl Iterator<Item = CursorsRecord> + '_ {
         let lanes = self.by_lane.iter().flat_map(|(lane, cursor)| {
             let known = (!cursor.is_unknown()).then(|| cursor.record.clone());
@@ -272,22 +301,24 @@ impl View for Cursors {
         self.records().map(|record| record.encode())
     }
 
-    /// Halts lanes whose newest record may be lost, lanes ordered by key whose parked records may
-    /// be lost, and lanes whose position is lost.
+    /// Halts each lane whose cursor is lost, or whose newest record may be. Also halts a lane if
+    /// some of its earlier commits are lost, and with them perhaps parked records, unless it has
+    /// partition order.
     fn halted(&self, losses: Option<&TopicLosses>, catalog: &Catalog) -> Halted {
         let Some(losses) = losses else { return Halted::Nothing };
-        let mut halted = losses.stale.clone();
+        let mut halted = losses.maybe_outdated.clone();
         for (lane, order) in lanes_in(catalog) {
             let key = CursorsRecord::key_of(lane);
             let is_unknown = self.by_lane.get(&lane).is_none_or(LaneCursor::is_unknown);
-            if is_unknown || (order != Order::Partition && losses.skipped.contains(&key)) {
+            if is_unknown || (order != Order::Partition && losses.with_gaps.contains(&key)) {
                 halted.insert(key);
             }
         }
         Halted::Owners(halted)
     }
 
-    /// Deletes the cursors of forwarders whose topic was deleted.
+    /// Returns tombstones for the receive cursors, which track the records that other shards
+    /// forward, of topics that were deleted.
     fn expired(&self, start_of: &dyn Fn(PartitionId) -> Option<Offset>) -> Vec<Record> {
         let lanes = self.by_lane.keys().rev().take_while(|lane| lane.deployment.is_forwarder());
         let ended = lanes.filter(|lane| start_of(PartitionId::new(lane.source.topic, 0)).is_none());
@@ -302,19 +333,21 @@ impl View for Cursors {
     }
 }
 
-/// The lanes of all consumers, with their order.
+/// Iterates over the lanes of all deployments that consume records, each with the order that it
+/// preserves.
 fn lanes_in(catalog: &Catalog) -> impl Iterator<Item = (LaneId, Order)> + '_ {
-    catalog.deployments().flat_map(|(name, deployment)| {
-        let spec = catalog.settings(name);
-        spec.zip(spec.and_then(|spec| spec.delivery())).into_iter().flat_map(|(spec, delivery)| {
-            catalog
-                .lanes(deployment.id, spec.inputs())
-                .into_iter()
-                .map(|lane| (lane, delivery.order))
-        })
-    })
+    let mut lanes = Vec::new();
+    for (name, deployment) in catalog.deployments() {
+        let Some(spec) = catalog.settings(name) else { continue };
+        let Some(delivery) = spec.delivery() else { continue };
+        for lane in catalog.lanes(deployment.id, spec.inputs()) {
+            lanes.push((lane, delivery.order));
+        }
+    }
+    lanes.into_iter()
 }
 
+/// Returns the records of `_cursors` that store the parked and leased records of one set.
 fn records_of<'a>(
     set: OpenSet,
     parked_records: &'a ParkedRecords,

@@ -1,8 +1,8 @@
-//! The status of dead letters: the view of `_letters`.
+//! The view of the internal topic `_letters`: the status of each dead letter.
 //!
-//! A dead letter is open unless its status is redriven or purged. One record has the statuses of
-//! 4096 offsets, with two bits each. So the statuses need no limit of their own: they grow only with the dead
-//! letters on disk.
+//! A dead letter is *open* until it is *redriven*, which sends it back to its deployment, or
+//! *purged*. One record has the statuses of a *block* of 4,096 offsets, with two bits each. So the
+//! statuses need no memory limit of their own: they grow only with the dead letters on disk.
 
 use std::collections::BTreeMap;
 
@@ -17,25 +17,29 @@ use crate::{Append, Error, Precondition};
 /// The statuses of all dead letters.
 #[derive(Debug, Clone, Default)]
 pub struct DeadLetterIndex {
+    /// The blocks in which a status has changed, by dead-letter partition and block number.
     blocks: BTreeMap<(PartitionId, u64), Block>,
 }
 
+/// The statuses of one block, with their cached count.
 #[derive(Debug, Clone)]
 struct Block {
     statuses: StatusBlock,
+    /// The number of the block's dead letters that are redriven or purged.
     not_open: u64,
 }
 
-/// A change of statuses, for a commit.
+/// The part of a commit that changes the statuses of some dead letters.
 #[derive(Debug)]
 pub struct StatusChange {
+    /// The appends to `_letters`, with the new contents of each changed block.
     pub appends: Vec<Append>,
-    /// Requires that no status has changed since.
+    /// Requires that no status of any dead letter has changed since this change was planned.
     pub precondition: Precondition,
 }
 
 impl DeadLetterIndex {
-    /// Applies one record.
+    /// Applies one record of `_letters`, which replaces or deletes a block.
     pub fn apply(&mut self, record: &DeadLettersRecord) {
         let key = (record.partition, record.block);
         match &record.statuses {
@@ -47,13 +51,14 @@ impl DeadLetterIndex {
         };
     }
 
-    /// The status of a dead letter.
+    /// Returns the status of the dead letter at a position.
     pub fn status(&self, position: RecordPosition) -> DeadLetterStatus {
         let block = self.blocks.get(&key_of(position));
         block.map_or(DeadLetterStatus::Open, |block| block.statuses.status(position.offset))
     }
 
-    /// Number of dead letters of a partition, in `from..to`, that are not open.
+    /// Counts the dead letters at the offsets `from..to` of a partition that are redriven or
+    /// purged.
     pub fn count_not_open(&self, partition: PartitionId, from: Offset, to: Offset) -> u64 {
         let first = StatusBlock::block_of(from);
         let blocks = self.blocks.range((partition, first)..=(partition, u64::MAX));
@@ -70,7 +75,7 @@ impl DeadLetterIndex {
 }
 
 impl ViewCopy<DeadLetterIndex> {
-    /// Returns the change that gives these dead letters a status.
+    /// Plans a change that gives all these dead letters the same status.
     pub fn change_status(
         &self,
         dead_letters: impl IntoIterator<Item = RecordPosition>,
@@ -79,7 +84,7 @@ impl ViewCopy<DeadLetterIndex> {
         self.change_statuses(dead_letters.into_iter().map(|position| (position, status)))
     }
 
-    /// Returns the change that gives each of these dead letters its status.
+    /// Plans a change that gives each of these dead letters its own status.
     pub fn change_statuses(
         &self,
         statuses: impl IntoIterator<Item = (RecordPosition, DeadLetterStatus)>,
@@ -91,6 +96,7 @@ impl ViewCopy<DeadLetterIndex> {
                 || self.blocks.get(&key).map(|block| block.statuses.clone()).unwrap_or_default();
             changed.entry(key).or_insert_with(known).set(position.offset, status);
         }
+
         let record = |((partition, block), statuses)| {
             DeadLettersRecord { partition, block, statuses: Some(statuses) }.encode()
         };
@@ -102,8 +108,8 @@ impl ViewCopy<DeadLetterIndex> {
         Ok(StatusChange { appends, precondition })
     }
 
-    /// Returns the change that reopens those of these dead letters that were redriven, because
-    /// their lane no longer handles them. `None` if there are none.
+    /// Plans a change that reopens the redriven ones among these dead letters, because their lane
+    /// will no longer handle them. Returns `None` if none of them is redriven.
     pub fn reopen(
         &self,
         dead_letters: impl IntoIterator<Item = RecordPosition>,
@@ -111,14 +117,16 @@ impl ViewCopy<DeadLetterIndex> {
         let is_redriven =
             |position: &RecordPosition| self.status(*position) == DeadLetterStatus::Redriven;
         let redriven: Vec<RecordPosition> = dead_letters.into_iter().filter(is_redriven).collect();
-        let change = || self.change_status(redriven.iter().copied(), DeadLetterStatus::Open);
-        (!redriven.is_empty()).then(change).transpose()
+        if redriven.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(self.change_status(redriven, DeadLetterStatus::Open)?))
     }
 }
 
 impl DeadLetterIndex {
-    /// Records that delete at most `max` blocks whose dead letters no longer exist. `start_of`
-    /// returns None for a deleted partition.
+    /// Returns tombstones for up to `max` blocks whose dead letters no longer exist. `start_of`
+    /// returns the start offset of a partition; `None` if it was deleted.
     pub(crate) fn stale(
         &self,
         start_of: impl Fn(PartitionId) -> Option<Offset>,
@@ -151,6 +159,7 @@ impl View for DeadLetterIndex {
     }
 }
 
+/// Returns the partition and the number of the block that has a dead letter.
 fn key_of(position: RecordPosition) -> (PartitionId, u64) {
     (position.partition, StatusBlock::block_of(position.offset))
 }

@@ -1,4 +1,8 @@
-//! The view of `_discards`. The set of a partition only grows, so the order of its ranges does not matter.
+//! The view of the internal topic `_discards`: the offsets of *discarded* records, which some
+//! readers, such as Redis clients, treat as deleted.
+//!
+//! Each record of the topic is one range of offsets. The discarded set of a partition only grows,
+//! so the order in which its ranges are applied does not matter.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +17,24 @@ use crate::limits::EXPIRED_MAX;
 pub struct Discards(BTreeMap<PartitionId, OffsetSet>);
 
 impl Discards {
-    /// The discarded offsets of a partition.
+    /// Returns the discarded offsets of a partition.
     pub fn of(&self, partition: PartitionId) -> OffsetSet {
         self.0.get(&partition).cloned().unwrap_or_default()
     }
 
+    /// Iterates over the topics that have discarded records, once for each such partition.
     pub(crate) fn topics(&self) -> impl Iterator<Item = TopicId> {
         self.0.keys().map(|partition| partition.topic)
     }
 
+    /// Returns the number of discarded ranges in all partitions of a topic.
     pub(crate) fn ranges_in(&self, topic: TopicId) -> usize {
         let sets = self.0.range(PartitionId::new(topic, 0)..=PartitionId::new(topic, u32::MAX));
         sets.map(|(_, set)| set.range_count()).sum()
     }
 
+    /// Iterates over the records that store the ranges of the partitions for which `filter` is
+    /// true.
     fn records(
         &self,
         filter: impl Fn(PartitionId) -> bool,
@@ -69,7 +77,7 @@ impl View for Discards {
         self.records(|_| true).map(|record| record.encode())
     }
 
-    /// The ranges of deleted partitions.
+    /// Returns tombstones for the ranges of partitions that were deleted.
     fn expired(&self, start_of: &dyn Fn(PartitionId) -> Option<Offset>) -> Vec<Record> {
         let stale = self.records(|partition| start_of(partition).is_none()).take(EXPIRED_MAX);
         stale.map(|record| DiscardsRecord { end: None, ..record }.encode()).collect()

@@ -1,5 +1,7 @@
-//! The view of `_groups`: the members and committed offsets of consumer groups, and the topics that retain records
-//! for them.
+//! The view of the internal topic `_groups`: the members and committed offsets of consumer groups.
+//!
+//! A group is a *reader* of a topic if that topic retains its records until the group has consumed
+//! them, even before the group has committed an offset.
 
 use std::collections::BTreeMap;
 
@@ -11,50 +13,55 @@ use crate::internal::{
 };
 use crate::limits::EXPIRED_MAX;
 
-/// The committed offsets of each group.
+/// The stored state of all consumer groups.
 #[derive(Debug, Clone, Default)]
 pub struct Groups {
+    /// The committed offsets of each group, by partition.
     pub by_name: BTreeMap<GroupName, BTreeMap<PartitionId, CommittedRecord>>,
-    /// The topics that retain records for each group, even if it has no offset in them.
+    /// The topics that retain records for each group, even if the group has no offset in them yet.
     pub readers: BTreeMap<GroupName, BTreeMap<TopicId, ReaderRecord>>,
-    /// The generation of each group of Kafka clients that has members or offsets.
+    /// The generation, which counts the rebalances, of each group of Kafka clients that has members
+    /// or offsets.
     pub generations: BTreeMap<GroupName, GenerationRecord>,
-    /// The members of each group by ID, some of whose sessions may have expired.
+    /// The members of each group, by member ID. The sessions of some may have expired.
     pub members: BTreeMap<GroupName, BTreeMap<String, MemberRecord>>,
 }
 
 impl Groups {
-    /// A group's committed offset in a partition.
+    /// Returns a group's committed offset in a partition, if it has one.
     pub fn committed(&self, group: &GroupName, partition: PartitionId) -> Option<&CommittedRecord> {
         self.by_name.get(group)?.get(&partition)
     }
 
-    /// The groups that have offsets or are readers, each once.
+    /// Iterates over the groups that have committed offsets or are readers of a topic, each once.
     pub fn names(&self) -> impl Iterator<Item = &GroupName> {
         let others = self.readers.keys().filter(|name| !self.by_name.contains_key(*name));
         self.by_name.keys().chain(others)
     }
 
-    /// The topics in which a group has offsets or is a reader, with repetitions.
+    /// Iterates over the topics in which a group has offsets or is a reader. A topic may appear
+    /// several times.
     pub fn topics(&self, group: &GroupName) -> impl Iterator<Item = TopicId> {
         let partitions = self.by_name.get(group).into_iter().flat_map(BTreeMap::keys);
         let read = self.readers.get(group).into_iter().flat_map(BTreeMap::keys);
         partitions.map(|partition| partition.topic).chain(read.copied())
     }
 
-    /// Groups that have neither committed nor become a reader for this long.
+    /// Iterates over the groups that have neither committed an offset nor become a reader of a
+    /// topic for more than `idle_ms` milliseconds.
     pub fn idle(&self, now: Timestamp, idle_ms: u64) -> impl Iterator<Item = &GroupName> {
         self.names().filter(move |name| {
             let offsets = self.by_name.get(*name).into_iter().flat_map(BTreeMap::values);
             let readers = self.readers.get(*name).into_iter().flat_map(BTreeMap::values);
-            (offsets.map(|committed| committed.committed_ts))
-                .chain(readers.map(|reader| reader.joined_ts))
-                .all(|time| time.ms_until(now) > idle_ms)
+            let commit_times = offsets.map(|committed| committed.committed_ts);
+            let join_times = readers.map(|reader| reader.joined_ts);
+            commit_times.chain(join_times).all(|time| time.ms_until(now) > idle_ms)
         })
     }
 }
 
-/// Sets or removes an entry of a group, and removes the group with its last entry.
+/// Sets an entry in a group's map, or removes it if `value` is `None`. Removes the group's map with
+/// its last entry.
 fn set_entry<K: Ord, V>(
     groups: &mut BTreeMap<GroupName, BTreeMap<K, V>>,
     group: GroupName,
@@ -97,7 +104,8 @@ impl View for Groups {
         None
     }
 
-    /// The offsets in partitions that were deleted, and the readers of deleted topics.
+    /// Returns tombstones for the offsets in partitions that were deleted, and for the readers of
+    /// deleted topics.
     fn expired(&self, start_of: &dyn Fn(PartitionId) -> Option<Offset>) -> Vec<Record> {
         let all = self
             .by_name

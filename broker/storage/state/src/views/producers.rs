@@ -1,8 +1,13 @@
-//! The registered producers, and the last batches of each in each partition.
+//! The table of idempotent producers: their registrations, and the last batches of each in each
+//! partition.
 //!
-//! They determine whether a batch is its producer's next one, a duplicate, or out of order. Only
-//! the times of entries count, so a table that is rebuilt decides the same. Pure, and bounded in
-//! bytes: the producers that were idle for longest are evicted first.
+//! An idempotent producer has an ID and an *epoch*, and numbers its records in each partition with
+//! consecutive *sequence numbers*. This table determines whether a batch is its producer's next
+//! one, a resent duplicate, or out of order. A *checkpoint* saves the table to the internal topic
+//! `_producers`.
+//!
+//! The table is pure, and uses only the times of log entries, so one that is rebuilt decides the
+//! same. Its memory is bounded: the producers that were idle for longest are evicted first.
 
 mod checkpoint;
 mod recovery;
@@ -22,74 +27,86 @@ use crate::internal::ProducersRecord;
 pub use checkpoint::Chunk;
 use checkpoint::Pending;
 
-/// Upper estimates of the memory for a producer, for one of its partitions, and for a batch there,
-/// in bytes.
+/// An upper estimate of the memory for one producer, without its name and partitions, in bytes.
 const PRODUCER_BYTES: usize = 256;
+/// An upper estimate of the memory for one partition of a producer, without its batches, in bytes.
 const SEQUENCES_BYTES: usize = 192;
+/// The memory for one remembered batch, in bytes.
 const BATCH_BYTES: usize = size_of::<SequencedBatch>();
-/// A full table frees one `EVICTED_PART`th of its memory at once.
+/// A full table evicts producers until its memory is below the limit by the limit divided by this
+/// number.
 const EVICTED_PART: usize = 16;
-/// The batches that a Kafka producer may have in flight. Each is one commit, of several parts if it is large.
+/// The number of batches that a Kafka producer may have in flight, and so may resend. Each is one
+/// commit, in which a large batch is split into several stored ones.
 const KAFKA_BATCHES_MAX: usize = 5;
-/// The most parts of a Kafka batch: all but the last have about 1 MiB or more each, and at most 36 MiB in total.
+/// The most stored batches that one Kafka batch is split into: all but the last have about 1 MiB or
+/// more, and they have at most 36 MiB in total.
 const KAFKA_PARTS_MAX: usize = 37;
 
-/// The state of all producers.
+/// The idempotent producers of a shard, with their recent sequence numbers.
 #[derive(Debug, Clone)]
 pub struct Producers {
     by_id: HashMap<u64, Producer>,
     by_name: HashMap<ProducerName, u64>,
+    /// The estimated memory of the table, in bytes.
     bytes: usize,
+    /// The memory at which producers are evicted, in bytes.
     bytes_max: usize,
-    /// The keys that have changed since the last checkpoint was started.
+    /// The keys of `_producers` whose values have changed since the last checkpoint was started.
     changed: BTreeSet<Key>,
-    /// The checkpoint that is being written.
+    /// The remainder of the checkpoint that is being written, if any.
     pending: Option<Pending>,
-    /// The entry up to which the last checkpoint is complete.
+    /// The CSN of the log entry up to which the last checkpoint is complete.
     checkpoint: Csn,
 }
 
 /// The key of a record in `_producers`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
+    /// The registration of the producer with this ID.
     Producer(u64),
+    /// The recent batches of the producer with this ID in a partition.
     Sequences(u64, PartitionId),
 }
 
 #[derive(Debug, Clone)]
 struct Producer {
+    /// The epoch of the producer's latest registration.
     epoch: u32,
     name: Option<ProducerName>,
     registered: Timestamp,
-    /// When it last sent a batch, or registered.
+    /// When the producer last sent a batch, or registered. It expires after being idle for too
+    /// long.
     last_time: Timestamp,
     partitions: HashMap<PartitionId, Sequences>,
 }
 
-/// The last batches (at least one) of a producer's epoch in a partition, in order. The epoch is at
-/// least the registered one: Kafka clients bump it themselves, separately for each partition.
+/// The last batches, at least one, that a producer has sent to a partition in one epoch, oldest
+/// first. The epoch is at least the registered one: Kafka clients bump it themselves, separately
+/// for each partition.
 #[derive(Debug, Clone, Default)]
 struct Sequences {
     epoch: u32,
     batches: VecDeque<SequencedBatch>,
 }
 
-/// A producer that has written to a partition.
+/// A description of a producer that has written to a partition, as for Kafka's `DescribeProducers`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ActiveProducer {
-    /// Its ID, and its epoch in the partition.
+    /// The producer's ID, and its epoch in the partition.
     pub producer: ProducerIdentity,
-    /// The sequence and the append time of its last record.
+    /// The sequence number and the append time of the producer's last record in the partition.
     pub last: Option<(u64, Timestamp)>,
-    /// The first offset of its open transaction.
+    /// The first offset of the producer's open transaction in the partition, if it has one.
     pub transaction_start: Option<Offset>,
 }
 
-/// How a batch relates to the earlier ones of its producer.
+/// The result of checking a batch's sequence numbers against the earlier batches of its producer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum SequenceCheck<'a> {
+    /// The batch is new, and may be appended.
     Next,
-    /// It is a duplicate of this batch.
+    /// The batch is a duplicate of this earlier one.
     Known(&'a SequencedBatch),
 }
 
@@ -108,20 +125,22 @@ impl Default for Producers {
 }
 
 impl Producers {
-    /// Moves the table to the sequencer, which changes it from then on. The durable copy keeps only
-    /// the checkpoint.
+    /// Moves the recovered table out of the view, for the sequencer, which alone changes it from
+    /// then on. The view keeps only the CSN of the checkpoint.
     pub fn take(&mut self) -> Self {
         let checkpoint = self.checkpoint;
         std::mem::replace(self, Self { checkpoint, ..Self::default() })
     }
 
-    /// Limits the memory of a recovered table, but never to less than it has.
+    /// Sets the memory limit of a recovered table, in bytes. The limit is raised if necessary, so
+    /// that no recovered producer is evicted.
     pub(crate) fn limit(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max.max(self.bytes + self.bytes / EVICTED_PART);
     }
 
-    /// Registers a producer. A name that is already registered keeps its ID and gets the next
-    /// epoch. The caller writes the record.
+    /// Registers a producer, and returns its ID and epoch. A name that is already registered keeps
+    /// its ID and gets the next epoch; any other producer gets `new_id`. The caller must store the
+    /// registration.
     pub fn register(
         &mut self,
         name: Option<ProducerName>,
@@ -144,14 +163,15 @@ impl Producers {
         self.by_id.get(&id).is_some_and(|producer| !producer.is_expired(time))
     }
 
-    /// The topics that the holder of a name has written to.
+    /// Returns the topics that the producer with this name has written to.
     pub fn topics(&self, name: &ProducerName) -> BTreeSet<TopicId> {
         let producer = self.by_name.get(name).and_then(|id| self.by_id.get(id));
         let partitions = producer.into_iter().flat_map(|producer| producer.partitions.keys());
         partitions.map(|partition| partition.topic).collect()
     }
 
-    /// The IDs of the producers that have written to a topic.
+    /// Returns the IDs of the producers that have written to a topic, and have not expired at
+    /// `time`.
     pub(crate) fn in_topic(&self, topic: TopicId, time: Timestamp) -> Vec<u64> {
         let writers = self.by_id.iter().filter(|(_, producer)| {
             !producer.is_expired(time) && producer.partitions.keys().any(|id| id.topic == topic)
@@ -159,7 +179,8 @@ impl Producers {
         writers.map(|(id, _)| *id).collect()
     }
 
-    /// The producers of a partition by ID, without their transactions.
+    /// Describes the producers that have written to a partition and have not expired at `time`, by
+    /// ID. Their `transaction_start` is not filled in.
     pub(crate) fn in_partition(
         &self,
         partition: PartitionId,
@@ -175,7 +196,9 @@ impl Producers {
         .collect()
     }
 
-    /// Checks a batch of `count` records against the earlier ones. Changes nothing.
+    /// Checks the epoch and sequence numbers of a batch of `count` records against its producer's
+    /// earlier batches in the partition. Changes nothing. Fails if the producer is unknown or
+    /// fenced, or if the batch is out of order.
     pub(crate) fn check_sequence(
         &self,
         stamp: ProducerStamp,
@@ -191,12 +214,14 @@ impl Producers {
         if epoch < current {
             return Err(Rejection::Fenced { producer: id, epoch, current });
         }
+
         let is_kafka = epoch >= KAFKA_EPOCHS;
         let gap = |last| {
             Err(Rejection::SequenceGap { producer: id, partition, sequence: first_sequence, last })
         };
-        // As in Kafka, a partition that does not know the producer accepts any sequence. Clients keep
-        // counting when their first batch was rejected, or their topic was created again.
+        // As in Kafka, a partition that does not know the producer accepts any sequence number.
+        // Clients keep counting when their first batch was rejected, or their topic was created
+        // again.
         if is_kafka && sequences.is_none() {
             return Ok(SequenceCheck::Next);
         }
@@ -208,6 +233,7 @@ impl Producers {
                 _ => Err(Rejection::UnknownProducer(id)),
             };
         }
+
         let next = sequences.map_or(0, Sequences::next);
         if is_next(first_sequence, next) {
             return Ok(SequenceCheck::Next);
@@ -228,7 +254,8 @@ impl Producers {
         gap(next.checked_sub(1))
     }
 
-    /// Adds a sequenced batch that was [`SequenceCheck::Next`].
+    /// Remembers a batch that has been sequenced, after its check gave [`SequenceCheck::Next`]. May
+    /// evict other producers.
     pub fn append(&mut self, partition: PartitionId, stamp: ProducerStamp, batch: SequencedBatch) {
         let Some(producer) = self.by_id.get_mut(&stamp.id) else { return };
         producer.last_time = batch.append_ts.max(producer.last_time);
@@ -243,33 +270,38 @@ impl Producers {
         self.evict(stamp.id);
     }
 
-    /// Removes the partitions of a deleted topic.
+    /// Forgets the batches of all producers in a topic that was deleted.
     pub(crate) fn forget_topic(&mut self, topic: TopicId) {
         self.keep_partitions(|partition| partition.topic != topic);
     }
 
-    /// Removes all producers, because their state may be outdated.
+    /// Removes all producers. Recovery calls this if their stored state may be outdated.
     pub(crate) fn forget_all(&mut self) {
         let ids: Vec<u64> = self.by_id.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.forget(id));
+        for id in ids {
+            self.forget(id);
+        }
     }
 
-    /// Producers that sent something after `now` count as having sent it now.
+    /// Applies a correction of the clock: producers that were last active after `now` count as
+    /// active at `now`.
     pub fn correct_time(&mut self, now: Timestamp) {
-        self.by_id
-            .values_mut()
-            .for_each(|producer| producer.last_time = now.min(producer.last_time));
+        for producer in self.by_id.values_mut() {
+            producer.last_time = now.min(producer.last_time);
+        }
     }
 
-    /// Removes producers that were idle for too long.
+    /// Removes the producers that have been idle for too long at `time`.
     fn expire(&mut self, time: Timestamp) {
         let expired = self.by_id.iter().filter(|(_, producer)| producer.is_expired(time));
         let expired: Vec<u64> = expired.map(|(id, _)| *id).collect();
-        expired.into_iter().for_each(|id| self.forget(id));
+        for id in expired {
+            self.forget(id);
+        }
     }
 
-    /// Frees memory if the table is full, by removing the producers that were idle for longest,
-    /// except `except`.
+    /// If the table exceeds its memory limit, removes the producers that were idle for longest,
+    /// except the one with the ID `except`.
     fn evict(&mut self, except: u64) {
         if self.bytes <= self.bytes_max {
             return;
@@ -287,7 +319,7 @@ impl Producers {
         }
     }
 
-    /// Removes a producer permanently: the next checkpoint deletes its records.
+    /// Removes a producer permanently, so that the next checkpoint deletes all its records.
     fn forget(&mut self, id: u64) {
         self.remove(id);
         self.changed.insert(Key::Producer(id));
@@ -301,6 +333,8 @@ impl Producers {
         self.by_id.insert(id, producer);
     }
 
+    /// Removes a producer from memory. The next checkpoint deletes its batches, but not its
+    /// registration.
     fn remove(&mut self, id: u64) {
         let Some(producer) = self.by_id.remove(&id) else { return };
         self.bytes -= producer.bytes();
@@ -325,7 +359,7 @@ impl View for Producers {
         None
     }
 
-    /// A loss halts nothing: producers register again.
+    /// A loss in `_producers` halts nothing: producers register again.
     fn halted(&self, _: Option<&TopicLosses>, _: &Catalog) -> Halted {
         Halted::Nothing
     }
@@ -348,17 +382,20 @@ impl Producer {
     }
 }
 
-/// Whether a sequence is the next one. Kafka sequences have 31 bits and wrap around to 0.
+/// Whether a batch that begins with the sequence number `first` is the one expected at `next`.
+/// Kafka's sequence numbers have 31 bits, and wrap around to 0.
 fn is_next(first: u64, next: u64) -> bool {
     const KAFKA_SEQUENCES: u64 = 1 << 31;
     first == next || next.checked_sub(KAFKA_SEQUENCES) == Some(first)
 }
 
 impl Sequences {
+    /// Returns the sequence number that the next batch must begin with.
     fn next(&self) -> u64 {
         self.batches.back().map_or(0, SequencedBatch::end)
     }
 
+    /// Returns the first sequence number of the oldest batch that is remembered.
     fn oldest(&self) -> u64 {
         self.batches.front().map_or(0, |batch| batch.first)
     }
@@ -367,6 +404,7 @@ impl Sequences {
         self.batches.iter().find(|batch| batch.first == first && batch.count == count)
     }
 
+    /// Remembers a batch, and forgets the oldest ones that its producer can no longer resend.
     fn push(&mut self, batch: SequencedBatch) {
         while self.batches.len() >= PRODUCER_BATCHES_MAX && !self.needs_oldest(batch.csn) {
             self.batches.pop_front();
@@ -374,7 +412,8 @@ impl Sequences {
         self.batches.push_back(batch);
     }
 
-    /// Whether the oldest batch is part of one that a Kafka producer may still retry after the commit `next`.
+    /// Whether a Kafka producer may still resend the oldest remembered batch once the commit `next`
+    /// is added, because it belongs to one of the producer's last [`KAFKA_BATCHES_MAX`] commits.
     fn needs_oldest(&self, next: Csn) -> bool {
         let commits = self.batches.iter().map(|batch| batch.csn);
         let following = commits.clone().skip(1).chain([next]);
@@ -390,7 +429,8 @@ impl Sequences {
     }
 }
 
-/// The batch that an envelope describes.
+/// Describes a stored batch for the table of producers, from its envelope (its metadata in the
+/// log). The description lists no duplicates.
 pub fn sequenced(stamp: ProducerStamp, envelope: &Envelope) -> SequencedBatch {
     SequencedBatch {
         first: stamp.first_sequence,

@@ -1,7 +1,8 @@
-//! Tracks the components that are halted because internal records are lost.
+//! Tracks the components that are halted because records of internal topics are lost, for example
+//! to a damaged file.
 //!
-//! No record may be handled twice or skipped silently. So everything that depends on lost records
-//! is halted until an operator accepts the loss; [`View::halted`] determines what that is.
+//! No record may be handled twice or skipped silently. So everything that depends on the lost
+//! records is halted until an operator accepts the loss; [`View::halted`] determines what that is.
 //! Producing to known topics continues.
 
 use logmill_model::{DeploymentName, LaneId, TopicId, TopicName};
@@ -10,15 +11,26 @@ use super::view::{Halted, TopicLosses, View};
 use crate::internal::CursorsRecord;
 use crate::{CatalogError, Error, RevisionKey};
 
-/// The halted components, and why.
+/// The components that are halted because internal records are lost, and the reasons. It is
+/// determined once, at startup.
 #[derive(Debug, Default)]
 pub struct Quarantine {
-    halted: Vec<(TopicId, Halted, String)>,
+    halted: Vec<HaltedTopic>,
+    /// Whether any internal topic has a loss, even if that halts nothing.
     has_losses: bool,
 }
 
+/// An internal topic whose lost records halt some components.
+#[derive(Debug)]
+struct HaltedTopic {
+    topic: TopicId,
+    halted: Halted,
+    /// The message that explains the loss to an operator.
+    reason: String,
+}
+
 impl Quarantine {
-    /// Adds the components that a view halts.
+    /// Adds the components that the `losses` of an internal topic halt. `V` is the topic's view.
     pub(super) fn add<V: View>(
         &mut self,
         topic: TopicId,
@@ -28,82 +40,108 @@ impl Quarantine {
         let Some(losses) = losses else { return };
         self.has_losses = true;
         if halted != Halted::Nothing {
-            self.halted.push((topic, halted, V::explain(&losses.first)));
+            self.halted.push(HaltedTopic { topic, halted, reason: V::explain(&losses.first) });
         }
     }
 
-    /// Whether internal records are lost. Then no snapshot may be written, so that the next start
-    /// finds the loss again.
+    /// Whether any internal records are lost. If so, no snapshot may be written, so that the next
+    /// start finds the loss again.
     pub(crate) fn has_losses(&self) -> bool {
         self.has_losses
     }
 
-    /// Why dependents of a topic are halted: all of them, or those of one owner.
+    /// Returns the reason if everything that depends on an internal topic is halted, or if the
+    /// particular key `owner` of that topic is affected. Returns `None` otherwise.
     fn why(&self, topic: TopicId, owner: Option<&RevisionKey>) -> Option<&str> {
-        let (_, halted, why) = self.halted.iter().find(|(id, ..)| *id == topic)?;
+        let HaltedTopic { halted, reason, .. } =
+            self.halted.iter().find(|halted| halted.topic == topic)?;
         let is_halted = match halted {
             Halted::Nothing => false,
             Halted::Owners(owners) => owner.is_some_and(|owner| owners.contains(owner)),
             Halted::Everything => true,
         };
-        is_halted.then_some(why)
+        is_halted.then_some(reason)
     }
 
-    /// Why no deployment may run, and the catalog may not change.
+    /// Returns the reason if a part of the catalog is lost. Then no deployment may run, and the
+    /// catalog may not change.
     pub fn everything(&self) -> Option<&str> {
         self.why(TopicId::CATALOG, None)
     }
 
-    /// Why no dead letter may be redriven, edited or purged: that may have happened already.
+    /// Returns the reason if statuses of dead letters are lost. Then no dead letter may be
+    /// redriven, edited or purged, since that may have happened already.
     pub fn dead_letters(&self) -> Option<&str> {
         self.why(TopicId::DEAD_LETTERS, None)
     }
 
-    /// Why no token of `_tokens` is accepted: it may have been revoked.
+    /// Returns the reason if records of `_tokens` are lost. Then no stored token is accepted, since
+    /// it may have been revoked.
     pub fn tokens(&self) -> Option<&str> {
         self.why(TopicId::TOKENS, None)
     }
 
-    /// Why groups may neither read nor commit offsets: later ones may be lost.
+    /// Returns the reason if records of `_groups` are lost. Then consumer groups may neither read
+    /// nor commit offsets, since their stored offsets may be outdated.
     pub fn groups(&self) -> Option<&str> {
         self.why(TopicId::GROUPS, None)
     }
 
-    /// Fails if no transaction may change or be described, and no record of one may be read or supersede
-    /// another: it may have been aborted.
+    /// Checks that no state of transactions is lost. Otherwise no transaction may be changed or
+    /// described. And no transactional record may be read, or replace an earlier one in compaction,
+    /// since it may have been aborted.
+    ///
+    /// # Errors
+    /// [`Error::Quarantined`].
     pub fn require_transactions(&self) -> Result<(), Error> {
-        let why = self.why(TopicId::TRANSACTIONS, None);
-        why.map_or(Ok(()), |why| Err(Error::Quarantined(why.to_owned())))
+        self.require_intact(TopicId::TRANSACTIONS)
     }
 
-    /// Fails if no record may be discarded, or read as one that is not: it may have been.
+    /// Checks that no records of `_discards` are lost. Otherwise no record may be discarded, or be
+    /// read by clients that skip discarded records, since it may have been discarded already.
+    ///
+    /// # Errors
+    /// [`Error::Quarantined`].
     pub fn require_discards(&self) -> Result<(), Error> {
-        let why = self.why(TopicId::DISCARDS, None);
-        why.map_or(Ok(()), |why| Err(Error::Quarantined(why.to_owned())))
+        self.require_intact(TopicId::DISCARDS)
     }
 
-    /// Why no delayed record is delivered: that may have happened already.
+    /// Fails if a loss halts everything that depends on an internal topic.
+    fn require_intact(&self, topic: TopicId) -> Result<(), Error> {
+        match self.why(topic, None) {
+            Some(reason) => Err(Error::Quarantined(reason.to_owned())),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the reason if records of `_schedules` are lost. Then no delayed record is delivered,
+    /// since that may have happened already.
     pub fn schedules(&self) -> Option<&str> {
         self.why(TopicId::SCHEDULES, None)
     }
 
-    /// Why a lane may not run.
+    /// Returns the reason if a lane may not run, because its cursor or its parked records may be
+    /// lost.
     pub fn lane(&self, lane: LaneId) -> Option<&str> {
         self.why(TopicId::CURSORS, Some(&CursorsRecord::key_of(lane)))
     }
 
-    /// The error for a topic that is not in the catalog.
+    /// Returns the error for a topic that is not in the catalog: that it is unknown or, if a part
+    /// of the catalog is lost, that its existence cannot be determined.
     pub fn no_topic(&self, name: &TopicName) -> Error {
         self.existence_unknown("topic", name)
             .unwrap_or_else(|| Error::Catalog(CatalogError::UnknownTopic(name.clone())))
     }
 
-    /// The error for a deployment that is not in the catalog.
+    /// Returns the error for a deployment that is not in the catalog: that it is unknown or, if a
+    /// part of the catalog is lost, that its existence cannot be determined.
     pub fn no_deployment(&self, name: &DeploymentName) -> Error {
         self.existence_unknown("deployment", name)
             .unwrap_or_else(|| Error::Catalog(CatalogError::UnknownDeployment(name.clone())))
     }
 
+    /// Returns the error for a name that may be in the lost part of the catalog; `None` if the
+    /// catalog is intact.
     fn existence_unknown(&self, kind: &str, name: &dyn std::fmt::Display) -> Option<Error> {
         self.everything()?;
         Some(Error::Quarantined(format!(
@@ -142,7 +180,12 @@ mod tests {
             position: 4096,
         };
         let stale = BTreeSet::from([CursorsRecord::key_of(lane(0))]);
-        let losses = TopicLosses { first, ranges: vec![from..to], stale, skipped: BTreeSet::new() };
+        let losses = TopicLosses {
+            first,
+            ranges: vec![from..to],
+            maybe_outdated: stale,
+            with_gaps: BTreeSet::new(),
+        };
         let halted = V::default().halted(Some(&losses), &Catalog::default());
         let mut quarantine = Quarantine::default();
         quarantine.add::<V>(topic, halted, Some(&losses));

@@ -1,7 +1,11 @@
-//! Recovers the view of an internal partition, at startup or before the first lane of a deployment
-//! starts.
+//! Rebuilds the view of an internal partition by reading its records: at startup, or before the
+//! first lane of a deployment starts.
+//!
+//! A *loss* is a range of offsets that cannot be read because of damage. Recovery skips losses, and
+//! then determines which *owners* they affect: the lanes or other components whose records have
+//! consecutive *revisions*.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
 use logmill_log::{Log, StoredBatch};
@@ -12,19 +16,22 @@ use super::view::{AppendPoint, DurableView, LogChange, TopicLosses, View};
 use crate::limits::RECOVERY_READ_BYTES;
 use crate::{CorruptRange, Error, Revision, RevisionKey};
 
-/// The results of recovery other than the view.
+/// The results of recovering one internal partition, apart from its view.
 #[derive(Debug, Default)]
 pub struct Recovered {
+    /// The last revision of each owner in the partition.
     pub(crate) revisions: HashMap<RevisionKey, Revision>,
-    /// The partition starts that retention has moved.
+    /// The start offsets of partitions that the records have set, in order.
     pub starts: Vec<(PartitionId, Offset)>,
+    /// The unreadable parts of the partition; `None` if it is intact.
     pub(crate) losses: Option<TopicLosses>,
-    /// Bytes read from the log.
+    /// The number of bytes that were read from the log.
     pub read_bytes: u64,
 }
 
 impl<V: View + Clone> DurableView<V> {
-    /// Recovers the view from its snapshot, if there is one, and the topic.
+    /// Recovers the view of `partition` from its part of `snapshots`, if there is one, and from the
+    /// later records in the log.
     pub(super) async fn recover(
         log: &dyn Log,
         partition: PartitionId,
@@ -42,11 +49,13 @@ impl<V: View + Clone> DurableView<V> {
     }
 }
 
-/// Folds a partition from an offset on, skipping losses. `snapshot` has the newest records of the
-/// keys before that offset.
+/// Applies the records of a partition to `view`, and skips those that are lost. `from` has the
+/// partition and the first offset to read. `snapshot` has the newest record of each key before that
+/// offset, and is applied first.
 ///
 /// # Errors
-/// [`Error::UnreadableState`] names the batch that cannot be decoded; [`Error::Log`].
+/// [`Error::UnreadableState`] if a batch cannot be decoded; [`Error::Log`] if a read fails for a
+/// reason other than damage.
 pub async fn recover<V: View>(
     log: &dyn Log,
     from: (PartitionId, Offset),
@@ -70,7 +79,8 @@ pub async fn recover<V: View>(
     Ok(recovered)
 }
 
-/// Reads the partition again, to find the owners whose records may be lost.
+/// If there are any `losses`, reads the partition again to find the owners whose records may be
+/// among them.
 async fn analyze_losses<V: View>(
     log: &dyn Log,
     partition: PartitionId,
@@ -81,25 +91,36 @@ async fn analyze_losses<V: View>(
     let Some(first) = losses.first().cloned() else { return Ok(None) };
     let ranges: Vec<Range<Offset>> = losses.iter().map(|loss| loss.from..loss.to).collect();
     let mut lost =
-        TopicLosses { first, ranges, stale: Default::default(), skipped: Default::default() };
+        TopicLosses { first, ranges, maybe_outdated: BTreeSet::new(), with_gaps: BTreeSet::new() };
+
+    // The offset of each owner's newest record so far, and the owner's revision.
     let mut newest = BTreeMap::<RevisionKey, (Offset, Revision)>::new();
     for_each_record::<V>(log, partition, from, snapshot, |at, record| {
         let Some((key, revision)) = V::revision(&record) else { return };
-        let (last, before) = newest.get(&key).copied().unwrap_or_default();
-        let is_between = |range: &Range<Offset>| last < range.end && range.end <= at.offset;
-        let is_next = revision.is_none_or(|(_, number)| number == 0 || number == before.1 + 1);
+        let (last_offset, last_revision) = newest.get(&key).copied().unwrap_or_default();
+        let (_, last_number) = last_revision;
+        // The number 0 stands for a deletion.
+        let is_next = revision.is_none_or(|(_, number)| number == 0 || number == last_number + 1);
+        let is_between = |range: &Range<Offset>| last_offset < range.end && range.end <= at.offset;
         if !is_next && lost.ranges.iter().any(is_between) {
-            lost.skipped.insert(key.clone());
+            lost.with_gaps.insert(key.clone());
         }
-        newest.insert(key, (at.offset, revision.unwrap_or(before)));
+        newest.insert(key, (at.offset, revision.unwrap_or(last_revision)));
     })
     .await?;
-    let end = lost.ranges.iter().map(|range| range.end).max().unwrap_or_default();
-    lost.stale = newest.into_iter().filter(|(_, (at, _))| *at < end).map(|(key, _)| key).collect();
+
+    let losses_end = lost.ranges.iter().map(|range| range.end).max().unwrap_or_default();
+    for (key, (offset, _)) in newest {
+        if offset < losses_end {
+            lost.maybe_outdated.insert(key);
+        }
+    }
     Ok(Some(lost))
 }
 
-/// Visits each record; returns the losses, and the number of bytes read.
+/// Calls `visit` with each record of `snapshot`, and then with each readable record of the
+/// partition from the offset `next` on. Returns the losses, and the number of bytes that were read
+/// from the log.
 async fn for_each_record<V: View>(
     log: &dyn Log,
     partition: PartitionId,
@@ -111,14 +132,19 @@ async fn for_each_record<V: View>(
         let offset = base.offset;
         let unreadable = |source| Error::UnreadableState { partition, offset, source };
         for record in &batch.decompressed().map_err(unreadable)? {
+            // The records of a snapshot have no offsets of their own.
             let delta = if is_snapshot { 0 } else { record.offset_delta };
             let at = AppendPoint { offset: RecordBatch::offset_at(offset, delta), ..base };
             visit(at, V::decode(record).map_err(unreadable)?);
         }
         Ok::<(), Error>(())
     };
+
     let at_snapshot = AppendPoint { offset: next, time: Timestamp::ZERO };
-    snapshot.iter().try_for_each(|batch| visit(at_snapshot, batch, true))?;
+    for batch in snapshot {
+        visit(at_snapshot, batch, true)?;
+    }
+
     let mut reader = PartitionReader::new(log, partition, next);
     let mut bytes = 0;
     while let Some(batches) = reader.next().await? {
@@ -132,12 +158,12 @@ async fn for_each_record<V: View>(
     Ok((reader.losses, bytes))
 }
 
-/// Reads a partition from an offset on, skipping losses.
+/// Reads a partition from an offset to its end, and skips the ranges that are damaged.
 pub struct PartitionReader<'a> {
     log: &'a dyn Log,
     partition: PartitionId,
     next: Offset,
-    /// The losses found so far, in order.
+    /// The damaged ranges that were skipped so far, in order.
     losses: Vec<CorruptRange>,
 }
 
@@ -146,12 +172,15 @@ impl<'a> PartitionReader<'a> {
         Self { log, partition, next, losses: Vec::new() }
     }
 
-    /// The first loss that was skipped.
+    /// Returns the first damaged range that was skipped, if any.
     pub(crate) fn first_loss(&self) -> Option<&CorruptRange> {
         self.losses.first()
     }
 
-    /// The next batches; `None` at the end.
+    /// Reads the next batches. Returns `None` at the end of the partition.
+    ///
+    /// # Errors
+    /// Any error of the log other than damage.
     pub async fn next(&mut self) -> Result<Option<Vec<StoredBatch>>, Error> {
         loop {
             match self.log.read(self.partition, self.next, RECOVERY_READ_BYTES).await {
@@ -160,6 +189,7 @@ impl<'a> PartitionReader<'a> {
                         self.next = last.envelope.end_offset();
                         return Ok(Some(batches));
                     }
+                    // There may be more records after a loss that an operator has accepted.
                     let after = self.log.after_accepted(self.partition, self.next);
                     if after == self.next {
                         return Ok(None);

@@ -1,4 +1,9 @@
-//! The view of `_replays`: replays, their progress and their differences.
+//! The view of the internal topic `_replays`: replays, their progress and their differences.
+//!
+//! A *replay* runs a module again over past records, and reports the *differences* from their
+//! original outcomes. A *repair* is a replay whose result is applied. In a cluster, a replay is
+//! *spread* if it runs in several shards, each of which has one *part* of it. The *controller
+//! shard* assigns the IDs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,33 +16,38 @@ use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::internal::{RepairRecord, ReplayProgressRecord, ReplayRecord, ReplaysRecord};
 use crate::{Precondition, Revision, RevisionKey};
 
-/// One shard's parts of spread replays, and whether each has ended.
+/// The IDs of the spread replays that one shard has a part of, each with whether that part has
+/// ended.
 pub type ReplayParts = BTreeMap<ReplayId, bool>;
 
-/// All retained replays.
+/// All replays and repairs that a shard retains.
 #[derive(Debug, Clone, Default)]
 pub struct Replays {
-    /// Shared, so that a commit copies at most the replay that it changes.
+    /// Each replay is behind an `Arc`, so that a commit copies at most the one that it changes.
     by_id: BTreeMap<ReplayId, Arc<Replay>>,
 }
 
-/// A replay.
+/// All stored records of one replay.
 #[derive(Debug, Clone, Default)]
 pub struct Replay {
-    /// `None` while its record is yet to come: compaction may leave others before it.
+    /// The replay's definition and state. It is `None` once that record is deleted, and during
+    /// recovery until it is read: compaction may leave other records of the replay before it.
     record: Option<Arc<ReplayRecord>>,
+    /// Set once the replay is committed as a repair.
     repair: Option<RepairRecord>,
     progress: BTreeMap<PartitionId, Arc<ReplayProgressRecord>>,
     differences: BTreeMap<(PartitionId, Offset), Arc<ReplayDifference>>,
 }
 
 impl Replay {
-    /// The replay's progress on a partition; `None` before its first commit there.
+    /// Returns the replay's progress in a source partition; `None` before its first commit for that
+    /// partition.
     pub fn progress(&self, partition: PartitionId) -> Option<&Arc<ReplayProgressRecord>> {
         self.progress.get(&partition)
     }
 
-    /// The first records whose outcome differs, by partition and offset.
+    /// Iterates over the stored differences, by partition and offset. Only the first ones that the
+    /// replay has found are stored.
     pub fn differences(&self) -> impl ExactSizeIterator<Item = &Arc<ReplayDifference>> {
         self.differences.values()
     }
@@ -51,7 +61,8 @@ impl Replay {
 }
 
 impl Replays {
-    /// The id of the next replay, in the controller shard. The highest one is never forgotten.
+    /// Returns the ID for the next replay, in the controller shard. IDs are not reused, since the
+    /// replay with the highest one is never deleted.
     pub fn next_id(&self) -> ReplayId {
         ReplayId(self.by_id.last_key_value().map_or(0, |(last, _)| last.0) + 1)
     }
@@ -65,17 +76,18 @@ impl Replays {
         self.by_id.get(&id)?.record.clone()
     }
 
-    /// The record of a repair, once it is committed.
+    /// Returns the record of a repair; `None` if the replay is not a repair that has been
+    /// committed.
     pub fn repair(&self, id: ReplayId) -> Option<RepairRecord> {
         self.by_id.get(&id)?.repair.clone()
     }
 
-    /// All replays, by id.
+    /// Iterates over all replays, in the order of their IDs.
     pub fn all(&self) -> impl Iterator<Item = (ReplayId, &Arc<ReplayRecord>, &Replay)> {
         self.by_id.iter().filter_map(|(id, replay)| Some((*id, replay.record.as_ref()?, &**replay)))
     }
 
-    /// The committed repairs of a deployment, oldest first.
+    /// Iterates over the committed repairs of a deployment, oldest first.
     pub fn repairs_of(
         &self,
         deployment: DeploymentId,
@@ -83,22 +95,24 @@ impl Replays {
         self.repairs().filter(move |(_, repair)| repair.deployment == deployment)
     }
 
-    /// All committed repairs, oldest first.
+    /// Iterates over all committed repairs, oldest first.
     pub fn repairs(&self) -> impl DoubleEndedIterator<Item = (ReplayId, &RepairRecord)> {
         self.by_id.iter().filter_map(|(id, replay)| Some((*id, replay.repair.as_ref()?)))
     }
 
-    /// The parts of spread replays, and whether each has ended.
+    /// Returns the spread replays that this shard has a part of, each with whether that part has
+    /// ended.
     pub fn parts(&self) -> ReplayParts {
         let parts = self.all().filter(|(_, record, _)| !record.shards.is_empty());
         parts.map(|(id, record, _)| (id, record.state.has_ended())).collect()
     }
 
-    /// Tombstones for finished parts of spread replays. `others` has the parts that other shards have reported
-    /// since this view was taken.
+    /// Returns the tombstones that delete old, finished parts of spread replays from this `shard`.
+    /// `others` has the parts that other shards have reported since this view was taken.
     ///
-    /// The controller shard keeps the newest `kept` replays, and those that may be unfinished in any shard. The
-    /// others keep what it keeps. So **while it has a replay, a missing part was never started**.
+    /// The controller shard keeps the newest `kept` replays, and those that may be unfinished in
+    /// any shard. The other shards keep whatever the controller shard keeps. So **while the
+    /// controller shard has a replay, a part that is missing elsewhere was never started**.
     pub fn forget_parts(
         &self,
         shard: ShardId,
@@ -115,15 +129,15 @@ impl Replays {
                 })
             });
         } else {
-            let first = others.get(&ShardId::CONTROLLER);
-            parts.retain(|(id, ..)| first.is_some_and(|theirs| !theirs.contains_key(id)));
+            let controller = others.get(&ShardId::CONTROLLER);
+            parts.retain(|(id, ..)| controller.is_some_and(|theirs| !theirs.contains_key(id)));
         }
         parts.retain(|(_, record, _)| record.state.has_ended());
         parts.into_iter().flat_map(|(id, _, replay)| replay.deletions(id)).collect()
     }
 
-    /// Tombstones for all finished replays that are not spread, except the newest `kept` and the one with the
-    /// highest id.
+    /// Returns the tombstones that delete all finished replays that are not spread, except the
+    /// newest `kept` and the one with the highest ID.
     pub fn forget(&self, kept: usize) -> Vec<ReplaysRecord> {
         let ended = self
             .all()
@@ -140,24 +154,28 @@ impl Replays {
 }
 
 impl Replay {
+    /// Returns the tombstones that delete this replay. The record of a committed repair stays.
     fn deletions(&self, id: ReplayId) -> impl Iterator<Item = ReplaysRecord> {
         self.restart(id).chain([ReplaysRecord::Replay(id, None)])
     }
 
-    /// Tombstones for its progress and its differences.
+    /// Returns the tombstones that delete this replay's progress and differences, so that it starts
+    /// over.
     pub fn restart(&self, id: ReplayId) -> impl Iterator<Item = ReplaysRecord> {
         let progress = self
             .progress
             .keys()
             .map(move |partition| ReplaysRecord::Progress(id, *partition, None));
         let differences = self.differences.keys();
-        let differences =
-            differences.map(move |(at, offset)| ReplaysRecord::Difference(id, *at, *offset, None));
+        let differences = differences.map(move |(partition, offset)| {
+            ReplaysRecord::Difference(id, *partition, *offset, None)
+        });
         progress.chain(differences)
     }
 }
 
-/// Requires that a partition's progress has not changed since `progress`.
+/// Returns the precondition that a replay's stored progress in a partition is still `progress` or,
+/// for `None`, that there is none yet.
 pub fn revision_precondition(
     id: ReplayId,
     partition: PartitionId,
@@ -189,15 +207,17 @@ impl View for Replays {
                 replay.record = record.map(|record| Arc::new(*record))
             }
             ReplaysRecord::Repair(_, repair) => replay.repair = repair,
-            ReplaysRecord::Progress(_, at, Some(progress)) => {
-                replay.progress.insert(at, Arc::new(progress));
+            ReplaysRecord::Progress(_, partition, Some(progress)) => {
+                replay.progress.insert(partition, Arc::new(progress));
             }
-            ReplaysRecord::Progress(_, at, None) => drop(replay.progress.remove(&at)),
-            ReplaysRecord::Difference(_, at, offset, Some(difference)) => {
-                replay.differences.insert((at, offset), Arc::new(*difference));
+            ReplaysRecord::Progress(_, partition, None) => {
+                replay.progress.remove(&partition);
             }
-            ReplaysRecord::Difference(_, at, offset, None) => {
-                replay.differences.remove(&(at, offset));
+            ReplaysRecord::Difference(_, partition, offset, Some(difference)) => {
+                replay.differences.insert((partition, offset), Arc::new(*difference));
+            }
+            ReplaysRecord::Difference(_, partition, offset, None) => {
+                replay.differences.remove(&(partition, offset));
             }
         }
         if replay.is_empty() {
@@ -212,7 +232,7 @@ impl View for Replays {
         Some((key, Some(revision_of(progress.as_ref()))))
     }
 
-    /// A loss here halts nothing: a replay continues from its last known progress.
+    /// A loss in `_replays` halts nothing: a replay continues from its last known progress.
     fn halted(&self, _: Option<&TopicLosses>, _: &Catalog) -> Halted {
         Halted::Nothing
     }

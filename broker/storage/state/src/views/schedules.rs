@@ -1,4 +1,9 @@
-//! The view of `_schedules`: the due times and offsets of delayed records, without their contents.
+//! The view of the internal topic `_schedules`: delayed records and cron entries.
+//!
+//! A delayed record is *pending* until its due time, when it is *delivered*: appended to its topic.
+//! Its contents stay in `_schedules`, and the view has only its due time and its offset there. If
+//! its ID was derived from an idempotency key, the ID is remembered for a while after the delivery,
+//! so that a retried request is recognized.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -9,36 +14,41 @@ use super::view::{AppendPoint, LogChange, View};
 use crate::internal::{CronRecord, ScheduleLocation, SchedulesRecord};
 use crate::limits::{EXPIRED_MAX, SCHEDULE_KEY_MS};
 
-/// Index entries per snapshot record.
+/// The maximum number of pending records that one record of a snapshot lists.
 const PLACES_MAX: usize = 1000;
 
-/// The memory of a pending record, or of the idempotency key of a delivered one, in bytes.
+/// The memory that is charged for a pending record, or for the remembered ID of a delivered one, in
+/// bytes.
 const ENTRY_BYTES: u64 = 128;
 
-/// The pending records and the cron entries.
+/// The index of a shard's pending delayed records, and its cron entries.
 #[derive(Debug, Clone, Default)]
 pub struct Schedules {
-    /// By topic, so that one that accepts no records doesn't block the others.
+    /// The offset in `_schedules` of each pending record, by due time. Each destination topic has
+    /// its own queue, so that one that accepts no records does not block the others.
     queues: BTreeMap<TopicId, BTreeMap<(Timestamp, ScheduleId), Offset>>,
+    /// The destination topic and due time of each pending record.
     by_id: HashMap<ScheduleId, (TopicId, Timestamp)>,
-    /// Idempotency keys of records that were delivered, to which topic and when.
+    /// The destination topic and delivery time of each delivered record that had an idempotency
+    /// key.
     delivered: HashMap<ScheduleId, (TopicId, Timestamp)>,
-    /// Their number for each topic.
+    /// The number of entries in `delivered` for each topic.
     delivered_to: BTreeMap<TopicId, usize>,
-    /// The same by time.
+    /// The entries of `delivered`, ordered by their delivery time.
     delivered_at: BTreeSet<(Timestamp, ScheduleId)>,
     crons: BTreeMap<CronName, Arc<CronRecord>>,
-    /// The time of the newest record.
+    /// The append time of the newest record of `_schedules`, by which the entries of `delivered`
+    /// expire.
     time: Timestamp,
 }
 
 impl Schedules {
-    /// The IDs of the pending records, in no order.
+    /// Iterates over the IDs of the pending records, in no particular order.
     pub(crate) fn ids(&self) -> impl Iterator<Item = ScheduleId> + '_ {
         self.by_id.keys().copied()
     }
 
-    /// The number of pending records.
+    /// Returns the number of pending records.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
@@ -48,28 +58,30 @@ impl Schedules {
         self.by_id.is_empty()
     }
 
-    /// The memory of a topic's pending records and idempotency keys, in bytes.
+    /// Returns the memory that is charged for a topic's pending records and remembered deliveries,
+    /// in bytes.
     pub(crate) fn bytes(&self, topic: TopicId) -> u64 {
         (self.count(topic) + self.delivered_to.get(&topic).unwrap_or(&0)) as u64 * ENTRY_BYTES
     }
 
-    /// The topics that use memory. One may appear twice.
+    /// Iterates over the topics that have pending records or remembered deliveries. A topic may
+    /// appear twice.
     pub(crate) fn holders(&self) -> impl Iterator<Item = TopicId> + '_ {
         self.topics().chain(self.delivered_to.keys().copied())
     }
 
-    /// The topics with pending records.
+    /// Iterates over the topics that have pending records.
     pub fn topics(&self) -> impl Iterator<Item = TopicId> + '_ {
         self.queues.keys().copied()
     }
 
-    /// A topic's pending records, ordered by due time.
+    /// Iterates over a topic's pending records, earliest due first.
     pub fn pending(&self, topic: TopicId) -> impl Iterator<Item = ScheduleLocation> + '_ {
         let place = move |(&(due, id), &offset)| ScheduleLocation { id, due, topic, offset };
         self.queues.get(&topic).into_iter().flatten().map(place)
     }
 
-    /// The number of pending records for a topic.
+    /// Returns the number of pending records for a topic.
     pub fn count(&self, topic: TopicId) -> usize {
         self.queues.get(&topic).map_or(0, BTreeMap::len)
     }
@@ -81,13 +93,14 @@ impl Schedules {
         Some(ScheduleLocation { id, due, topic, offset })
     }
 
-    /// When a record with an idempotency key was delivered, if the key is still retained.
+    /// Returns when the record with this ID was delivered, if it had an idempotency key that has
+    /// not expired by `now`.
     pub fn delivered(&self, id: ScheduleId, now: Timestamp) -> Option<Timestamp> {
         let time = self.delivered.get(&id).map(|(_, time)| *time);
         time.filter(|time| time.ms_until(now) < SCHEDULE_KEY_MS)
     }
 
-    /// The cron entries, by name.
+    /// Returns the cron entries, by name.
     pub fn crons(&self) -> &BTreeMap<CronName, Arc<CronRecord>> {
         &self.crons
     }
@@ -98,7 +111,7 @@ impl Schedules {
         self.queues.entry(topic).or_default().insert((due, id), offset);
     }
 
-    /// Forgets a record and its idempotency key.
+    /// Removes the pending record with this ID, or the memory of its delivery.
     fn remove(&mut self, id: ScheduleId) {
         if let Some((topic, due)) = self.by_id.remove(&id)
             && let Some(queue) = self.queues.get_mut(&topic)
@@ -140,7 +153,9 @@ impl View for Schedules {
                 });
             }
             SchedulesRecord::Places(places) => {
-                places.into_iter().for_each(|place| self.insert(place))
+                for location in places {
+                    self.insert(location);
+                }
             }
             SchedulesRecord::Deleted(id) => self.remove(id),
             SchedulesRecord::Delivered(id, topic, time) => {
@@ -174,7 +189,8 @@ impl View for Schedules {
         places.chain(delivered).chain(crons).map(|record| record.encode())
     }
 
-    /// The idempotency keys that were kept for long enough.
+    /// Returns tombstones for the delivered records whose idempotency keys have been kept for long
+    /// enough.
     fn expired(&self, _: &dyn Fn(logmill_model::PartitionId) -> Option<Offset>) -> Vec<Record> {
         let old =
             |(time, _): &&(Timestamp, ScheduleId)| time.ms_until(self.time) >= SCHEDULE_KEY_MS;

@@ -1,5 +1,6 @@
-//! The view of `_segments`: starts of partitions, and corrections of the time. Its other records
-//! only concern the log.
+//! The view of the internal topic `_segments`. It applies the start offsets of partitions,
+//! corrections of the clock, and the record of a shard's split. The topic's other records concern
+//! only the log's files.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -10,13 +11,16 @@ use logmill_model::{Error, Offset, PartitionId, RecordRef, Timestamp};
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::internal::{SegmentsRecord, SplitRecord};
 
-/// What the log does not know about the starts that it keeps.
+/// The facts in `_segments` that the log does not keep itself, mostly about the records that were
+/// removed from the starts of partitions.
 #[derive(Debug, Clone, Default)]
 pub struct Segments {
-    /// The offsets directly before a partition's start that had only markers and aborted records.
+    /// For each partition, the removed offsets directly before its start that had only transaction
+    /// markers and aborted records.
     pub(super) empty: HashMap<PartitionId, Range<Offset>>,
-    /// The append time of the last record that was removed from a partition.
+    /// For each partition, the append time of the last record that was removed.
     pub(super) last_removed_ts: HashMap<PartitionId, Timestamp>,
+    /// The split that created this shard from another, if any.
     pub(super) split: Option<SplitRecord>,
 }
 
@@ -51,7 +55,7 @@ impl View for Segments {
         }
     }
 
-    /// A loss here halts no deployment: the log then keeps all its files.
+    /// A loss in `_segments` halts no deployment: the log then keeps all its files.
     fn halted(&self, _: Option<&TopicLosses>, _: &Catalog) -> Halted {
         Halted::Nothing
     }

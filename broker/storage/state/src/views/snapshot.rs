@@ -1,21 +1,24 @@
 //! Snapshots of the internal topics, so that a start does not have to read their whole history.
 //!
-//! The engine's state in memory is a fold over internal topics. Periodically, and at shutdown, it
-//! is written to `views/state`: for each of these topics the newest record of each key, the offset
-//! up to which that is complete, and the ID of the entry before that offset. A start loads the
-//! snapshot and reads the topics from there on.
+//! The engine's state in memory results from applying the records of internal topics. Periodically,
+//! and at shutdown, it is written to the file `views/state`. For each of those topics, the snapshot
+//! has the newest record of each key, the offset up to which that is complete, and the ID of the
+//! log *entry* (the commit) before that offset. A start loads the snapshot, and reads the topics
+//! from there on.
 //!
 //! **A snapshot is never the source of truth.** It is used only if it is intact, belongs to this
-//! cluster, and the log still has the entry that it names. Otherwise that entry's file was cleaned
-//! in the meantime, and records that the snapshot does not know may have been removed, above all
-//! tombstones. A log that ends before that entry has lost acknowledged records, because a snapshot
-//! has only durable entries: startup fails ([`ExpectedEntry`]). A snapshot that cannot be
-//! used, or cannot be written because the disk is full, only slows down the next start.
+//! cluster, and the log still has the entries that it names. Otherwise such an entry's file was
+//! cleaned in the meantime, which may have removed records that the snapshot does not know, above
+//! all tombstones. A snapshot that cannot be used, or cannot be written because the disk is full,
+//! only slows down the next start.
+//!
+//! A snapshot has only durable entries. So a log that ends before them has lost acknowledged
+//! records, and startup fails ([`ExpectedEntry`]).
 
 mod layout;
 
 use logmill_log::{EntryId, ExpectedEntry, Log, Objects};
-use logmill_model::{ClusterId, Offset, PartitionId, RecordBatch, RecordRef};
+use logmill_model::{ClusterId, Offset, PartitionId, RecordBatch};
 
 use crate::Error;
 use crate::internal::CatalogRecord;
@@ -23,11 +26,13 @@ use crate::views::Views;
 
 pub use layout::{PartitionSnapshot, Snapshot};
 
+/// The directory of the snapshot, within the shard's data.
 pub const DIRECTORY: &str = "views";
+/// The file name of the snapshot.
 pub const NAME: &str = "state";
 const PATH: &str = "views/state";
 
-/// The snapshot to start from; `None` if there is none, or it cannot be used.
+/// Loads the stored snapshot. Returns `None` if there is none, or if it cannot be read or decoded.
 pub async fn load(objects: &dyn Objects) -> Option<Snapshot> {
     match objects.get(PATH).await {
         Ok(bytes) => Snapshot::decode(bytes?),
@@ -39,7 +44,8 @@ pub async fn load(objects: &dyn Objects) -> Option<Snapshot> {
 }
 
 impl Snapshot {
-    /// Whether the snapshot matches a log that was just opened.
+    /// Whether this snapshot can be used with a log that was just opened: it is from the same
+    /// cluster, and the log still has the entries that it names.
     pub(crate) async fn matches_log(&self, log: &dyn Log, cluster: ClusterId) -> bool {
         let mut is_match = self.cluster == cluster;
         for partition in &self.partitions {
@@ -51,16 +57,25 @@ impl Snapshot {
         is_match
     }
 
-    /// The topics and deployments in the snapshot.
+    /// Returns the definitions of the topics and deployments in this snapshot. Skips any that
+    /// cannot be decoded.
     pub fn catalog(&self) -> Vec<CatalogRecord> {
-        let catalog =
-            self.partitions.iter().filter(|snapshot| snapshot.partition == PartitionId::CATALOG);
-        let plain = catalog.flat_map(|snapshot| &snapshot.batches).filter_map(RecordBatch::plain);
-        let decoded = |record: RecordRef<'_>| CatalogRecord::decode(record.key, record.value).ok();
-        plain.flat_map(|records| records.iter().filter_map(decoded).collect::<Vec<_>>()).collect()
+        let mut definitions = Vec::new();
+        for snapshot in &self.partitions {
+            if snapshot.partition != PartitionId::CATALOG {
+                continue;
+            }
+            for records in snapshot.batches.iter().filter_map(RecordBatch::plain) {
+                for record in records.iter() {
+                    definitions.extend(CatalogRecord::decode(record.key, record.value).ok());
+                }
+            }
+        }
+        definitions
     }
 
-    /// The newest entry in the snapshot.
+    /// Returns the newest log entry that this snapshot names, which the log must reach unless it
+    /// has lost data. Returns `None` if all its topics are empty.
     pub(crate) fn expected_entry(&self) -> Option<ExpectedEntry> {
         let entries = self.partitions.iter().filter_map(|snapshot| snapshot.newest);
         let csn = entries.map(|entry| entry.csn).max()?;
@@ -71,7 +86,8 @@ impl Snapshot {
     }
 }
 
-/// Whether the log has the newest entry of this part of a snapshot.
+/// Whether the log has the same entry, at the last offset that one partition's snapshot covers, as
+/// the snapshot names.
 async fn has_newest_entry(log: &dyn Log, partition: &PartitionSnapshot) -> bool {
     match (partition.newest, before(partition.next)) {
         (None, None) => partition.batches.is_empty(),
@@ -87,8 +103,8 @@ fn before(offset: Offset) -> Option<Offset> {
     offset.0.checked_sub(1).map(Offset)
 }
 
-/// Takes a snapshot of the durable state. `None` if the log cannot identify its newest entries,
-/// because they were just cleaned; a later snapshot will succeed.
+/// Takes a snapshot of the views. Returns `None` if the log cannot identify their newest entries,
+/// because those were just cleaned; a later attempt will succeed.
 pub(crate) async fn capture(
     views: &Views,
     log: &dyn Log,
@@ -104,6 +120,8 @@ pub(crate) async fn capture(
     Ok(Some(Snapshot { cluster, partitions }))
 }
 
+/// Builds the snapshot of one partition, by looking up the log entry before the offset `next`.
+/// Returns `None` if the log cannot identify that entry.
 async fn capture_partition(
     log: &dyn Log,
     partition: PartitionId,
@@ -120,7 +138,7 @@ async fn capture_partition(
     Ok(Some(PartitionSnapshot { partition, newest, next, batches }))
 }
 
-/// Replaces the previous snapshot, and returns the size of this one in bytes.
+/// Stores a snapshot in place of the previous one, and returns its size in bytes.
 pub async fn write(objects: &dyn Objects, snapshot: &Snapshot) -> Result<u64, Error> {
     let encoded = snapshot.encode();
     let bytes = encoded.len() as u64;

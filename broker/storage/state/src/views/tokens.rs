@@ -1,4 +1,5 @@
-//! The view of `_tokens`.
+//! The view of the internal topic `_tokens`: the access tokens with which clients authenticate.
+//! Only the hash of a token's secret is stored.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -8,22 +9,25 @@ use logmill_model::{Error, RecordRef, TokenName};
 use super::view::{AppendPoint, LogChange, View};
 use crate::internal::{TokenRecord, TokensRecord};
 
-/// The number of revoked tokens that are remembered.
+/// How many revoked or replaced tokens are remembered, so that the audit log can name them.
 const REVOKED_MAX: usize = 256;
 
-/// The tokens by name.
+/// The access tokens, indexed by name, by the hash of their secret, and by the ID of their access
+/// key.
 #[derive(Debug, Clone, Default)]
 pub struct Tokens {
     pub by_name: BTreeMap<TokenName, Arc<TokenRecord>>,
+    /// The name of the token with each hash. The token for anonymous clients has no hash.
     by_hash: HashMap<Option<[u8; 32]>, TokenName>,
     by_access_key: HashMap<String, TokenName>,
-    /// The latest revoked or replaced tokens, oldest first. They only serve the audit log, so a
-    /// restart may forget them.
+    /// The most recently revoked or replaced tokens, oldest first. They only serve the audit log,
+    /// so a restart may forget them.
     revoked: VecDeque<(TokenName, Arc<TokenRecord>)>,
 }
 
 impl Tokens {
-    /// Finds the token with this hash. `None` finds the token for anonymous clients.
+    /// Finds the token whose secret has this hash. With `None`, finds the token for anonymous
+    /// clients.
     pub fn find(&self, hash: Option<&[u8; 32]>) -> Option<(&TokenName, &Arc<TokenRecord>)> {
         self.by_name.get_key_value(self.by_hash.get(&hash.copied())?)
     }
@@ -33,13 +37,15 @@ impl Tokens {
         Some(self.by_name.get(self.by_access_key.get(id)?)?)
     }
 
-    /// The token of this name, and those that recently had it.
+    /// Returns the current token of this name, followed by the recently revoked or replaced tokens
+    /// that had it.
     pub fn named(&self, name: &TokenName) -> Vec<&Arc<TokenRecord>> {
         let revoked = self.revoked.iter().filter(|(former, _)| former == name);
         self.by_name.get(name).into_iter().chain(revoked.map(|(_, token)| token)).collect()
     }
 
-    /// The name of a matching token, even if it has expired or was recently revoked.
+    /// Returns the name of a token for which `matches` is true, even if it has expired or was
+    /// recently revoked.
     pub fn identify(&self, matches: impl Fn(&TokenRecord) -> bool) -> Option<TokenName> {
         let revoked = self.revoked.iter().map(|(name, token)| (name, token));
         let found = self.by_name.iter().chain(revoked).find(|(_, token)| matches(token));
@@ -63,14 +69,18 @@ impl View for Tokens {
         let previous = self.by_name.remove(&name);
         if let Some(previous) = &previous {
             self.by_hash.remove(&previous.hash);
-            previous.access_key.iter().for_each(|key| drop(self.by_access_key.remove(&key.id)));
+            if let Some(key) = &previous.access_key {
+                self.by_access_key.remove(&key.id);
+            }
         }
         if let Some(token) = token {
             self.by_hash.insert(token.hash, name.clone());
-            self.by_access_key
-                .extend(token.access_key.iter().map(|key| (key.id.clone(), name.clone())));
+            if let Some(key) = &token.access_key {
+                self.by_access_key.insert(key.id.clone(), name.clone());
+            }
             self.by_name.insert(name.clone(), Arc::new(token));
         }
+
         if let Some(previous) = previous.filter(|previous| previous.hash != hash) {
             if self.revoked.len() == REVOKED_MAX {
                 self.revoked.pop_front();

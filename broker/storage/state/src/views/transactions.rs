@@ -1,4 +1,9 @@
-//! The view of `__transaction_state`.
+//! The view of the internal topic `__transaction_state`: the state of Kafka transactions.
+//!
+//! The controller shard is the *coordinator*, and has a record for each *transactional ID*. Each
+//! shard that a transaction writes to is a *participant*, and knows the first offset of the
+//! transaction in each of its partitions. The *owner* of a transactional ID is the access token
+//! whose memory quota it counts against.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,47 +19,55 @@ use crate::{Revision, RevisionKey};
 /// The transactions that a shard coordinates or takes part in.
 #[derive(Debug, Clone, Default)]
 pub struct Transactions {
-    /// Empty except in the controller shard.
+    /// The coordinator's record for each transactional ID. Empty except in the controller shard.
     pub by_id: BTreeMap<TransactionalId, TransactionRecord>,
     pub participants: Participants,
+    /// The offsets of open and aborted transactions in each partition, for readers.
     pub index: TransactionIndex,
-    /// The memory of `by_id`, in bytes.
+    /// The estimated memory of `by_id`, in bytes.
     pub bytes: usize,
+    /// The transactional IDs of each token. `None` stands for the operators, who have no token.
     by_owner: BTreeMap<Option<TokenName>, OwnedIds>,
+    /// The transactional IDs that are not [idle](TransactionRecord::is_idle).
     active: BTreeSet<TransactionalId>,
 }
 
-/// The transactional IDs of one token, or of all operators.
+/// The memory use and the eviction order of the transactional IDs of one owner.
 #[derive(Debug, Clone, Default)]
 struct OwnedIds {
+    /// The estimated memory of the owner's IDs, in bytes.
     bytes: usize,
-    /// Those that are idle, by revision.
+    /// The owner's IDs that have no unfinished transaction, ordered by the revision of their
+    /// records.
     idle: BTreeSet<(u64, TransactionalId)>,
 }
 
 impl Transactions {
-    /// The IDs whose transaction is open, or lacks markers.
+    /// Iterates over the transactional IDs whose transaction is open, or still lacks transaction
+    /// markers.
     pub fn active(&self) -> impl Iterator<Item = (&TransactionalId, &TransactionRecord)> {
         self.active.iter().filter_map(|id| self.by_id.get_key_value(id))
     }
 
-    /// The open transactions with records in a partition: the ID of each producer, and the transaction's number.
+    /// Returns the open transactions that have records in a partition, each as its producer's ID
+    /// and its number among that producer's transactions.
     pub(crate) fn open_in(&self, partition: PartitionId) -> Vec<(u64, u64)> {
         let with_number = |id: u64| Some((id, self.participants.by_producer.get(&id)?.number));
         self.index.open_producers(partition).filter_map(with_number).collect()
     }
 
-    /// The tokens that own IDs. None stands for the operators.
+    /// Iterates over the tokens that own transactional IDs. `None` stands for the operators.
     pub fn owners(&self) -> impl Iterator<Item = Option<&TokenName>> {
         self.by_owner.keys().map(Option::as_ref)
     }
 
-    /// The memory of an owner's IDs, in bytes.
+    /// Returns the estimated memory of an owner's transactional IDs, in bytes.
     pub fn owned_bytes(&self, owner: Option<&TokenName>) -> usize {
         self.by_owner.get(&owner.cloned()).map_or(0, |owned| owned.bytes)
     }
 
-    /// An owner's [idle](TransactionRecord::is_idle) IDs, the least recently used first.
+    /// Iterates over an owner's [idle](TransactionRecord::is_idle) transactional IDs, the least
+    /// recently used first.
     pub fn idle(
         &self,
         owner: Option<&TokenName>,
@@ -90,15 +103,19 @@ impl Transactions {
     }
 }
 
-/// A shard's parts in transactions. The sequencer has its own copy.
+/// The transactions that write to this shard. The sequencer has its own copy, which includes the
+/// commits that are not durable yet.
 #[derive(Debug, Clone, Default)]
 pub struct Participants {
+    /// The current or last transaction of each producer, by producer ID.
     pub by_producer: BTreeMap<u64, ParticipantRecord>,
-    /// The first offsets of open transactions, by producer and partition.
+    /// The first offset of each open transaction, by producer ID and partition.
     pub open: BTreeMap<(u64, PartitionId), Offset>,
 }
 
 impl Participants {
+    /// Applies a record of `__transaction_state`. Ignores the kinds of records that do not describe
+    /// participants or open transactions.
     pub(crate) fn apply(&mut self, record: &TransactionsRecord) {
         match record {
             TransactionsRecord::Participant(producer, record) => {
@@ -111,7 +128,8 @@ impl Participants {
         }
     }
 
-    /// The partitions in which a producer's open transaction has records, with the offset of the first.
+    /// Iterates over the partitions in which a producer's open transaction has records, with the
+    /// offset of the first record in each.
     pub fn ranges(&self, producer: u64) -> impl Iterator<Item = (PartitionId, Offset)> {
         let from = self.open.range((producer, PartitionId::new(TopicId(0), 0))..);
         let own = from.take_while(move |((id, _), _)| *id == producer);
@@ -119,6 +137,7 @@ impl Participants {
     }
 }
 
+/// Inserts a value, or removes the key if the value is `None`. Returns the previous value.
 fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) -> Option<V> {
     match value {
         Some(value) => map.insert(key, value),

@@ -1,4 +1,14 @@
-//! The interface of views, and their durable copies.
+//! The trait that each view implements, and the lock that shares a view between the log's writer
+//! and its readers.
+//!
+//! A *view* is the in-memory state that results from applying, or *folding*, the records of one
+//! internal topic in order. A *snapshot* saves views to a file, so that a start need not read their
+//! whole topics.
+//!
+//! Some records have an *owner* with a *revision*, which a commit can require as a precondition.
+//! For example, a lane owns its cursor and its parked records, and each commit of the cursor raises
+//! the lane's revision by one. A *loss* is a range of offsets that cannot be read because of
+//! damage.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,95 +21,113 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use crate::corrupt::ADVICE;
 use crate::{CorruptRange, Revision, RevisionKey};
 
-/// The state that the records of one internal topic fold to. Pure.
+/// The in-memory state that results from applying the records of one internal topic in order.
+/// Implementations do no I/O.
 pub trait View {
-    /// Whether the snapshot keeps the newest records. If not, recovery always reads the topic.
+    /// Whether snapshots include this view, by way of [`newest`](Self::newest). If not, recovery
+    /// always reads the whole topic.
     const IS_IN_SNAPSHOT: bool = false;
 
-    /// A decoded record of the topic.
+    /// The decoded form of a record of the topic.
     type Record;
 
+    /// Decodes a record of the topic. Fails if the record is malformed.
     fn decode(record: RecordRef<'_>) -> Result<Self::Record, Error>;
 
-    /// Applies the next record; returns the change that it makes to the log.
+    /// Applies the topic's next record, which was appended `at` this offset and time. Returns the
+    /// change that the log must make because of it, if any.
     fn fold(&mut self, at: AppendPoint, record: Self::Record) -> Option<LogChange>;
 
-    /// The owner of a record, and the owner's new revision if the record has one: commits may be
-    /// conditional on it. `None` if the topic has no revisions.
+    /// Returns the key of a record's owner and, if the record sets it, the owner's new revision.
+    /// Returns `None` if the record has no owner.
     fn revision(_record: &Self::Record) -> Option<(RevisionKey, Option<Revision>)> {
         None
     }
 
-    /// The newest record of each key, for the snapshot.
+    /// Returns the newest record of each key. Folding them must rebuild this view. Only snapshots
+    /// use this.
     fn newest(&self) -> impl Iterator<Item = Record> {
         std::iter::empty()
     }
 
-    /// The components to halt because of `losses`, the unreadable parts of the topic.
+    /// Returns the components that must be halted because of `losses`, the unreadable parts of the
+    /// topic. By default, any loss halts everything that depends on the topic.
     fn halted(&self, losses: Option<&TopicLosses>, _catalog: &Catalog) -> Halted {
         losses.map_or(Halted::Nothing, |_| Halted::Everything)
     }
 
-    /// The message that explains why something is halted.
+    /// Returns the message that tells an operator why components are halted by this loss, and what
+    /// to do.
     fn explain(lost: &CorruptRange) -> String {
         explain(lost)
     }
 
-    /// Records that delete obsolete keys, a limited number. `start_of` returns the start of a
-    /// partition, None if it was deleted.
+    /// Returns tombstones for a limited number of keys that have become obsolete, for example
+    /// because their partition was deleted. `start_of` returns the start offset of a partition;
+    /// `None` if it was deleted.
     fn expired(&self, _start_of: &dyn Fn(PartitionId) -> Option<Offset>) -> Vec<Record> {
         Vec::new()
     }
 }
 
-/// The usual message for something that is halted by a loss.
+/// Returns the default message for a component that is halted by a loss.
 pub(crate) fn explain(lost: &CorruptRange) -> String {
     format!("corrupt: {lost}; {ADVICE}")
 }
 
-/// The offset of a record, and when it was appended.
+/// The offset and the append time of a record.
 #[derive(Debug, Clone, Copy)]
 pub struct AppendPoint {
     pub offset: Offset,
     pub time: Timestamp,
 }
 
-/// A change that an internal record makes to the log.
+/// An effect that an internal record has on the log's partitions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogChange {
+    /// These partitions were created.
     Created(Vec<PartitionId>),
+    /// These partitions were deleted.
     Deleted(Vec<PartitionId>),
-    /// Retention has moved the start of a partition.
+    /// The partition now starts at this offset, and its earlier records are removed.
     StartsAt(PartitionId, Offset),
-    /// Clients have discarded records of a partition.
+    /// Clients have discarded records of this partition. The log keeps them, but its readers must
+    /// be woken.
     Discarded(PartitionId),
-    /// Entries before this one that have a later time count as written at this time.
+    /// The clock was corrected: the log entries before this CSN that have a later time count as
+    /// written at this time.
     TimeCorrected(Csn, Timestamp),
 }
 
-/// The unreadable parts of an internal topic.
+/// The parts of an internal topic that cannot be read, and the owners whose records they may have
+/// held.
 #[derive(Debug)]
 pub struct TopicLosses {
-    /// The first loss, for messages.
+    /// The first unreadable range, for error messages.
     pub first: CorruptRange,
+    /// The offsets of all unreadable ranges.
     pub ranges: Vec<Range<Offset>>,
-    /// Owners whose newest record is before a loss: a newer one may be lost.
-    pub(crate) stale: BTreeSet<RevisionKey>,
-    /// Owners whose revisions have a gap at a loss.
-    pub skipped: BTreeSet<RevisionKey>,
+    /// The owners, such as lanes, whose newest readable record precedes an unreadable range. A newer
+    /// one may be lost.
+    pub(crate) maybe_outdated: BTreeSet<RevisionKey>,
+    /// The owners whose revision number jumps by more than one across an unreadable range. Some of
+    /// their earlier commits may be lost, although a later one is readable.
+    pub with_gaps: BTreeSet<RevisionKey>,
 }
 
-/// The components that are halted because part of an internal topic is lost.
+/// The components that are halted because a part of an internal topic is lost.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Halted {
+    /// No component is halted.
     Nothing,
-    /// Everything that belongs to these owners.
+    /// Only the components that these keys identify are halted, such as single lanes.
     Owners(BTreeSet<RevisionKey>),
-    /// Everything that depends on the topic.
+    /// Every component that depends on the topic is halted.
     Everything,
 }
 
-/// A view as of an end of its topic.
+/// A view, together with the end offset of its topic up to which it has applied the records.
+/// Dereferences to the view.
 #[derive(Debug, Clone, Default, derive_more::Deref)]
 pub struct ViewCopy<V> {
     #[deref]
@@ -108,7 +136,8 @@ pub struct ViewCopy<V> {
 }
 
 impl<V> ViewCopy<V> {
-    /// The end of the topic that this view includes. Changes must be conditional on it.
+    /// Returns the end offset of the topic as of this view. A commit that was planned from the view
+    /// must require that the topic still ends there.
     pub fn end(&self) -> Offset {
         self.end
     }
@@ -121,34 +150,36 @@ impl<V> ViewCopy<V> {
     }
 }
 
-/// The durable copy of a view. Only durable commits change it, in their order.
+/// A shared view that only durable commits change, in their order. Readers can lock it, or take a
+/// copy-on-write snapshot.
 #[derive(Debug, Default)]
 pub struct DurableView<V>(RwLock<Arc<ViewCopy<V>>>);
 
 impl<V: View + Clone> DurableView<V> {
-    /// A view of the records before `end`.
+    /// Wraps a view that has applied all records before the offset `end`.
     pub(super) fn new(view: V, end: Offset) -> Self {
         Self(RwLock::new(Arc::new(ViewCopy { view, end })))
     }
 
-    /// For a lookup: the log's writer waits while the guard is held.
+    /// Locks the view for a short lookup. The log's writer waits while the guard is held.
     pub fn read(&self) -> RwLockReadGuard<'_, Arc<ViewCopy<V>>> {
         self.0.read()
     }
 
-    /// The current view, to keep. The next change then copies the view, so use this only for small
-    /// ones.
+    /// Returns the current view, which the caller may keep. If it is still held at the next change,
+    /// that change copies the whole view, so use this only for views that are cheap to clone.
     pub fn snapshot(&self) -> Arc<ViewCopy<V>> {
         Arc::clone(&self.read())
     }
 
-    /// Changes the view outside the order of commits, at startup.
+    /// Changes the view outside the order of commits. Use this only at startup.
     pub fn update<T>(&self, change: impl FnOnce(&mut V) -> T) -> T {
         let mut copy = self.0.write();
         change(&mut Arc::make_mut(&mut copy).view)
     }
 
-    /// Applies the records of a batch that begins at `base`, with their offset deltas.
+    /// Applies the records of a batch that begins at `base`, each with its offset relative to that,
+    /// and sets the view's `end`. Returns the changes that the log must make.
     pub(super) fn fold(
         &self,
         base: AppendPoint,
@@ -158,10 +189,12 @@ impl<V: View + Clone> DurableView<V> {
         let mut copy = self.0.write();
         let copy = Arc::make_mut(&mut copy);
         copy.end = end;
-        let fold = |(delta, record)| {
+
+        let mut changes = Vec::new();
+        for (delta, record) in records {
             let offset = RecordBatch::offset_at(base.offset, delta);
-            copy.view.fold(AppendPoint { offset, ..base }, record)
-        };
-        records.into_iter().filter_map(fold).collect()
+            changes.extend(copy.view.fold(AppendPoint { offset, ..base }, record));
+        }
+        changes
     }
 }

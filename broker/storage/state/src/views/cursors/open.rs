@@ -1,6 +1,11 @@
-//! The parked and leased records of a lane.
+//! The containers for the records of a lane that have no outcome yet: the *parked* ones, which wait
+//! for a retry, and the ones that are *leased* to workers.
 //!
-//! A lane may have millions. So a clone takes constant time, and each lookup that is needed regularly has an index.
+//! A lane may have millions. So a clone takes constant time, and each lookup that is needed
+//! regularly has an index.
+//!
+//! Most of these records are read from the lane's source partition. A *redriven* record is read
+//! from its dead letter instead, and one that has made HTTP calls from its call history.
 
 use std::ops::RangeBounds;
 use std::sync::Arc;
@@ -10,13 +15,14 @@ use logmill_model::{ChunkMap, Offset};
 
 use crate::internal::{LeasePart, LeasedRecord, Lessee, ParkedRecord, RecordPosition};
 
-/// Parked or leased records, by offset.
+/// A map from offsets to the states of parked or leased records.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RecordMap<V: Clone> {
+    /// The records that are read from the lane's source partition.
     in_source: ChunkMap<Offset, V>,
     /// The records that are read from a dead-letter topic or from their call history.
     copied: ChunkMap<Offset, V>,
-    /// The number of records that are [calling](ParkedRecord::is_calling).
+    /// The number of records that are [in the middle of an HTTP call](ParkedRecord::is_calling).
     calling: usize,
 }
 
@@ -39,43 +45,45 @@ impl<V: Clone + AsRef<ParkedRecord>> RecordMap<V> {
         self.in_source.get(&offset).or_else(|| self.copied.get(&offset))
     }
 
-    /// The records within a range, in order.
+    /// Iterates over the records within a range of offsets, in ascending order.
     pub fn range(
         &self,
         range: impl RangeBounds<Offset> + Clone,
     ) -> impl Iterator<Item = (Offset, &V)> {
         let in_source = self.in_source.range(range.clone());
-        let all = in_source.merge_by(self.copied.range(range), |(a, _), (b, _)| a < b);
+        let all =
+            in_source.merge_by(self.copied.range(range), |(left, _), (right, _)| left < right);
         all.map(|(offset, record)| (*offset, record))
     }
 
-    /// The highest offset.
+    /// Returns the highest offset in the map; `None` if it is empty.
     pub fn last(&self) -> Option<Offset> {
         self.in_source.last_key().max(self.copied.last_key()).copied()
     }
 
-    /// The offsets within a range whose records are read from the source.
+    /// Iterates over the offsets within a range whose records are read from the source partition.
     pub fn in_source(&self, range: impl RangeBounds<Offset>) -> impl Iterator<Item = Offset> {
         self.in_source.keys(range)
     }
 
-    /// The dead letters of the redriven records.
+    /// Iterates over the positions of the dead letters of the redriven records.
     pub fn dead_letters(&self) -> impl Iterator<Item = RecordPosition> + '_ {
         self.copied.range(..).filter_map(|(_, record)| record.as_ref().dead_letter())
     }
 
-    /// The number of records that are [calling](ParkedRecord::is_calling).
+    /// Returns the number of records that are [in the middle of an HTTP
+    /// call](ParkedRecord::is_calling).
     pub fn calling(&self) -> usize {
         self.calling
     }
 
-    /// The records that have made HTTP calls.
+    /// Iterates over the records that have made HTTP calls.
     pub fn with_calls(&self) -> impl Iterator<Item = (Offset, &V)> {
         let copied = self.copied.range(..).map(|(offset, record)| (*offset, record));
         copied.filter(|(_, record)| record.as_ref().calls.is_some())
     }
 
-    /// Returns the previous record.
+    /// Inserts a record, and returns the one that it replaces at that offset.
     pub(crate) fn insert(&mut self, offset: Offset, record: V) -> Option<V> {
         self.calling += usize::from(record.as_ref().is_calling());
         let (own, other) = if record.as_ref().is_in_source() {
@@ -100,36 +108,42 @@ impl<V: Clone + AsRef<ParkedRecord>> RecordMap<V> {
 pub struct Leases {
     #[deref]
     records: RecordMap<LeasedRecord>,
-    /// The number of records of each worker. They share its key.
+    /// How many records each worker holds. The leases of a worker share the `Arc` that is its key
+    /// here.
     lessees: ChunkMap<Arc<Lessee>, u64>,
 }
 
 impl Leases {
-    /// Each session that holds records, with their number.
+    /// Iterates over the ID of each session that holds records, with the number of those records.
     pub fn sessions(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+        // Lessees without a session sort first, and are skipped.
         let first = Arc::new(Lessee { session: Some(0), worker: String::new() });
         self.lessees.range(first..).filter_map(|(lessee, count)| Some((lessee.session?, *count)))
     }
 
-    /// The name of each lessee, with the number of its records. Sessions may repeat a name.
+    /// Iterates over the name of each worker that holds records, with the number of those records.
+    /// A name appears once for each session that uses it.
     pub fn workers(&self) -> impl Iterator<Item = (&str, u64)> {
         self.lessees.range(..).map(|(lessee, count)| (lessee.worker.as_str(), *count))
     }
 
-    /// The number of different workers.
+    /// Returns the number of distinct workers and sessions that hold records.
     pub(crate) fn lessee_count(&self) -> usize {
         self.lessees.len()
     }
 
-    /// The records of a part of a lease.
+    /// Iterates over the records in one stored part of a lease.
     pub(crate) fn of_part(&self, part: LeasePart) -> impl Iterator<Item = (Offset, &LeasedRecord)> {
         self.range(part.offsets()).filter(move |(_, leased)| leased.lease.id == part.id)
     }
 
-    /// The parts of all leases.
+    /// Iterates over the stored parts of all leases, each once.
     pub(crate) fn parts(&self) -> impl Iterator<Item = LeasePart> + '_ {
-        let mut all = self.range(..).map(|(at, leased)| LeasePart::new(leased.lease.id, at));
+        let mut all =
+            self.range(..).map(|(offset, leased)| LeasePart::new(leased.lease.id, offset));
         let mut next = all.next();
+        // The records of several leases may alternate within a block of offsets, so the distinct
+        // parts are collected one block at a time.
         let blocks = std::iter::from_fn(move || {
             let first = next?;
             let mut parts = vec![first];
@@ -144,11 +158,14 @@ impl Leases {
         blocks.flatten()
     }
 
-    /// Replaces the records of a part, by ones in ascending order. A record may still be in the part of an
-    /// earlier lease, if the change of that part follows.
+    /// Replaces the records of a lease part with `records`, which are in ascending order. A record
+    /// among them may still be in the part of an earlier lease, whose change is applied later; it
+    /// then moves to this part.
     pub(super) fn set_part(&mut self, part: LeasePart, records: Vec<(Offset, LeasedRecord)>) {
-        let is_gone = |at: &Offset| records.binary_search_by_key(at, |(kept, _)| *kept).is_err();
-        let gone: Vec<Offset> = self.of_part(part).map(|(at, _)| at).filter(is_gone).collect();
+        let is_gone =
+            |offset: &Offset| records.binary_search_by_key(offset, |(kept, _)| *kept).is_err();
+        let gone: Vec<Offset> =
+            self.of_part(part).map(|(offset, _)| offset).filter(is_gone).collect();
         for offset in gone {
             self.remove(offset);
         }
@@ -170,6 +187,7 @@ impl Leases {
         self.records.remove(offset).inspect(|leased| self.uncount(leased))
     }
 
+    /// Subtracts a removed record from the count of its worker.
     fn uncount(&mut self, leased: &LeasedRecord) {
         if let Some(lessee) = &leased.lease.lessee {
             self.lessees.decrement(lessee);
@@ -177,7 +195,8 @@ impl Leases {
     }
 }
 
-/// The first offset of the source that a parked or leased record needs.
+/// Returns the lowest offset among the parked and leased records that are read from the source
+/// partition.
 pub(crate) fn first_in_source(parked: &RecordMap<ParkedRecord>, leases: &Leases) -> Option<Offset> {
     let firsts = [parked.in_source.first_key(), leases.records.in_source.first_key()];
     firsts.into_iter().flatten().min().copied()

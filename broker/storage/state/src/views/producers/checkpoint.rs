@@ -1,5 +1,8 @@
-//! Producer checkpoints. A checkpoint holds the changes since the previous one, in chunks that fit
-//! a commit. The last chunk names the entry up to which the checkpoint is complete.
+//! Builds *checkpoints* of the table of idempotent producers, for the internal topic `_producers`.
+//!
+//! A checkpoint has the changes since the previous one, in *chunks* that each fit a commit. The
+//! last chunk names the log entry up to which the checkpoint is complete, by its sequence number
+//! (CSN). Recovery reads only the later entries.
 
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{BatchBuilder, Csn, PartitionId, Timestamp};
@@ -11,40 +14,45 @@ use crate::limits::CHECKPOINT_RECORDS_MAX;
 /// The part of a checkpoint that is not written yet.
 #[derive(Debug, Clone)]
 pub(super) struct Pending {
+    /// The keys that are still to be written, in descending order.
     keys: Vec<Key>,
+    /// The newest log entry when the checkpoint began.
     csn: Csn,
 }
 
-/// A part of a checkpoint.
+/// The records of a checkpoint that one commit writes.
 #[derive(Debug)]
 pub struct Chunk {
     pub records: Vec<ProducersRecord>,
-    /// Whether this part completes the checkpoint.
+    /// Whether this chunk completes the checkpoint. If so, its last record names the checkpoint's
+    /// CSN.
     pub is_last: bool,
 }
 
 impl Producers {
-    /// The entry up to which the last checkpoint is complete.
+    /// Returns the CSN of the log entry up to which the last checkpoint is complete.
     pub fn checkpoint(&self) -> Csn {
         self.checkpoint
     }
 
-    /// Approximate size of a checkpoint taken now, in bytes.
+    /// Estimates the size of a checkpoint that is taken now, in bytes.
     pub(crate) fn changed_bytes(&self) -> usize {
         self.changed.len() * 4 * SEQUENCES_BYTES
     }
 
-    /// The next part of the current checkpoint, or the first part of a new one. `csn` is the newest
-    /// entry that the table includes. A key that changes in the meantime is written with its new
-    /// value, and again in the next checkpoint.
+    /// Returns the next chunk of the current checkpoint, or begins a new checkpoint as of the log
+    /// entry `csn`. A key that changes between two chunks is written with its new value, and again
+    /// in the next checkpoint.
     pub(crate) fn next_chunk(&mut self, csn: Csn, time: Timestamp) -> Chunk {
-        if self.pending.is_none() {
-            self.expire(time);
-        }
-        let Pending { mut keys, csn } = self.pending.take().unwrap_or_else(|| Pending {
-            keys: std::mem::take(&mut self.changed).into_iter().rev().collect(),
-            csn,
-        });
+        let Pending { mut keys, csn } = match self.pending.take() {
+            Some(pending) => pending,
+            None => {
+                self.expire(time);
+                let keys = std::mem::take(&mut self.changed).into_iter().rev().collect();
+                Pending { keys, csn }
+            }
+        };
+
         let mut records = Vec::new();
         let mut bytes = 0;
         // The other half of the batch has room for the record that exceeds this limit.
@@ -56,21 +64,23 @@ impl Producers {
             bytes += BatchBuilder::encoded_bytes(&record.encode());
             records.push(record);
         }
+
         let is_last = keys.is_empty();
-        self.pending = (!is_last).then_some(Pending { keys, csn });
         if is_last {
             self.checkpoint = csn;
             records.push(ProducersRecord::Checkpoint(CheckpointRecord { csn }));
+        } else {
+            self.pending = Some(Pending { keys, csn });
         }
         Chunk { records, is_last }
     }
 
-    /// The sequences of a producer in a partition.
+    /// Returns the record that stores the recent batches of a producer in a partition.
     pub(crate) fn sequences(&self, id: u64, partition: PartitionId) -> ProducersRecord {
         self.record(Key::Sequences(id, partition))
     }
 
-    /// The current record of a key.
+    /// Returns the record that stores the current value of a key; a tombstone if it has none.
     fn record(&self, key: Key) -> ProducersRecord {
         match key {
             Key::Producer(id) => {
@@ -91,9 +101,10 @@ impl Producers {
 
 impl Producer {
     pub(super) fn record(&self) -> ProducerRecord {
-        let epoch = self.epoch;
-        let name = self.name.clone();
-        let registered_ts = self.registered;
-        ProducerRecord { epoch, name, registered_ts }
+        ProducerRecord {
+            epoch: self.epoch,
+            name: self.name.clone(),
+            registered_ts: self.registered,
+        }
     }
 }

@@ -1,6 +1,9 @@
-//! Recovers the producers: first from all of `_producers`, then from the envelopes of the entries
-//! after its checkpoint. Applying an envelope twice changes nothing, so a checkpoint may include
-//! later entries than the one it names.
+//! Rebuilds the table of idempotent producers at startup: first from all records of `_producers`,
+//! and then from the *envelopes* (the metadata of the batches) in the log entries after the last
+//! checkpoint.
+//!
+//! Applying an envelope twice changes nothing, so a checkpoint may already include later entries
+//! than the one that it names.
 
 use std::collections::VecDeque;
 
@@ -10,7 +13,7 @@ use super::{Key, Producer, Producers, Sequences, is_next, sequenced};
 use crate::internal::{ProducerRecord, ProducersRecord, SequencesRecord};
 
 impl Producers {
-    /// Applies a record of `_producers`. Records come in the order of the topic.
+    /// Applies a record of `_producers`. The records must come in the order of the topic.
     pub fn restore(&mut self, record: ProducersRecord) {
         match record {
             ProducersRecord::Producer(id, producer) => {
@@ -30,10 +33,12 @@ impl Producers {
             }
             ProducersRecord::Checkpoint(checkpoint) => self.checkpoint = checkpoint.csn,
         }
-        // The topic already has this value.
+        // The topic already has this value, so no checkpoint needs to write it.
         self.changed.clear();
     }
 
+    /// Replaces a producer's recent batches in a partition with the stored ones, or removes them
+    /// for `None`.
     fn restore_sequences(
         &mut self,
         id: u64,
@@ -55,8 +60,8 @@ impl Producers {
         producer.partitions.insert(partition, sequences);
     }
 
-    /// Applies the envelope of an entry after the checkpoint. Envelopes come in the order of
-    /// entries.
+    /// Applies the envelope of a batch that was stored after the checkpoint, unless the table
+    /// already has that batch. The envelopes must come in the order of the log.
     pub fn recover(&mut self, partition: PartitionId, envelope: &Envelope) {
         let Some(stamp) = envelope.sequenced_by() else { return };
         let Some(producer) = self.by_id.get(&stamp.id) else { return };
@@ -64,12 +69,13 @@ impl Producers {
         let epoch = sequences.map_or(producer.epoch, |sequences| sequences.epoch);
         let first = stamp.first_sequence;
         let next = sequences.map_or(0, Sequences::next);
-        if stamp.epoch > epoch || stamp.epoch == epoch && (first >= next || is_next(first, next)) {
+        let is_later = first >= next || is_next(first, next);
+        if stamp.epoch > epoch || (stamp.epoch == epoch && is_later) {
             self.append(partition, stamp, sequenced(stamp, envelope));
         }
     }
 
-    /// Removes partitions that do not exist.
+    /// Forgets the batches of all producers in the partitions for which `exists` returns false.
     pub(crate) fn keep_partitions(&mut self, exists: impl Fn(PartitionId) -> bool) {
         let mut removed = Vec::new();
         for (id, producer) in &mut self.by_id {

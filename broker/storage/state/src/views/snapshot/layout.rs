@@ -30,26 +30,32 @@ use logmill_model::{ClusterId, Csn, Offset, PartitionId, RecordBatch, TopicId};
 
 const MAGIC: [u8; 8] = *b"LOGMILLV";
 const VERSION: u8 = 1;
+/// The size of the snapshot's header.
 const HEAD_BYTES: usize = 40;
+/// The position from which the checksum covers the snapshot.
 const CHECKED_FROM: usize = 16;
+/// The size of the header of each partition.
 const PARTITION_BYTES: usize = 40;
+/// The size of the length and the checksum in front of each batch.
 const BATCH_HEAD_BYTES: usize = 8;
 
-/// The newest records of the internal topics, each topic as of an entry.
+/// A saved copy of the views: the newest record of each key, for several internal topics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
     pub cluster: ClusterId,
     pub partitions: Vec<PartitionSnapshot>,
 }
 
-/// One internal partition: the records that are the newest of their keys.
+/// The saved view of one internal topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartitionSnapshot {
     pub partition: PartitionId,
-    /// The entry that holds the record before `next`; `None` in an empty partition.
+    /// The log entry (the commit) that has the record before `next`; `None` if the partition is
+    /// empty.
     pub newest: Option<EntryId>,
-    /// The first offset after the snapshot.
+    /// The first offset that the snapshot does not include.
     pub next: Offset,
+    /// The newest record of each key.
     pub batches: Vec<RecordBatch>,
 }
 
@@ -65,12 +71,14 @@ impl Snapshot {
         for partition in &self.partitions {
             partition.encode(&mut out);
         }
+
         let crc = crc32c::crc32c(&out[CHECKED_FROM..]);
         out[12..CHECKED_FROM].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
-    /// Decodes a snapshot; `None` if the bytes are incomplete, damaged, or of another version.
+    /// Decodes a snapshot. Returns `None` if the bytes are incomplete, damaged, or of another
+    /// version.
     pub fn decode(mut bytes: Bytes) -> Option<Self> {
         let head = bytes.get(..HEAD_BYTES)?;
         if head[..8] != MAGIC || head[8] != VERSION || head[9..12] != [0; 3] {
@@ -80,6 +88,7 @@ impl Snapshot {
         if crc32c::crc32c(&bytes[CHECKED_FROM..]) != crc {
             return None;
         }
+
         bytes.advance(CHECKED_FROM);
         let cluster = ClusterId(bytes.split_to(16)[..].try_into().ok()?);
         let partitions = bytes.get_u32_le();
@@ -124,20 +133,22 @@ impl PartitionSnapshot {
         if reserved != 0 || (batches as usize).checked_mul(BATCH_HEAD_BYTES)? > bytes.len() {
             return None;
         }
-        let batches = (0..batches).map(|_| batch(bytes)).collect::<Option<_>>()?;
+        let batches = (0..batches).map(|_| decode_batch(bytes)).collect::<Option<_>>()?;
         Some(Self { partition, newest, next, batches })
     }
 }
 
-fn batch(bytes: &mut Bytes) -> Option<RecordBatch> {
+/// Takes one batch from the front of `bytes`. Returns `None` if it is truncated or damaged.
+fn decode_batch(bytes: &mut Bytes) -> Option<RecordBatch> {
     if bytes.len() < BATCH_HEAD_BYTES {
         return None;
     }
     let length = bytes.get_u32_le() as usize;
     let crc = bytes.get_u32_le();
-    (length <= bytes.len())
-        .then(|| bytes.split_to(length))
-        .and_then(|bytes| RecordBatch::check(bytes, crc).ok())
+    if length > bytes.len() {
+        return None;
+    }
+    RecordBatch::check(bytes.split_to(length), crc).ok()
 }
 
 fn count(count: usize) -> u32 {
