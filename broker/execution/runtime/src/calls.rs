@@ -1,19 +1,26 @@
 //! HTTP calls whose results return to a module's handler: `http.fetch`.
 //!
-//! **The problem.** A handler needs the response of an API before it can decide on its record. The wait may take hours and
-//! outlast a crash or a deploy, so no stack can be kept. And a call such as a charge must not take effect twice.
+//! In this module, a *call* is always such an HTTP call, and an *invocation* is one execution of
+//! the handler.
 //!
-//! **The approach.** The handler runs again from its start after each call:
+//! **The problem.** A handler needs the response of an API before it can decide on its record. The
+//! wait may take hours and outlast a crash or a deploy, so no stack can be kept. And a call such as
+//! a charge must not take effect twice.
 //!
-//! 1. A call without a stored result returns `pending`. The lane discards the changes of that run. In one commit, it parks the
-//!    record and adds the call to the record's [call history](logmill_state::internal::CallHistory).
-//! 2. Once that commit is durable, the call is [pending](pending::PendingCalls), and the deployment's
-//!    [sender](crate::outbox) sends it until it has a result. Results are kept in memory. After a crash, the call is sent again
-//!    with the same idempotency key.
-//! 3. The lane runs the handler again, which now gets the result. The commit of that run adds the result to the history.
+//! **The approach.** The handler is invoked again from its start after each call:
 //!
-//! **The invariant.** An unsafe call that may have had an effect is *pinned*. Every later run must repeat it unchanged, or the
-//! record becomes a dead letter. [`history`] has these rules.
+//! 1. A call without a stored result returns `pending`. The lane discards the changes of that
+//!    invocation. In one commit, it parks the record and adds the call to the record's [call
+//!    history](logmill_state::internal::CallHistory).
+//! 2. Once that commit is durable, the call is [pending](pending::PendingCalls), and the
+//!    deployment's [sender](crate::outbox) sends it until it has a result. Results are kept in
+//!    memory. After a crash, the call is sent again with the same idempotency key.
+//! 3. The lane invokes the handler again, which now gets the result. The commit of that invocation
+//!    adds the result to the history.
+//!
+//! **The invariant.** A call is *unsafe* unless the handler declares that repeating it has no
+//! effect. An unsafe call that may have had an effect is *pinned*. Every later invocation must
+//! repeat it unchanged, or the record becomes a dead letter. [`history`] has these rules.
 
 pub mod history;
 pub mod pending;

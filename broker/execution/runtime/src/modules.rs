@@ -1,7 +1,10 @@
-//! Uploaded modules: objects named by the SHA-256 of their bytes, and their compiled code.
+//! Stores uploaded modules, and caches their compiled code.
 //!
-//! A module is stored durably before any commit refers to it. It is removed when no version uses it
-//! anymore (`modules/unused.rs`).
+//! A module is an object named by its *digest*, the SHA-256 of its bytes. It is stored durably
+//! before any commit refers to it, and is removed when no version of a deployment uses it anymore
+//! (`modules/unused.rs`).
+//!
+//! The submodules have what is needed to run a module: its instances, threads, outputs and log.
 
 pub mod active_version;
 pub mod crash_reports;
@@ -35,26 +38,30 @@ use crate::limits::{
 };
 use crate::{CatalogError, Error, StateError};
 
-/// The modules stored alongside a log.
+/// The uploaded modules of a shard, and their compiled code.
 pub struct Modules {
     objects: Arc<dyn Objects>,
     runtime: Runtime,
-    /// Compiled modules, the newest last: those in use, and others for a while. Locked only for a
-    /// lookup or a change.
+    /// The compiled modules, the newest last: all that are in use, and some others for a while.
+    /// Locked only for a lookup or a change.
     compiled: Mutex<VecDeque<Compiled>>,
-    /// Modules that no version uses yet, and until when they are kept. Locked while modules are
-    /// stored or removed.
+    /// The modules that no version uses yet, each with the time until which it is kept. Locked
+    /// while modules are stored or removed.
     undeployed: tokio::sync::Mutex<HashMap<ModuleDigest, Instant>>,
 }
 
 struct Compiled {
     module: Module,
-    /// When it was last requested.
+    /// When the module was last requested.
     used: Instant,
 }
 
 impl Modules {
-    /// Opens the module store. `named` lists the modules that versions reference.
+    /// Opens the module store. `named` lists the modules that versions refer to. Any other stored
+    /// module is kept only briefly.
+    ///
+    /// # Errors
+    /// Fails if the stored modules cannot be listed.
     pub async fn open(
         objects: Arc<dyn Objects>,
         runtime: Runtime,
@@ -68,29 +75,37 @@ impl Modules {
         Ok(Self { objects, runtime, compiled, undeployed })
     }
 
-    /// Returns an uploaded module, compiled.
+    /// Returns an uploaded module, and compiles it if necessary.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownModule`]; [`Error::ModuleRejected`] if it is damaged.
+    /// Fails with [`CatalogError::UnknownModule`] if no such module is stored, with
+    /// [`StateError::DamagedModule`] if its bytes do not match its digest, and with
+    /// [`Error::ModuleRejected`] if it cannot be compiled or loaded.
     pub async fn get(self: &Arc<Self>, digest: ModuleDigest) -> Result<Module, Error> {
         if let Some(module) = self.compiled(digest) {
             return Ok(module);
         }
         let bytes = self.read(digest).await?;
         let modules = Arc::clone(self);
-        let compile = move || match digest_of_bytes(&bytes) == digest {
-            true => modules.compile_with_digest(digest, &bytes),
-            false => Err(StateError::DamagedModule(path(digest)).into()),
+        let compile = move || {
+            if digest_of_bytes(&bytes) != digest {
+                return Err(StateError::DamagedModule(path(digest)).into());
+            }
+            modules.compile_with_digest(digest, &bytes)
         };
         tokio::task::spawn_blocking(compile).await.map_err(|_| StateError::ShuttingDown)?
     }
 
-    /// Whether [`get`](Self::get) finds a module's code in memory or on disk, and is therefore quick.
+    /// Whether [`get`](Self::get) finds a module's code in memory or on disk, and is therefore
+    /// quick.
     pub fn is_compiled(&self, digest: ModuleDigest) -> bool {
         self.compiled(digest).is_some() || self.runtime.is_cached(digest)
     }
 
     /// Returns the stored bytes of a module, without verifying them.
+    ///
+    /// # Errors
+    /// Fails with [`CatalogError::UnknownModule`] if no such module is stored.
     pub async fn read(&self, digest: ModuleDigest) -> Result<Bytes, Error> {
         self.objects
             .get(&path(digest))
@@ -102,6 +117,7 @@ impl Modules {
         self.compiled.lock()
     }
 
+    /// Returns a module from the in-memory cache, and notes that it was requested.
     fn compiled(&self, digest: ModuleDigest) -> Option<Module> {
         let mut compiled = self.lock();
         let found =
@@ -110,6 +126,11 @@ impl Modules {
         Some(found.module.clone())
     }
 
+    /// Compiles a module from its bytes, unless it is cached. Does not store it.
+    ///
+    /// # Errors
+    /// Fails with [`Error::ModuleRejected`] if the module is invalid, or if there is no room for
+    /// its code.
     pub fn compile(&self, bytes: &[u8]) -> Result<Module, Error> {
         self.compile_with_digest(digest_of_bytes(bytes), bytes)
     }
@@ -122,20 +143,26 @@ impl Modules {
             .runtime
             .compile(bytes)
             .map_err(|error| Error::ModuleRejected(error.to_string()))?;
+
         let bytes_max = logmill_platform::current().memory_bytes() / CODE_MEMORY_PART;
         let mut compiled = self.lock();
         let in_use = compiled.iter().map(|entry| &entry.module).filter(|other| other.is_shared());
         check_room(in_use.chain([&module]), bytes_max)?;
         compiled.push_back(Compiled { module: module.clone(), used: Instant::now() });
-        let unused = |entry: &Compiled| !entry.module.is_shared();
-        if compiled.iter().filter(|entry| unused(entry)).count() > COMPILED_MODULES_MAX {
-            let oldest = compiled.iter().position(unused);
-            oldest.and_then(|at| compiled.remove(at));
+
+        let is_unused = |entry: &Compiled| !entry.module.is_shared();
+        if compiled.iter().filter(|entry| is_unused(entry)).count() > COMPILED_MODULES_MAX
+            && let Some(oldest) = compiled.iter().position(is_unused)
+        {
+            compiled.remove(oldest);
         }
         Ok(module)
     }
 
-    /// Stores a module durably, with a grace period during which no version needs to use it.
+    /// Stores a module durably. It is kept for a grace period even if no version uses it.
+    ///
+    /// # Errors
+    /// Fails if the module cannot be written, for example because the disk is full.
     pub async fn keep(&self, digest: ModuleDigest, bytes: Bytes) -> Result<(), Error> {
         let mut undeployed = self.undeployed.lock().await;
         undeployed.insert(digest, Instant::now() + UPLOAD_KEPT);
@@ -146,20 +173,27 @@ impl Modules {
     }
 }
 
-/// Compiles a stored module into the cache of `runtime`, unless it is there.
+/// Compiles a stored module into the disk cache of `runtime`, unless it is already there.
 ///
 /// # Errors
-/// As [`Modules::get`].
+/// Fails as [`Modules::get`] does.
 pub async fn precompile(
     objects: Arc<dyn Objects>,
     runtime: Runtime,
     digest: ModuleDigest,
 ) -> Result<(), Error> {
-    let (compiled, undeployed) = Default::default();
-    Arc::new(Modules { objects, runtime, compiled, undeployed }).get(digest).await.map(drop)
+    let modules = Arc::new(Modules {
+        objects,
+        runtime,
+        compiled: Mutex::default(),
+        undeployed: tokio::sync::Mutex::default(),
+    });
+    modules.get(digest).await?;
+    Ok(())
 }
 
-/// Checks that these modules may be loaded together.
+/// Checks that these modules together use at most `bytes_max` bytes. Each counts as at least a
+/// minimum size, which also limits their number.
 fn check_room<'a>(modules: impl Iterator<Item = &'a Module>, bytes_max: u64) -> Result<(), Error> {
     let least_bytes = bytes_max / LOADED_MODULES_MAX;
     let mut counted_code = HashSet::new();
@@ -172,6 +206,7 @@ fn check_room<'a>(modules: impl Iterator<Item = &'a Module>, bytes_max: u64) -> 
         }
         bytes += own_bytes.max(least_bytes);
     }
+
     if bytes <= bytes_max {
         return Ok(());
     }
@@ -181,7 +216,7 @@ fn check_room<'a>(modules: impl Iterator<Item = &'a Module>, bytes_max: u64) -> 
     )))
 }
 
-/// The stored modules.
+/// Returns the digests of all stored modules.
 async fn list(objects: &dyn Objects) -> Result<Vec<ModuleDigest>, Error> {
     let names = objects.list(DIRECTORY).await?;
     Ok(names.iter().filter_map(|name| digest_of(name)).collect())
@@ -191,7 +226,8 @@ fn digest_of_bytes(bytes: &[u8]) -> ModuleDigest {
     ModuleDigest(digest(&SHA256, bytes).as_ref().try_into().expect("it has 32 bytes"))
 }
 
-/// Whether these are the bytes of the module with this name.
+/// Whether `bytes` are the content of the stored module object with this `name`, which contains its
+/// digest.
 pub fn is_intact(name: &str, bytes: &[u8]) -> bool {
     digest_of(name) == Some(digest_of_bytes(bytes))
 }

@@ -1,9 +1,13 @@
 //! Queues: deployments whose records are handled by workers outside the broker.
 //!
-//! A lane leases the records of one partition and settles them as the workers direct. It
-//! uses the same driver as a module's lane, so attempts, ordering,
-//! dead letters and redrives behave alike. **A worker gets a record only once its lease is
-//! durable**, so a restart cannot give it to a second worker.
+//! A lane leases the records of one partition to workers, and settles them as the workers direct.
+//! It uses the same driver as a module's lane, so attempts, ordering, dead letters and redrives
+//! behave alike. **A worker gets a record only once its lease is durable**, so a restart cannot
+//! give it to a second worker.
+//!
+//! A worker either *polls* for records, or holds a [*session*](sessions), whose leases last until
+//! it closes. The same kind of lane also serves the broker's own HTTP *sender*, which delivers
+//! webhooks and the HTTP requests of modules.
 
 pub mod credit;
 pub(crate) mod lane;
@@ -31,75 +35,90 @@ use crate::limits::QUEUE_ABANDONED_AFTER_MS;
 use crate::rules::wait::{FormatReason, WaitReason};
 use crate::throttle::Throttle;
 
-/// Handle to a running queue.
+/// A handle to a running queue, through which requests reach its lanes.
 pub struct Queue {
+    /// The ID and the request channel of each of the queue's lanes in this shard.
     pub lanes: Vec<(LaneId, mpsc::Sender<QueueRequest>)>,
     /// Notified when a lane that could not satisfy a worker has records again.
     pub available: watch::Sender<()>,
     pub sessions: Sessions,
-    /// Round-robin index of the lane to poll first.
+    /// Counts polls, so that each begins with another lane.
     first: AtomicUsize,
-    /// When a worker last polled, or when the queue started.
+    /// When a worker last polled, or else when the queue started, in milliseconds since the Unix
+    /// epoch.
     last_polled: AtomicU64,
+    /// Signs the IDs of leases, so that a worker cannot forge one.
     key: hmac::Key,
 }
 
-/// A request to a lane. The reply fails if the lane stops first.
+/// A request to the lane of a queue. Its reply channel closes if the lane stops first.
 pub enum QueueRequest {
+    /// Leases the records that are available now.
     Receive(Receive),
-    /// A receive of the session with this ID, which waits until records are dispatched to it.
-    Wait {
-        session: u64,
-        wanted: Receive,
-        until: Instant,
-    },
-    /// Returns the records of a receive that was canceled after the lane had replied.
+    /// Leases records to the session with this ID. The request waits for records, at most `until`
+    /// that time.
+    Wait { session: u64, wanted: Receive, until: Instant },
+    /// Returns the records of a lease to the queue without counting an attempt, because the request
+    /// was canceled after the lane had replied.
     Release(Leased),
-    /// Asks for a notification once a record may be available, which may be at once.
+    /// Requests a notification through [`Queue::available`] once a record may be available, which
+    /// may be at once.
     Watch,
-    /// Skips the records that are not leased, before an offset or else all, and replies with their number.
+    /// Skips the records that are not leased, up to an offset or else all, and replies with their
+    /// number.
     SkipWaiting(Option<Offset>, oneshot::Sender<u64>),
-    /// Routes records that the queue has rejected because it was full.
+    /// Sends records that were rejected because the queue was full along its route for failed
+    /// records.
     Overflowed(Vec<Record>),
-    /// Workers' verdicts on leased records.
+    /// Acknowledges, retries, rejects, releases or extends leased records, and replies with an
+    /// outcome for each.
     Disposition(Vec<(LeaseId, Disposition)>, Settling, oneshot::Sender<Vec<SettleOutcome>>),
-    /// A change of unlimited leases.
+    /// Acknowledges or transfers leases that have no deadline, and replies with an outcome for
+    /// each.
     Change(LeaseChange, oneshot::Sender<Vec<SettleOutcome>>),
-    /// Acknowledges unlimited leases within a joint commit.
+    /// Acknowledges leases that have no deadline, as a part of a commit that several writers share.
     JointAck(JointAck),
-    /// Results of the broker's own sender.
+    /// Settles the attempts of the broker's HTTP sender, and replies with an outcome for each.
     Settle(Vec<SettledRecord>, oneshot::Sender<Vec<SettleOutcome>>),
 }
 
-/// How the answers of a worker apply.
+/// The options with which a worker's acks, retries and rejections are applied.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Settling {
-    /// Where its retries go.
+    /// Where in the queue the worker's retried records go.
     pub position: RetryPosition,
-    /// Whether an ack counts only after the earlier records of its key; see [`QueuePoll::key_runs`](logmill_wire::QueuePoll::key_runs).
+    /// Whether an ack counts only after the earlier records of its key are settled; see
+    /// [`QueuePoll::key_runs`](logmill_wire::QueuePoll::key_runs).
     pub is_in_order: bool,
-    /// See [`QueuePoll::resumes_expired`](logmill_wire::QueuePoll::resumes_expired).
+    /// Whether the worker may also retry, reject, release or extend a lease that has expired, as
+    /// long as no other worker has received the record; see
+    /// [`QueuePoll::resumes_expired`](logmill_wire::QueuePoll::resumes_expired).
     pub resumes_expired: bool,
 }
 
 /// Where a record returns to when its worker requests a retry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum RetryPosition {
-    /// Ahead of the records that were never delivered.
+    /// The record goes ahead of the records that were never delivered.
     #[default]
     Front,
-    /// Behind the records that are waiting in its partition. A queue with an order or with priorities uses `Front`
-    /// instead.
+    /// The record goes behind all records that are waiting in its partition. A queue with an order
+    /// or with priorities uses `Front` instead.
     Back,
-    /// As `Back`, but behind only the next hundred records, so that a backlog does not delay it for long.
+    /// The record goes behind only the next hundred new records, so that a backlog does not delay
+    /// it for long. A queue with an order or with priorities uses `Front` instead.
     BehindNext,
 }
 
-/// The result of settling a lease, before its reason is formatted for the caller.
+/// The result of settling or changing a lease, before its failure reason is formatted for the
+/// caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SettleOutcome {
+    /// The change has taken effect.
     Done,
+    /// The lease no longer covers the record, for example because it has expired.
     LeaseLost,
+    /// The change could not be stored for this reason, and may be retried.
     Failed(WaitReason),
 }
 
@@ -113,15 +132,16 @@ impl SettleOutcome {
     }
 }
 
-/// The result of an attempt by the broker's own sender.
+/// The result of an attempt by the broker's HTTP sender to deliver a leased record.
 #[derive(Debug, Clone)]
 pub struct SettledRecord {
     pub(crate) lease: u64,
     pub(crate) offset: Offset,
     pub(crate) result: AttemptResult,
-    /// The failure detail.
+    /// Describes the failure; empty if the attempt succeeded.
     pub(crate) detail: String,
-    /// Whether it is a module's request, and this try or an earlier one may have arrived.
+    /// Whether the record is a module's HTTP request, and this try or an earlier one may have
+    /// reached its receiver.
     pub(crate) may_have_arrived: bool,
 }
 
@@ -135,13 +155,16 @@ impl SettledRecord {
 /// A worker's request for records.
 pub struct Receive {
     pub records_max: usize,
+    /// The maximum size of the leased records together, in bytes. The first record is leased even
+    /// if it is larger.
     pub bytes_max: usize,
-    /// None: the queue's default.
+    /// The duration of the lease in milliseconds; `None` for the queue's default.
     pub lease_ms: Option<u64>,
     pub mode: ReceiveMode,
-    /// Stored with the lease. If it has a session, the lease ends with that instead of after `lease_ms`.
+    /// The worker's name and session, which are stored with the lease. The lease of a session ends
+    /// with that session instead of after `lease_ms`.
     pub lessee: Option<Arc<Lessee>>,
-    /// Receives an empty lease if no records are available.
+    /// Receives the lease, which is empty if no records are available.
     pub reply: oneshot::Sender<Leased>,
 }
 
@@ -155,67 +178,76 @@ impl Receive {
 /// Which of the available records a worker gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReceiveMode {
-    /// Due retries, then new records. With an order, at most one of each key.
+    /// The worker gets due retries, then new records. In an ordered queue, it gets at most one
+    /// record of each key.
     Default,
-    /// Several records of a key, which the worker processes in order.
+    /// The worker gets several consecutive records of a key, which it processes in order.
     KeyRuns,
-    /// One record to probe a host with: the one that was tried least recently.
+    /// The HTTP sender gets a record with which to test a failing host: one that was never tried,
+    /// or else the one that was tried least recently.
     Probe,
-    /// Like `Probe`, but only a record that was never tried.
+    /// The HTTP sender gets a record with which to test a failing host, but only one that was never
+    /// tried.
     UntriedProbe,
 }
 
 /// The records leased to a worker in one request.
 #[derive(Debug, Default)]
 pub struct Leased {
+    /// The ID of the lease, which is unique within its lane.
     pub id: u64,
     pub since: Timestamp,
+    /// When the lease expires; [`Lessee::NO_DEADLINE`] if it does not.
     pub until: Timestamp,
     pub records: Vec<QueuedRecord>,
 }
 
-/// A record of a queue.
+/// A record as a queue delivers it, with the history of its attempts.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct QueuedRecord {
-    /// Its offset in the source.
+    /// The record's offset in the partition that the queue reads.
     pub offset: Offset,
-    /// When it was appended there.
+    /// When the record was appended to that partition.
     pub append_ts: Timestamp,
-    /// 1 for the first attempt.
+    /// The number of this attempt, from 1.
     pub attempt: u32,
     /// When the first attempt failed, if one has.
     pub first_failed_ts: Option<Timestamp>,
     /// When the last attempt failed, if one has.
     pub tried_ts: Option<Timestamp>,
-    /// When it was edited as a dead letter, if it was.
+    /// When the record was edited as a dead letter, if it was.
     pub edited_ts: Option<Timestamp>,
-    /// Its dead letter if it was redriven, since `record` has no provenance then.
+    /// The dead letter from which the record was redriven, if it was. `record` lacks the provenance
+    /// headers that this has.
     pub redriven_from: Option<Box<Record>>,
-    /// Number of modules it has passed through.
+    /// The number of modules that the record has passed through.
     pub hops: u8,
-    /// The record.
     pub record: Record,
 }
 
-/// Whether a record is a message of SNS or AMQP, whose publisher does not know the delay of its queue.
+/// Whether a record is delayed by its queue's default delay. That applies to the messages of SNS
+/// and AMQP, whose publishers do not know the delay of the queue, unless they are dead letters.
 pub fn takes_default_delay(record: &Record) -> bool {
     (record.control(Header::SUBSCRIBER).is_some()
         || record.headers.iter().any(Header::is_amqp_metadata))
         && record.control(DeadLetter::MARKER).is_none()
 }
 
-/// How a lane leases its records.
+/// The settings and channels with which a lane leases its records.
 #[derive(Clone)]
 pub struct Leasing {
     pub(crate) lessee: LesseeKind,
-    /// The settings of the queue. A lane that leases to the HTTP sender has the defaults of a queue, with the lease
-    /// duration that its requests need; it retries and selects records by its own deployment's settings.
+    /// The settings of the queue. A lane that leases to the HTTP sender has the defaults of a
+    /// queue, with the lease duration that its requests need; it retries and selects records by its
+    /// own deployment's settings.
     pub(crate) settings: Arc<QueueSpec>,
-    /// A queue's rate, and the throttle that enforces this shard's part of it. A sender takes its own tokens.
+    /// The queue's rate limit, and the throttle that enforces this shard's part of it. `None` if
+    /// there is no limit, and for the HTTP sender, which takes its own tokens.
     pub(crate) rate: Option<(Rate, Arc<Throttle>)>,
-    /// Where failed records go, instead of the dead-letter topic.
+    /// The route that failed records take instead of the dead-letter topic, if the queue has one.
     pub(crate) route: Option<Arc<DeadLetterRoute>>,
-    /// A paused queue leases no records, but still settles leased ones.
+    /// Whether an operator has paused the queue. It then leases no records, but still settles
+    /// leased ones.
     pub(crate) is_paused: bool,
     /// Notified when a lane that could not satisfy a worker has records again.
     pub(crate) available: watch::Sender<()>,
@@ -223,8 +255,8 @@ pub struct Leasing {
 }
 
 impl Leasing {
-    /// Returns how long a lease lasts if the worker requests no duration, in milliseconds, or `None` if it lasts until
-    /// it is settled.
+    /// Returns how long a lease lasts if the worker requests no duration, in milliseconds, or
+    /// `None` if it lasts until it is settled.
     pub(crate) fn default_lease_ms(&self) -> Option<u64> {
         if self.settings.unlimited_leases { None } else { Some(self.settings.lease_ms) }
     }
@@ -233,14 +265,16 @@ impl Leasing {
 /// The kind of worker that holds a lane's leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LesseeKind {
-    /// Clients. They outlive the broker, so they get a record only once its lease is durable.
+    /// The workers are clients. They outlive the broker, so they get a record only once its lease
+    /// is durable.
     Clients,
-    /// This broker's HTTP sender. It gets records without waiting for a commit, because a restart
-    /// releases its leases.
+    /// The worker is this broker's HTTP sender. It gets records without waiting for a commit,
+    /// because a restart releases its leases.
     Sender,
 }
 
 impl Queue {
+    /// Creates the handle of a queue that has no lanes yet. `key` signs the IDs of its leases.
     pub fn new(key: [u64; 2], leasing: &Leasing, now: Timestamp) -> Self {
         let key = key.map(u64::to_be_bytes).concat();
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
@@ -252,7 +286,8 @@ impl Queue {
         Self { lanes: Vec::new(), available, sessions, first, last_polled, key }
     }
 
-    /// Returns the lanes in round-robin polling order.
+    /// Returns the lanes in the order in which to poll them, which rotates with each call. Notes
+    /// that a worker has polled at `now`.
     pub fn round_robin(
         &self,
         now: Timestamp,
@@ -262,20 +297,20 @@ impl Queue {
         self.lanes[first..].iter().chain(&self.lanes[..first])
     }
 
-    /// Whether it has no session, and no worker has polled recently.
+    /// Whether the queue has no session, and no worker has polled it for a minute.
     pub fn is_abandoned(&self, now: Timestamp) -> bool {
-        self.sessions.count() == 0
-            && Timestamp(self.last_polled.load(Ordering::Relaxed)).ms_until(now)
-                > QUEUE_ABANDONED_AFTER_MS
+        let last_polled = Timestamp(self.last_polled.load(Ordering::Relaxed));
+        self.sessions.count() == 0 && last_polled.ms_until(now) > QUEUE_ABANDONED_AFTER_MS
     }
 
-    /// Builds the authenticated ID of a record's lease.
+    /// Builds the signed ID by which a worker refers to its lease of a record.
     pub fn lease_id(&self, lane: LaneId, lease: u64, record: &QueuedRecord) -> LeaseId {
         let QueuedRecord { offset, attempt, .. } = *record;
         self.sign(lane, offset, lease, attempt)
     }
 
-    /// Like [`lease_id`](Self::lease_id), for a record that has not been read.
+    /// Builds the signed ID of the lease of the record at `offset`, without needing the record
+    /// itself.
     pub fn sign(&self, lane: LaneId, offset: Offset, lease: u64, attempt: u32) -> LeaseId {
         let mut id = LeaseId { lane, offset, lease, attempt, tag: Default::default() };
         let tag = hmac::sign(&self.key, &id.signed_bytes());
@@ -283,7 +318,7 @@ impl Queue {
         id
     }
 
-    /// Whether this queue issued the ID.
+    /// Whether a lease ID has this queue's signature.
     pub fn has_issued(&self, id: &LeaseId) -> bool {
         let tag = hmac::sign(&self.key, &id.signed_bytes());
         let expected = &tag.as_ref()[..LeaseId::TAG_BYTES];

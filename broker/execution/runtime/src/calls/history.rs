@@ -1,4 +1,15 @@
-//! Decides what each `http.fetch` of a run gets, and how a record's call history changes. Does no IO.
+//! Decides what each `http.fetch` of a handler gets, and how a record's history of HTTP calls
+//! changes. Performs no IO.
+//!
+//! In this file, a *call* is always an HTTP call. Once a call has a result, the handler is
+//! *invoked* again from its start, and *repeats* its earlier calls, which return their stored
+//! results. An *attempt* at a record consists of all invocations until the record succeeds or
+//! fails.
+//!
+//! A *safe* call has no effect, and may be sent again. An unsafe call that may have had an effect
+//! is *pinned*: each later invocation must repeat it unchanged. The large *parts* of a history,
+//! such as requests and responses, are stored separately in *chunks*. The history's *generation* is
+//! part of each idempotency key, and is raised when a call needs a new key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,35 +24,38 @@ use logmill_state::internal::{
     AttemptCalls, CallHistory, CallPart, CallStage, CallState, RecordPosition, StoredCall,
 };
 
-/// The most calls, including resent ones, that one attempt may send. It stops a handler whose calls differ in each run.
+/// The maximum number of calls, including resent ones, that one attempt may send. It stops a
+/// handler whose calls differ in each invocation.
 const SENT_IN_ATTEMPT_MAX: u32 = 2 * HttpCall::PER_RUN_MAX as u32;
 
 const UNAUTHORIZED: u16 = 401;
 
-/// A record's call history during one run of its handler.
+/// A record's history of HTTP calls during one invocation of its handler.
 #[derive(Debug, Clone, Default)]
 pub struct OpenHistory {
     history: CallHistory,
-    /// The result that this run is the first to see, and the name of its call.
+    /// The result that this invocation is the first to see, with the name of its call.
     arrived: Option<(String, CallResult)>,
-    /// The indexes of the calls that the run has repeated so far, in its order.
+    /// The indexes of the stored calls that the invocation has repeated so far, in the order in
+    /// which it made them.
     repeated: Vec<usize>,
-    /// In a replay, the chunks of the history's parts by their keys. A lane reads them from its state.
+    /// In a replay, the chunks of the history's parts by their state keys. `None` in a lane, which
+    /// reads them from its state.
     recorded_parts: Option<Arc<BTreeMap<Vec<u8>, Bytes>>>,
 }
 
-/// What a call of a run gets.
+/// How a handler's HTTP call is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lookup {
-    /// The stored result of the call with this index.
+    /// The call gets the stored result of the call with this index in the history.
     Stored(usize),
-    /// The stored request of the call with this index must be sent again.
+    /// The call with this index in the history has no result, and must be sent again.
     Resend(usize),
-    /// The call must be sent.
+    /// The call is new, and must be sent.
     New,
 }
 
-/// Why a run may not make a call.
+/// Why a handler may not make an HTTP call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallRejected {
     #[error("the name of a call must have 1 to {max} bytes, got {0}", max = HttpCall::NAME_BYTES_MAX)]
@@ -60,12 +74,14 @@ pub enum CallRejected {
     /// The call has the name of the pinned call with this index, but another request.
     #[error("a pinned call has changed")]
     Changed(usize),
-    /// The call is new and unsafe, but the run has not repeated the pinned call with this index.
+    /// The call is new and unsafe, but the invocation has not repeated the pinned call with this
+    /// index.
     #[error("a pinned call was not repeated")]
     Omitted(usize),
 }
 
-/// A hash of the parts of a request that must not change once it is pinned. Headers may, so that a token can be replaced.
+/// Hashes the parts of a request that must not change once it is pinned: its method, URL and body.
+/// Headers may change, so that a token can be replaced.
 pub fn digest(request: &HttpOutput) -> Fingerprint {
     let HttpOutput { method, url, body, .. } = request;
     // Neither a method nor a URL has a space.
@@ -73,7 +89,7 @@ pub fn digest(request: &HttpOutput) -> Fingerprint {
 }
 
 impl OpenHistory {
-    /// Continues the attempt that has waited for this result.
+    /// Opens a history to continue its attempt, now that the awaited call has this `result`.
     pub fn resume(mut history: CallHistory, result: CallResult) -> Self {
         let is_awaited = |call: &&mut StoredCall| matches!(call.state, CallState::Awaited { .. });
         let Some(call) = history.calls.iter_mut().find(is_awaited) else {
@@ -90,10 +106,12 @@ impl OpenHistory {
         Self { history, arrived, ..Self::default() }
     }
 
-    /// Begins a retry or a redrive. `choice` is the operator's, in a redrive.
+    /// Opens a history for a retry or a redrive of its record. In a redrive, `choice` is the
+    /// operator's decision about calls that have changed.
     ///
-    /// The calls up to the last pinned one stay, because it may have been built from their results. Later calls are made again.
-    /// So are the safe calls of an attempt that was unauthorized, since one of them may have fetched a token that has expired.
+    /// The calls up to the last pinned one are kept, because it may have been built from their
+    /// results. Later calls are made again. So are all safe calls if any call got status 401, since
+    /// one of them may have fetched a token that has expired.
     pub fn next_attempt(mut history: CallHistory, choice: Option<ChangedCalls>) -> Self {
         history.sent_in_attempt = 0;
         // A retry keeps the choice of the redrive that it continues.
@@ -121,13 +139,15 @@ impl OpenHistory {
         Self { history, ..Self::default() }
     }
 
-    /// Opens the history that a recorded attempt has left, to repeat that attempt. `parts` has the chunks of its parts.
+    /// Opens the history that a recorded attempt has left, so that a replay can repeat that
+    /// attempt. `parts` has the chunks of the history's parts, by their state keys.
     pub fn recorded(history: CallHistory, parts: BTreeMap<Vec<u8>, Bytes>) -> Self {
         Self { history, recorded_parts: Some(Arc::new(parts)), ..Self::default() }
     }
 
-    /// The history with which a replayed run begins again once the safe call `awaited` has got a response. The other recorded
-    /// calls stay, so that the run gets their results if it makes them unchanged.
+    /// Returns the history with which a replayed handler is invoked again once its safe call
+    /// `awaited` has got a `response`. The other recorded calls stay, so that the handler gets
+    /// their results if it makes them unchanged.
     pub fn with_response(
         &self,
         record: RecordPosition,
@@ -139,7 +159,7 @@ impl OpenHistory {
 
         let mut history = self.history.clone();
         let replaced = history.calls.iter().position(|call| call.name == awaited.name);
-        // The run has seen the table rows that are stored with the replaced call.
+        // The invocation has seen the table rows that are stored with the replaced call.
         let has_rows = replaced.is_some_and(|index| history.calls.remove(index).has_rows);
         let bytes = u32::try_from(response.body.len()).unwrap_or(u32::MAX);
         let state = CallState::Responded { status: response.status, bytes };
@@ -150,7 +170,8 @@ impl OpenHistory {
         Self::recorded(history, parts)
     }
 
-    /// The chunks of a [recorded](Self::recorded) history's parts, by their keys.
+    /// Returns the chunks of a [recorded](Self::recorded) history's parts, by their state keys;
+    /// `None` for any other history.
     pub fn recorded_parts(&self) -> Option<&BTreeMap<Vec<u8>, Bytes>> {
         self.recorded_parts.as_deref()
     }
@@ -164,25 +185,29 @@ impl OpenHistory {
         self.history.sent > 0
     }
 
-    /// The result that this run is the first to see, and the name of its call.
+    /// Returns the result that this invocation is the first to see, with the name of its call.
+    /// Returns `None` in the first invocation of an attempt.
     pub fn arrived(&self) -> Option<(&str, &CallResult)> {
         self.arrived.as_ref().map(|(name, result)| (name.as_str(), result))
     }
 
-    /// The stored call that the run is expected to make next. Until then, it sees the time and the table rows of that call.
+    /// Returns the stored call that the invocation is expected to make next. Until it does, the
+    /// handler sees the time and the table rows that were stored with that call.
     pub fn upcoming(&self) -> Option<&StoredCall> {
         self.history.calls.get(self.repeated.len())
     }
 
-    /// The time that the handler sees, if `now` is the current one.
+    /// Returns the time that the handler sees: the time stored with the upcoming call, or else
+    /// `now`.
     pub fn visible_time(&self, now: Timestamp) -> Timestamp {
         self.upcoming().map_or(now, |call| call.now)
     }
 
-    /// Decides what the run's next call gets. With `accepts_changed`, an unsafe call is found by its name alone.
+    /// Decides how the invocation's next call is answered. If `accepts_changed` is set, an unsafe
+    /// call is matched by its name alone, even if its request has changed.
     ///
     /// # Errors
-    /// The rule that the call breaks.
+    /// Returns the rule that the call breaks.
     pub fn look_up(
         &mut self,
         call: &HttpCall,
@@ -238,7 +263,8 @@ impl OpenHistory {
         pinned.find(|index| !self.repeated.contains(index))
     }
 
-    /// A pinned call that the run must still repeat before it may succeed or drop its record.
+    /// Returns a pinned call that the invocation must still repeat before it may succeed or drop
+    /// its record; `None` if there is none.
     pub fn omitted(&self) -> Option<&StoredCall> {
         if self.history.keeps_changed {
             return None;
@@ -246,12 +272,14 @@ impl OpenHistory {
         self.first_unrepeated_pinned().map(|index| &self.history.calls[index])
     }
 
-    /// The ticket of the next call that is sent.
+    /// Returns the *ticket* of the next call that is sent, which is its number among all calls sent
+    /// for the record.
     pub fn next_ticket(&self) -> u32 {
         self.history.sent + 1
     }
 
-    /// What a decision records about the run, which has left the history `after`.
+    /// Summarizes the invocation's calls for its stored decision. `after` is the history that the
+    /// invocation has left.
     pub fn describe_run(&self, after: &CallHistory) -> AttemptCalls {
         let result = self.arrived().map(|(_, result)| result);
         AttemptCalls {
@@ -267,7 +295,8 @@ impl OpenHistory {
         }
     }
 
-    /// The history after a run that waits for this call, which replaces any stored one of its name.
+    /// Returns the history to store after an invocation that waits for the call `awaited`. That
+    /// call replaces any stored one of the same name.
     pub fn after_call(&self, mut awaited: StoredCall) -> CallHistory {
         let mut after = self.history.clone();
         let stored = std::mem::take(&mut after.calls);
@@ -275,7 +304,7 @@ impl OpenHistory {
         after.sent += 1;
         after.sent_in_attempt += 1;
 
-        // The calls that the run has not reached matter only if they lead to a pinned one.
+        // The calls that the invocation has not reached matter only if they lead to a pinned one.
         let unreached = (0..stored.len()).filter(|index| !self.repeated.contains(index));
         let mut kept = Vec::new();
         let mut leads_to_pinned = false;
@@ -299,13 +328,14 @@ impl OpenHistory {
         after
     }
 
-    /// The history after a run that has ended its attempt.
+    /// Returns the history to store after an invocation that has ended its attempt, with the record
+    /// now in this `stage`.
     pub fn after_attempt(&self, stage: CallStage) -> CallHistory {
         CallHistory { stage, attempts: self.history.attempts + 1, ..self.history.clone() }
     }
 }
 
-/// The status of a call's last response, if it has had one.
+/// Returns the HTTP status of a call's last response, if it has had one.
 fn status_of(call: &StoredCall) -> Option<u16> {
     match &call.state {
         CallState::Responded { status, .. } => Some(*status),
@@ -314,15 +344,18 @@ fn status_of(call: &StoredCall) -> Option<u16> {
     }
 }
 
-/// Whether a call is unsafe and has certainly failed. Its receiver may answer the same idempotency key with the same rejection.
+/// Whether a call is unsafe and has certainly failed. Its receiver may then answer the same
+/// idempotency key with the same rejection, so a new try needs a new key.
 fn has_cached_rejection(call: &StoredCall) -> bool {
     !call.is_safe && !call.is_pinned()
 }
 
-/// The text from which the idempotency key of a call is derived. A restored broker derives the same one.
+/// Returns the text from which the idempotency key of a call is derived. A restored broker derives
+/// the same one.
 ///
-/// The key of an unsafe call omits its content, so that a receiver rejects or ignores a changed request. The key of a safe call
-/// includes its content and its attempt, so that no receiver returns an outdated response.
+/// The key of an unsafe call omits its content, so that a receiver rejects or ignores a changed
+/// request. The key of a safe call includes its content and its attempt, so that no receiver
+/// returns an outdated response.
 pub fn key_material(history: &CallHistory, call: &StoredCall) -> String {
     let StoredCall { name, generation, digest, .. } = call;
     let CallHistory { origin, attempts, .. } = history;
@@ -333,7 +366,8 @@ pub fn key_material(history: &CallHistory, call: &StoredCall) -> String {
     }
 }
 
-/// The parts that a stored history has.
+/// Lists the parts that are stored for a history: the copy of its record, and the request, response
+/// and table rows of each call.
 pub fn parts(history: &CallHistory) -> Vec<CallPart<'_>> {
     let mut parts = vec![CallPart::Input];
     for call in &history.calls {
@@ -350,7 +384,7 @@ pub fn parts(history: &CallHistory) -> Vec<CallPart<'_>> {
     parts
 }
 
-/// Lists the calls of a history for its dead letter, one on each line.
+/// Describes the calls of a history for its record's dead letter, one on each line.
 pub fn list_calls(history: &CallHistory) -> String {
     let mut lines = Vec::new();
     for call in &history.calls {
@@ -370,7 +404,8 @@ pub fn list_calls(history: &CallHistory) -> String {
     lines.join("\n")
 }
 
-/// Describes how a request differs from the one that was `sent`. It does not quote a query, which often has credentials.
+/// Describes how the request that a handler makes `now` differs from the one that was `sent`. It
+/// does not quote a query, which often has credentials.
 pub fn describe_change(sent: &HttpOutput, now: &HttpOutput) -> String {
     if sent.method != now.method {
         return format!("its method was {}, and is now {}", sent.method, now.method);
@@ -386,7 +421,8 @@ pub fn describe_change(sent: &HttpOutput, now: &HttpOutput) -> String {
     format!("its {part} was `{}`, and is now `{}`", excerpt(before, common), excerpt(after, common))
 }
 
-/// The text around a position.
+/// Returns up to 60 bytes of text on each side of a position, with an ellipsis where more is left
+/// out.
 fn excerpt(bytes: &[u8], position: usize) -> String {
     const CONTEXT_BYTES: usize = 60;
     let start = position.saturating_sub(CONTEXT_BYTES);

@@ -1,8 +1,14 @@
-//! The calls of a deployment that are durable in their histories, but whose results no run has used yet.
+//! The HTTP calls of a deployment that are durable in their records' histories, but whose results
+//! no handler has used yet.
 //!
-//! Lanes add and remove calls, and the sender takes them for each try. This is only a cache of the histories, and is
-//! reloaded from them whenever the lanes start. It outlives a restart of the lanes, so that a deploy
-//! neither interrupts a request nor loses a response.
+//! In this file, a *call* is always an HTTP call. Lanes add and remove calls, and the deployment's
+//! *sender* takes them for each *try*, which is one transmission of the request. A call's *ticket*
+//! is its number among the calls of its record. A lane is identified by the first partition that it
+//! reads.
+//!
+//! This is only a cache of the histories, and is reloaded from them whenever the lanes start. It
+//! outlives a restart of the lanes, so that a deploy neither interrupts a request nor loses a
+//! response.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -18,34 +24,45 @@ use super::history::key_material;
 use super::sweep::ObsoleteHistory;
 use crate::limits::{CALL_PROBE_CANDIDATES_MAX, CALL_RESULTS_BYTES_MAX};
 
-/// The pending calls of one deployment in one shard. A record has at most one.
+/// The pending HTTP calls of one deployment in one shard. A record has at most one.
 #[derive(derive_more::Debug, Default)]
 #[debug("PendingCalls")]
 pub struct PendingCalls {
     inner: Mutex<Inner>,
     /// Notified when a call may have become ready to send.
     queued: watch::Sender<()>,
-    /// The number of tries in flight. It includes those that an earlier version has begun.
+    /// The number of tries in flight, including those that an earlier version of the deployment has
+    /// begun.
     in_flight: watch::Sender<usize>,
 }
 
 #[derive(Default)]
 struct Inner {
+    /// All pending calls, by the positions of their records.
     calls: BTreeMap<RecordPosition, PendingCall>,
-    /// By host, the calls that wait for their next try.
+    /// The calls that wait for their next try, by host.
     queues: HashMap<String, BTreeSet<QueuePlace>>,
-    /// By the first input of each lane.
+    /// The inbox of each lane, by the lane's first partition.
     inboxes: HashMap<PartitionId, Arc<LaneInbox>>,
     /// The size of the results that wait for their lanes, in bytes.
     result_bytes: usize,
+    /// The ID of the call that was added last.
     last_id: u64,
 }
 
-/// When a call's next try is due, its ID, and its record.
-type QueuePlace = (Timestamp, u64, RecordPosition);
+/// A call's place in the queue of its host. Places sort by due time, and then by age.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct QueuePlace {
+    /// When the call's next try is due.
+    due: Timestamp,
+    /// The ID of the call.
+    id: u64,
+    record: RecordPosition,
+}
 
+/// An HTTP call, and how far its delivery has come.
 struct PendingCall {
-    /// Unique within the deployment, and ascending.
+    /// Identifies the call within the deployment. A later call has a higher ID.
     id: u64,
     call: Arc<OutgoingCall>,
     tries: Tries,
@@ -53,29 +70,36 @@ struct PendingCall {
 }
 
 enum Progress {
+    /// The call waits for its next try, which is `due` at this time.
     Queued { due: Timestamp },
+    /// The sender has taken the call for a try.
     Sending,
+    /// The call has this result, which its lane has yet to use.
     Answered(CallResult),
 }
 
-/// A call to send. Its request stays in the lane's state until a try needs it.
+/// An HTTP call to send. Its request stays in the lane's state until a try needs it.
 pub(crate) struct OutgoingCall {
-    /// The first input of the record's lane.
+    /// The first partition of the record's lane.
     pub(crate) lane: PartitionId,
+    /// The state of that lane, from which the request is read.
     pub(crate) state: Arc<LaneState>,
     pub(crate) record: RecordPosition,
+    /// The call's number among the calls that were sent for its record.
     pub(crate) ticket: u32,
     pub(crate) name: String,
     /// The receiver, as `HOST:PORT`.
     pub(crate) host: String,
     pub(crate) is_safe: bool,
-    /// The text from which its idempotency key is derived; see [`key_material`].
+    /// The text from which the call's idempotency key is derived; see [`key_material`].
     pub(crate) key_material: String,
+    /// The size of the request's body, in bytes.
     pub(crate) request_bytes: u32,
+    /// The size that the response may have, in bytes, given the record's earlier responses.
     pub(crate) response_bytes_max: usize,
-    /// Whether an earlier attempt has sent it.
+    /// Whether an earlier attempt at the record has already sent this call.
     pub(crate) is_resent: bool,
-    /// When the record began to wait.
+    /// When the record began to wait for this call.
     pub(crate) since: Timestamp,
 }
 
@@ -83,13 +107,16 @@ pub(crate) struct OutgoingCall {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Tries {
     pub(crate) count: u32,
-    /// When the last try failed, and why. The reason does not quote the response, so that any operator may see it.
+    /// When the last try failed, and why. The reason does not quote the response, so that any
+    /// operator may see it.
     pub(crate) last: Option<(Timestamp, String)>,
-    /// Whether any try may have arrived, including tries from before a restart or from an earlier attempt.
+    /// Whether any try may have reached the receiver, including tries from before a restart or from
+    /// an earlier attempt.
     pub(crate) may_have_arrived: bool,
 }
 
-/// A call that the sender has taken for a try. It must be [requeued](PendingCalls::requeue) or [answered](PendingCalls::answer).
+/// A call that the sender has taken for a try. It must be [requeued](PendingCalls::requeue) or
+/// [answered](PendingCalls::answer).
 #[derive(Clone)]
 pub(crate) struct TakenCall {
     id: u64,
@@ -97,7 +124,7 @@ pub(crate) struct TakenCall {
     pub(crate) tries: Tries,
 }
 
-/// Counts a try towards the concurrency of its deployment until it is dropped.
+/// Counts a try toward the concurrency limit of its deployment until it is dropped.
 pub(crate) struct TryInFlight(watch::Sender<usize>);
 
 impl Drop for TryInFlight {
@@ -111,55 +138,61 @@ impl Drop for TryInFlight {
 pub(crate) enum Choice {
     /// The call that has been due the longest.
     LongestDue,
-    /// The call that was tried least recently, which is the least likely to be the cause of the host's failures.
+    /// The call that was tried least recently, which is the least likely to be the cause of the
+    /// host's failures.
     Probe,
 }
 
-/// What the sender of a host can do now.
+/// When the sender can next try a call to a host.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NextTry {
-    /// It can take a call, which was last tried at this time.
+    /// A call is due now. `tried_ts` is when its last try failed, or `None` if it has had none.
     Due { tried_ts: Option<Timestamp> },
     /// The next call is due at this time.
     At(Timestamp),
-    /// It must wait for a [change](PendingCalls::subscribe).
+    /// No call can be tried until the pending calls [change](PendingCalls::subscribe).
     None,
 }
 
-/// The results and the obsolete histories that wait for one lane.
+/// The results of HTTP calls, and the obsolete histories, that wait for one lane.
 #[derive(Default)]
 pub(crate) struct LaneInbox {
-    /// The ticket of each call that has its result.
+    /// The records whose calls have results, each with the ticket of its call.
     answered: Mutex<BTreeMap<RecordPosition, u32>>,
+    /// The histories that the lane is asked to delete.
     obsolete: Mutex<Vec<ObsoleteHistory>>,
+    /// Whether anything has arrived since the lane last looked.
     has_news: AtomicBool,
     news: Notify,
 }
 
-/// The calls of a deployment that have no result yet, for operators.
+/// A summary of the HTTP calls of a deployment that have no result yet, for operators.
 #[derive(Debug, Clone, Default)]
 pub struct CallsStatus {
+    /// The number of calls without a result.
     pub waiting: u64,
     /// How many of the waiting calls have had a failed try.
     pub retrying: u64,
     pub oldest: Option<OldestCall>,
 }
 
-/// The call that has waited the longest.
+/// The HTTP call of a deployment that has waited the longest for its result.
 #[derive(Debug, Clone)]
 pub struct OldestCall {
     pub record: RecordPosition,
     pub name: String,
     /// The receiver, as `HOST:PORT`.
     pub host: String,
+    /// When the record began to wait for the call.
     pub since: Timestamp,
     pub failed_tries: u32,
-    /// Why the last try failed.
+    /// Why the last try failed; `None` if none has.
     pub last_error: Option<String>,
 }
 
 impl OutgoingCall {
-    /// The call that a history awaits; `None` if it awaits none.
+    /// Describes the call that a record's `history` awaits, and has awaited `since` that time.
+    /// Returns `None` if it awaits none.
     pub(crate) fn new(
         lane: PartitionId,
         state: &Arc<LaneState>,
@@ -194,7 +227,7 @@ impl Tries {
 }
 
 impl LaneInbox {
-    /// Whether anything has arrived since the last call of this function.
+    /// Returns whether anything has arrived in the inbox since this was last asked.
     #[inline]
     pub(crate) fn take_news(&self) -> bool {
         self.has_news.load(Ordering::Relaxed) && self.has_news.swap(false, Ordering::AcqRel)
@@ -206,7 +239,7 @@ impl LaneInbox {
         self.news.notify_one();
     }
 
-    /// Waits until something may have arrived. It is cancel safe.
+    /// Waits until something may have arrived in the inbox. Cancel safe.
     pub(crate) async fn wait(&self) {
         self.news.notified().await;
     }
@@ -229,12 +262,13 @@ impl LaneInbox {
 
 /// The operations of lanes.
 impl PendingCalls {
-    /// The inbox of the lane with this first input.
+    /// Returns the inbox of the lane whose first partition is `lane`, and creates it if necessary.
     pub(crate) fn inbox(&self, lane: PartitionId) -> Arc<LaneInbox> {
         Arc::clone(self.inner.lock().inboxes.entry(lane).or_default())
     }
 
-    /// Forgets a record's call after a run of the record has become durable, and adds the call that this run has made, if any.
+    /// Forgets a record's call once the handler's invocation has become durable, and adds the
+    /// `next` call that this invocation has made, if any.
     pub(crate) fn replace(&self, record: RecordPosition, next: Option<OutgoingCall>) {
         let mut inner = self.inner.lock();
         let was_full = inner.is_full();
@@ -249,7 +283,7 @@ impl PendingCalls {
         }
     }
 
-    /// The result of a record's call with this ticket, if it has arrived.
+    /// Returns the result of a record's call with this ticket, if it has arrived.
     pub(crate) fn result(&self, record: RecordPosition, ticket: u32) -> Option<CallResult> {
         let inner = self.inner.lock();
         let pending = inner.calls.get(&record).filter(|pending| pending.call.ticket == ticket)?;
@@ -259,8 +293,9 @@ impl PendingCalls {
         }
     }
 
-    /// Makes the pending calls those that the durable histories await. A call that was not pending before may have been sent
-    /// before the broker started. A call to a host that `is_granted` rejects fails.
+    /// Replaces the pending calls with those that the durable histories await, and keeps the
+    /// progress of the ones that were already pending. Any other call may have been sent before the
+    /// broker started. Fails each call to a host for which `is_granted` is false.
     pub(crate) fn reload(&self, awaited: Vec<OutgoingCall>, is_granted: impl Fn(&str) -> bool) {
         let mut inner = self.inner.lock();
         let mut abandoned: BTreeSet<RecordPosition> = inner.calls.keys().copied().collect();
@@ -300,22 +335,24 @@ impl PendingCalls {
 
 /// The operations of the sender.
 impl PendingCalls {
-    /// Notifies of the changes after which a [`NextTry`] may be different.
+    /// Returns a channel that signals each change after which the [`NextTry`] may be different.
     pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         self.queued.subscribe()
     }
 
-    /// When a call to one of these hosts can be tried.
+    /// Returns when a call to one of these hosts can next be tried.
     pub(crate) fn next_try(&self, hosts: &[String], choice: Choice, now: Timestamp) -> NextTry {
         let inner = self.inner.lock();
         match inner.choose(hosts, choice, now) {
-            Some((due, ..)) if due > now => NextTry::At(due),
-            Some((.., record)) => NextTry::Due { tried_ts: inner.calls[&record].tries.tried_ts() },
+            Some(QueuePlace { due, .. }) if due > now => NextTry::At(due),
+            Some(QueuePlace { record, .. }) => {
+                NextTry::Due { tried_ts: inner.calls[&record].tries.tried_ts() }
+            }
             None => NextTry::None,
         }
     }
 
-    /// Takes a due call to one of these hosts.
+    /// Takes a call to one of these hosts for a try; `None` if none is due.
     pub(crate) fn take(
         &self,
         hosts: &[String],
@@ -323,13 +360,17 @@ impl PendingCalls {
         now: Timestamp,
     ) -> Option<TakenCall> {
         let mut inner = self.inner.lock();
-        let (_, id, record) = inner.choose(hosts, choice, now).filter(|(due, ..)| *due <= now)?;
+        let QueuePlace { due, id, record } = inner.choose(hosts, choice, now)?;
+        if due > now {
+            return None;
+        }
         inner.set_progress(record, Progress::Sending);
         let PendingCall { call, tries, .. } = &inner.calls[&record];
         Some(TakenCall { id, call: Arc::clone(call), tries: tries.clone() })
     }
 
-    /// Returns a call with its updated tries, to be tried again at the time `due`.
+    /// Hands back a call whose try has failed, with its updated tries, to be tried again at the
+    /// time `due`.
     pub(crate) fn requeue(&self, taken: TakenCall, due: Timestamp) {
         let mut inner = self.inner.lock();
         if let Some(pending) = inner.sending(&taken) {
@@ -347,7 +388,8 @@ impl PendingCalls {
         }
     }
 
-    /// Waits until fewer than `max` tries are in flight, and counts another one until the result is dropped.
+    /// Waits until fewer than `max` tries are in flight, and counts another one until the returned
+    /// guard is dropped.
     pub(crate) async fn begin_try(&self, max: usize) -> TryInFlight {
         let mut changes = self.in_flight.subscribe();
         let add_if_fewer = |count: &mut usize| {
@@ -364,7 +406,7 @@ impl PendingCalls {
 }
 
 impl PendingCalls {
-    /// Whether any record waits for a call, or has yet to use its result.
+    /// Whether any record waits for an HTTP call, or has yet to use its result.
     pub fn has_any(&self) -> bool {
         !self.inner.lock().calls.is_empty()
     }
@@ -397,7 +439,8 @@ impl PendingCalls {
 }
 
 impl Inner {
-    /// Whether the lanes must use some results before most calls may be tried.
+    /// Whether the unused results have reached their memory limit. Until the lanes use some, only
+    /// the first call of each partition is tried.
     fn is_full(&self) -> bool {
         self.result_bytes >= CALL_RESULTS_BYTES_MAX
     }
@@ -408,7 +451,8 @@ impl Inner {
         let pending = PendingCall {
             id: self.last_id,
             tries: Tries { may_have_arrived, ..Tries::default() },
-            // A new call is due from when its record began to wait, so that a steady stream of them cannot starve the retries.
+            // A new call is due from when its record began to wait, so that a steady stream of them
+            // cannot starve the retries.
             progress: Progress::Queued { due: call.since },
             call: Arc::new(call),
         };
@@ -421,7 +465,8 @@ impl Inner {
         self.calls.remove(&record);
     }
 
-    /// The call that was taken, unless it was removed or has failed since.
+    /// Returns the pending call that the sender has `taken`, unless it was removed or has failed
+    /// since.
     fn sending(&mut self, taken: &TakenCall) -> Option<&mut PendingCall> {
         let pending = self.calls.get_mut(&taken.call.record)?;
         (pending.id == taken.id && matches!(pending.progress, Progress::Sending)).then_some(pending)
@@ -443,7 +488,7 @@ impl Inner {
         match &pending.progress {
             Progress::Queued { due } => {
                 if let Some(queue) = self.queues.get_mut(host) {
-                    queue.remove(&(*due, pending.id, record));
+                    queue.remove(&QueuePlace { due: *due, id: pending.id, record });
                 }
             }
             Progress::Sending => {}
@@ -460,7 +505,8 @@ impl Inner {
         let OutgoingCall { host, lane, ticket, .. } = &*pending.call;
         match &pending.progress {
             Progress::Queued { due } => {
-                self.queues.entry(host.clone()).or_default().insert((*due, pending.id, record));
+                let place = QueuePlace { due: *due, id: pending.id, record };
+                self.queues.entry(host.clone()).or_default().insert(place);
             }
             Progress::Sending => {}
             Progress::Answered(result) => {
@@ -472,7 +518,8 @@ impl Inner {
         }
     }
 
-    /// The call to try next. It is not due if no call to these hosts is.
+    /// Returns the call to these hosts that is tried next. If none is due, that is the one which
+    /// becomes due first.
     fn choose(&self, hosts: &[String], choice: Choice, now: Timestamp) -> Option<QueuePlace> {
         if self.is_full() {
             return self.choose_while_full(hosts);
@@ -483,16 +530,18 @@ impl Inner {
             return Some(first);
         }
 
-        let due = queues().flat_map(|queue| queue.iter().take_while(|(due, ..)| *due <= now));
+        let due = queues().flat_map(|queue| queue.iter().take_while(|place| place.due <= now));
         let probe = due
             .take(CALL_PROBE_CANDIDATES_MAX)
-            .min_by_key(|(.., record)| self.calls[record].tries.tried_ts());
+            .min_by_key(|place| self.calls[&place.record].tries.tried_ts());
         Some(probe.copied().unwrap_or(first))
     }
 
-    /// The call to try next while too many results are unused: one that is the first of its partition.
+    /// Returns the call to try next while too many results are unused: one that is the first of its
+    /// partition.
     ///
-    /// These calls are exempt because the unused results may belong to records that wait behind them, or to a halted lane.
+    /// These calls are exempt from the limit because the unused results may belong to records that
+    /// wait behind them, or to a halted lane.
     fn choose_while_full(&self, hosts: &[String]) -> Option<QueuePlace> {
         let mut places = Vec::new();
         let mut next = self.calls.first_key_value();
@@ -500,7 +549,7 @@ impl Inner {
             if let Progress::Queued { due } = pending.progress
                 && hosts.contains(&pending.call.host)
             {
-                places.push((due, pending.id, *record));
+                places.push(QueuePlace { due, id: pending.id, record: *record });
             }
             let partition_end = RecordPosition { offset: Offset(u64::MAX), ..*record };
             next = self.calls.range(partition_end..).next();
@@ -509,6 +558,7 @@ impl Inner {
     }
 }
 
+/// Returns the memory that a call's result takes, in bytes.
 fn result_bytes(result: &CallResult) -> usize {
     let Ok(response) = result else { return 0 };
     let headers = response.headers.iter().map(|(name, value)| name.len() + value.len());

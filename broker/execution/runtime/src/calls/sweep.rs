@@ -1,9 +1,12 @@
-//! Finds the call histories that no record needs any longer.
+//! Finds the histories of HTTP calls that no record needs any longer, which are called *obsolete*.
 //!
-//! A lane deletes the history of a record that it has finished. But nothing tells it when a dead letter is purged or expires,
-//! or when a reset discards a waiting record, and a crash loses its list. So a background task regularly compares the stored
-//! histories with the parked records and the open dead letters. Only the lane writes its state, so the task passes its findings
-//! there, and the lane deletes a history only if that is unchanged and its record is not parked.
+//! A lane deletes the history of a record that it has finished. But nothing tells it when a dead
+//! letter is purged or expires, or when a reset discards a waiting record, and a crash loses its
+//! list. So a background task regularly *sweeps*: it compares the stored histories with the parked
+//! records and the open dead letters.
+//!
+//! Only the lane writes its state, so the task passes its findings there. The lane deletes a
+//! history only if that is unchanged and its record is not parked.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -24,14 +27,14 @@ use super::pending::PendingCalls;
 use crate::StateError;
 use crate::limits::{CALL_SWEEP_EVERY, CALL_SWEEP_PAGE, READ_BYTES_MAX};
 
-/// The task rests at least this many times as long as it works.
+/// The pause between two sweeps is at least this many times as long as the last sweep took.
 const REST_FACTOR: u32 = 100;
 
-/// A call history that a lane may delete.
+/// A history of HTTP calls that a lane may delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ObsoleteHistory {
     pub(crate) record: RecordPosition,
-    /// A hash of its stored value when it was found to be obsolete.
+    /// The hash of the history's stored value when it was found to be obsolete.
     hash: u64,
 }
 
@@ -40,25 +43,26 @@ impl ObsoleteHistory {
         Self { record, hash: xxh3_64(stored) }
     }
 
-    /// Whether the history still has this stored value.
+    /// Whether the history's `stored` value is still the one that was found to be obsolete.
     pub(crate) fn is_unchanged(&self, stored: &[u8]) -> bool {
         self.hash == xxh3_64(stored)
     }
 }
 
-/// The task of one deployment.
+/// The background task that finds the obsolete HTTP call histories of one deployment.
 pub(crate) struct Sweep {
     pub(crate) db: Arc<Database>,
     pub(crate) deployment: DeploymentId,
     pub(crate) name: DeploymentName,
-    /// The first input and the state of each lane.
+    /// The state of each lane, with the lane's first partition, which identifies it.
     pub(crate) lanes: Vec<(PartitionId, Arc<LaneState>)>,
     pub(crate) calls: Arc<PendingCalls>,
-    /// Whether the deployment grants any host, so that further histories can arise.
+    /// Whether the deployment may call any host, so that further histories can arise.
     pub(crate) may_call: bool,
 }
 
-/// Histories, each with the first input of its lane, by their records.
+/// Histories that may be obsolete, by the positions of their records. Each comes with the first
+/// partition of its lane.
 type Candidates = HashMap<RecordPosition, (PartitionId, ObsoleteHistory)>;
 
 impl Sweep {
@@ -77,7 +81,8 @@ impl Sweep {
         }
     }
 
-    /// Passes the obsolete histories to their lanes. Returns the number of all histories.
+    /// Passes the obsolete histories to their lanes. Returns the number of all stored histories,
+    /// obsolete or not.
     async fn sweep(&self) -> Result<usize, StateError> {
         let mut obsolete = Candidates::new();
         let mut dead_lettered = BTreeMap::<TopicName, Candidates>::new();
@@ -102,8 +107,9 @@ impl Sweep {
         Ok(histories)
     }
 
-    /// Sorts the histories of a lane whose records are not parked by whether they have a dead letter. Returns the number of all
-    /// its histories.
+    /// Scans the histories of one lane. Of those whose records are not parked, adds the ones with a
+    /// dead letter to `dead_lettered`, by dead-letter topic, and the others to `obsolete`. Returns
+    /// the number of all the lane's histories.
     async fn scan(
         &self,
         lane: PartitionId,
@@ -145,7 +151,8 @@ impl Sweep {
         cursor.is_some_and(|cursor| cursor.parked_records.get(record.offset).is_some())
     }
 
-    /// Removes the candidates that have an open dead letter in a topic. Returns `false` if some of the topic cannot be read yet.
+    /// Removes the candidates whose records have an open dead letter in `topic`. Returns `false` if
+    /// a part of the topic cannot be read yet, so that no candidate is known to be obsolete.
     async fn remove_open(
         &self,
         topic: &TopicName,
@@ -159,26 +166,27 @@ impl Sweep {
             if catalog.forwarded_to(partition).is_some() {
                 partition = partition.table_copy();
             }
-            // The end is read again each time, because an edit closes a dead letter and appends another.
+            // The end is read again each time, because an edit closes a dead letter and appends
+            // another.
             let mut next = Offset::ZERO;
             while !candidates.is_empty() {
                 next = next.max(self.db.log.start_offset(partition));
                 if next >= self.db.log.end_offset(partition) {
                     break;
                 }
-                match self
-                    .remove_open_from(RecordPosition { partition, offset: next }, candidates)
-                    .await?
-                {
-                    Some(end) => next = end,
-                    None => return Ok(false),
-                }
+                let from = RecordPosition { partition, offset: next };
+                let Some(end) = self.remove_open_from(from, candidates).await? else {
+                    return Ok(false);
+                };
+                next = end;
             }
         }
         Ok(true)
     }
 
-    /// Reads some dead letters from a position on. Returns the next offset, or `None` if an open transaction hides them.
+    /// Reads some dead letters from a position on, and removes the candidates for which one is
+    /// open. Returns the next offset to read, or `None` if an open transaction hides the dead
+    /// letters.
     async fn remove_open_from(
         &self,
         from: RecordPosition,
@@ -195,6 +203,7 @@ impl Sweep {
                 if self.db.views.dead_letters().status(position) != DeadLetterStatus::Open {
                     continue;
                 }
+
                 let letter = DeadLetter::from_record(&record.to_record(records.bytes()));
                 if let Some(DeadLetter { deployment, source, .. }) = letter
                     && deployment == self.name.as_str()

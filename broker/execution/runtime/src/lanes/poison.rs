@@ -35,7 +35,7 @@ impl PoisonCheck {
     /// each input of the lane, in order.
     pub(super) fn new(found: impl IntoIterator<Item = Vec<InFlightRanges>>) -> Self {
         let ranges = found.into_iter().enumerate().flat_map(|(input, notes)| {
-            notes.into_iter().flat_map(move |noted| [(input, noted.left), (input, noted.new)])
+            notes.into_iter().flat_map(move |noted| [(input, noted.parked), (input, noted.new)])
         });
         Self { ranges: ranges.filter(|(_, range)| !range.is_empty()).collect(), ..Self::default() }
     }

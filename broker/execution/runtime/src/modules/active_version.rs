@@ -1,4 +1,4 @@
-//! The active version of a deployment, with its compiled module.
+//! The active version of a deployment with its compiled module, as routers and filters use it.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -14,23 +14,26 @@ use super::instances::{IdleInstances, InstanceSlot};
 use crate::modules::handler::Guest;
 use crate::modules::outputs::Grants;
 
-/// An active version. Callers hold it as a unit, so the settings and instances of two versions
-/// never mix.
+/// The module, settings and idle instances of a deployment's active version. Callers hold it as a
+/// unit, so the settings and instances of two versions never mix.
 pub struct ActiveVersion {
     pub guest: Guest,
     /// The topics whose records the module may see.
     pub on: Vec<TopicName>,
+    /// The topics to which a router may write.
     pub grants: Grants,
+    /// What a router does with a record for which it returns no output.
     pub unrouted: Unrouted,
-    /// Limits concurrent router batches, and disk reads of filtered subscriptions.
+    /// Limits how many batches a router handles at once, or how many disk reads the subscriptions
+    /// of a filter make at once.
     pub permits: Semaphore,
-    /// Counts the calls of a router.
+    /// Counts the invocations of a router.
     pub calls: AtomicU64,
-    /// Idle instances of a router.
+    /// The instances of a router that no job is using.
     idle: IdleInstances<Instance>,
 }
 
-/// An instance that a job uses.
+/// A module instance that a job has taken. Return it with [`ActiveVersion::put_instance`].
 pub struct TakenInstance {
     pub instance: Instance,
     slot: InstanceSlot<Instance>,
@@ -49,7 +52,10 @@ impl ActiveVersion {
         }
     }
 
-    /// Takes an idle instance, or creates one.
+    /// Takes an idle instance, or creates one whose `init` sees the time `now`.
+    ///
+    /// # Errors
+    /// Fails if a new instance cannot be created or its `init` fails.
     pub fn take_instance(&self, now: Timestamp) -> Result<TakenInstance, Failure> {
         let (slot, instance) = self.idle.take();
         let instance = match instance {
@@ -59,7 +65,7 @@ impl ActiveVersion {
         Ok(TakenInstance { instance, slot })
     }
 
-    /// Returns an instance, for the next batch, unless it needs a replacement.
+    /// Keeps an instance for the next batch, unless it needs a replacement.
     pub fn put_instance(&self, TakenInstance { instance, slot }: TakenInstance) {
         self.idle.put(slot, Some(instance).filter(|instance| !instance.needs_replacement()));
     }
@@ -71,19 +77,21 @@ pub struct Router {
     pub active: Arc<ActiveVersion>,
 }
 
-/// The state of a deployment that cannot handle records. Completes "the deployment is …".
+/// Why a deployment cannot handle records. The text completes the sentence "the deployment is …".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NotReady {
     #[error("compiling")]
     Compiling,
     #[error("paused")]
     Paused,
+    /// The broker has paused the deployment for this reason.
     #[error("paused: {0}")]
     Quarantined(String),
     #[error("failed: {0}")]
     Failed(String),
     #[error("failed: {0}")]
     InvalidBinding(Arc<InvalidBinding>),
+    /// The deployment is not of this kind, which the caller expected.
     #[error("not a {0}")]
     OtherKind(&'static str),
 }

@@ -1,8 +1,9 @@
-//! Crash reports: the records that were in flight when a cluster broker crashed.
+//! Crash reports: the records that modules were handling when a broker of a cluster crashed.
 //!
-//! The in-flight file is local, and by the time the broker restarts, another one owns its log. It
-//! therefore uploads the file's notes next to the log. The next broker to open the log isolates
-//! these records as after its own crash, so one record cannot crash every broker in turn.
+//! A broker notes these records in its local in-flight file. By the time it restarts, another
+//! broker owns its log. It therefore uploads the file's notes next to the log. The next broker to
+//! open the log isolates these records as it would after its own crash, so one record cannot crash
+//! every broker in turn.
 
 use std::path::Path;
 
@@ -13,11 +14,11 @@ use super::in_flight::{self, InFlight};
 
 const DIRECTORY: &str = "crashes";
 
-/// Reports the crash of an earlier process with this data directory, if there was one. Call it before the
-/// directory is used again.
+/// Uploads a crash report if the previous process with this data directory crashed. Call this
+/// before the directory is used again.
 ///
 /// # Errors
-/// If the report cannot be written. The next startup retries.
+/// Fails if the report cannot be written. The next startup retries.
 pub async fn report_crash(data_dir: &Path, objects: &dyn Objects) -> Result<(), Error> {
     let notes = in_flight::notes_after_crash(data_dir);
     if !notes.is_empty() {
@@ -30,7 +31,7 @@ pub async fn report_crash(data_dir: &Path, objects: &dyn Objects) -> Result<(), 
     Ok(())
 }
 
-/// Takes the reports of all brokers.
+/// Reads and deletes the crash reports of all brokers, and returns the records that they list.
 pub async fn take(objects: &dyn Objects) -> InFlight {
     let mut found = InFlight::new();
     let report = |error: &Error| tracing::warn!(%error, "failed to collect a crash report");

@@ -1,7 +1,8 @@
-//! The texts of a deployment's most recent failed attempts, for timelines.
+//! The texts of a deployment's most recent failed attempts, for the timeline of a record.
 //!
-//! Decisions store only the reason of a failure, and a dead letter only the text of the last one. These
-//! texts are in memory, so a restart loses them. Unlike in the log, a module's own lines don't displace them.
+//! The stored decision of an attempt has only the reason of its failure, and a dead letter has only
+//! the text of the last failure. These texts are kept in memory, so a restart loses them. They are
+//! separate from the module's log, so that the module's own lines do not displace them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,15 +13,17 @@ use parking_lot::Mutex;
 
 use crate::limits::RECENT_FAILURES_BYTES_MAX;
 
-/// Approximate overhead of a failure, in bytes.
+/// The approximate memory of a failure in addition to its text, in bytes.
 const OVERHEAD_BYTES: usize = 128;
 
 /// A failed attempt.
 #[derive(Debug)]
 pub struct RecentFailure {
-    /// A time at or before that of its commit.
+    /// When the attempt was made, which is at or before the time of its commit.
     pub ts: Timestamp,
+    /// The position of the record.
     pub position: RecordPosition,
+    /// The number of the attempt, from 1.
     pub attempt: u32,
     pub reason: FailureReason,
     pub detail: String,

@@ -1,4 +1,7 @@
-//! An instance of a filter module, for a subscription or a webhook.
+//! Runs a filter module for a subscription, a queue or a webhook.
+//!
+//! A *job* is a piece of work on a worker thread, in which the filter is invoked for one or more
+//! records. Between jobs, the filter's instance is kept in a cache that may evict it.
 
 use std::sync::Arc;
 
@@ -11,12 +14,13 @@ use super::instances::InstanceSlot;
 use crate::Error;
 use crate::modules::active_version::ActiveVersion;
 
-/// A running filter.
+/// A filter module, with the instance that one subscriber or lane uses.
 pub struct Filter {
     deployment: DeploymentName,
     active: Arc<ActiveVersion>,
-    /// Set only during a job.
+    /// The module instance during a job; `None` between jobs, and until one is needed.
     instance: Option<Instance>,
+    /// Holds the instance between jobs.
     slot: InstanceSlot<Instance>,
     clock: Clock,
 }
@@ -26,7 +30,8 @@ impl Filter {
         Self { deployment, active, instance: None, slot: InstanceSlot::default(), clock }
     }
 
-    /// Makes the calls of one job, after switching to the version that is `active` now, if one is given.
+    /// Executes one `job`, which may invoke the filter repeatedly. If `active` is another version
+    /// than before, switches to that version first.
     pub fn run<T>(
         &mut self,
         active: Option<Arc<ActiveVersion>>,
@@ -34,14 +39,19 @@ impl Filter {
     ) -> T {
         self.instance = self.slot.take();
         if let Some(active) = active.filter(|active| !Arc::ptr_eq(&self.active, active)) {
-            (self.active, self.instance) = (active, None);
+            self.active = active;
+            self.instance = None;
         }
         let result = job(self);
         self.slot.put(self.instance.take());
         result
     }
 
-    /// Like [`matches`](Self::matches), but an error has no stack trace.
+    /// Returns whether the filter selects a record, as [`matches`](Self::matches) does. An error
+    /// omits the module's stack trace, which a subscriber may not see.
+    ///
+    /// # Errors
+    /// Fails with [`Error::FilterFailed`] if the module fails on the record.
     pub fn matches_for_subscriber(
         &mut self,
         message: &Message,
@@ -54,11 +64,19 @@ impl Filter {
         result
     }
 
+    /// Returns whether the filter selects the record at `offset`. Call this only within
+    /// [`run`](Self::run).
+    ///
+    /// # Errors
+    /// Fails with [`Error::FilterFailed`] if the module fails on the record.
     pub fn matches(&mut self, message: &Message, offset: Offset) -> Result<bool, Error> {
         self.matches_at(message, offset, self.clock.now())
     }
 
-    /// Like [`matches`](Self::matches), but the module's clock shows `now`.
+    /// Returns whether the filter selects a record, with the module's clock set to `now`.
+    ///
+    /// # Errors
+    /// Fails with [`Error::FilterFailed`] if the module fails on the record.
     pub fn matches_at(
         &mut self,
         message: &Message,
@@ -73,9 +91,13 @@ impl Filter {
         let mut log = |level, text: &str| guest.log.write(now, level, Some(message), text);
         let lane = seed(&self.deployment, &message.topic, message.partition);
         let seed = guest.seed_key.for_call(lane, offset.0, message.append_ts.unwrap_or_default());
-        let result = instance.as_mut().map_err(|failure| failure.clone()).and_then(|instance| {
-            instance.matches(message, CallContext { now, seed, log: &mut log, state: None })
-        });
+        let result = match &mut instance {
+            Ok(instance) => {
+                instance.matches(message, CallContext { now, seed, log: &mut log, state: None })
+            }
+            Err(failure) => Err(failure.clone()),
+        };
+
         self.instance = instance.ok().filter(|instance| !instance.needs_replacement());
         result.map_err(|failure| Error::FilterFailed {
             deployment: self.deployment.clone(),

@@ -12,31 +12,34 @@ use logmill_wasm::{
 use crate::modules::log::ModuleLog;
 use crate::modules::seed::SeedKey;
 
-/// One instance of a consumer.
+/// One instance of a consumer module.
 pub trait Handler: Send {
-    /// See [`Instance::handle_batch`].
+    /// Invokes the module for each attempt that `driver` supplies. Returns the driver, and the
+    /// result of its last attempt if the driver has not settled that. See
+    /// [`Instance::handle_batch`].
     fn handle_batch(
         &mut self,
         driver: Box<dyn BatchDriver>,
     ) -> (Box<dyn BatchDriver>, Option<Result<Called, Failure>>);
 
-    /// Whether the next call should go to a new instance.
+    /// Whether the next invocation should go to a new instance.
     fn needs_replacement(&self) -> bool {
         false
     }
 
-    /// The memory that it uses, in bytes.
+    /// Returns the memory that the instance uses, in bytes.
     fn memory_bytes(&self) -> u64 {
         0
     }
 
-    /// See [`Instance::footprint`].
+    /// Returns what the instance costs the process, in bytes, which may exceed its memory. See
+    /// [`Instance::footprint`].
     fn footprint(&self) -> u64 {
         self.memory_bytes()
     }
 }
 
-/// Creates instances of a consumer.
+/// Creates instances of a consumer module.
 pub(crate) trait HandlerFactory: Send + Sync {
     /// Creates and initializes an instance.
     fn instantiate(&self, call: CallContext<'_>) -> Result<Box<dyn Handler>, Failure>;
@@ -63,16 +66,18 @@ impl Handler for Instance {
     }
 }
 
-/// A module as one version of a deployment uses it.
+/// A compiled module, with the limits and the configuration of one version of a deployment.
 #[derive(Clone)]
 pub struct Guest {
     pub module: Module,
+    /// The kind of module, such as a consumer or a router, which determines its interface.
     pub world: World,
     pub limits: ModuleLimits,
     pub seed_key: SeedKey,
+    /// The names and values of the configuration that the module can read.
     pub config: Arc<[(String, String)]>,
     pub log: Arc<ModuleLog>,
-    /// Cancels the calls of its instances.
+    /// Cancels the running invocations of all instances of this module.
     pub cancel: CancelFlag,
 }
 
@@ -84,7 +89,11 @@ impl Guest {
         self.module.instantiate(options, call)
     }
 
-    /// Like `instance`, but logs initialization output to the deployment's log.
+    /// Creates and initializes an instance at the time `now`. The lines that its `init` logs go to
+    /// the deployment's log.
+    ///
+    /// # Errors
+    /// Fails if the module cannot be instantiated or its `init` fails.
     pub fn logged_instance(&self, now: Timestamp) -> Result<Instance, Failure> {
         let mut log = |level: LogLevel, text: &str| self.log.write(now, level, None, text);
         self.instance(CallContext {

@@ -1,22 +1,33 @@
 //! The in-flight file: which records modules are handling, kept outside of the log, so that a
 //! record that kills the *process* is found after the crash.
 //!
-//! Before each group of up to `IN_FLIGHT_RECORDS_MAX` calls, the lane and its offset ranges are
-//! written to a slot of a small file, without syncing. The file survives the process but not the
-//! machine: each note has the boot ID, so a power failure blames no record. A run clears its slot
-//! when it finishes, and a clean shutdown removes the file. After a crash, the next startup
-//! isolates the noted records (`lanes/poison.rs`), but only after a fatal signal or an OOM kill,
-//! not an external kill.
+//! Before a run invokes its module for a group of up to `IN_FLIGHT_RECORDS_MAX` records, it writes
+//! a *note* with its lane and their offsets to its *slot* in a small file, without syncing. The
+//! file survives the process but not the machine: each note has the machine's boot ID, so a power
+//! failure blames no record. A run clears its slot when it finishes, and a clean shutdown removes
+//! the file.
 //!
-//! The file has blocks of 80 bytes, in little-endian:
+//! After a crash, the next startup isolates the noted records (`lanes/poison.rs`). It does so only
+//! after a fatal signal or an out-of-memory (OOM) kill, not after an external kill.
 //!
-//! - Each begins with 0 CRC-32C of the rest · 4 version · 8 boot (16).
-//! - The first one, the *head*, has the kernel's OOM kill counts at process startup: 24 on the
-//!   machine · 32 cgroup ID · 40 in that cgroup; all ones if unknown · 48 zeros.
-//! - The others are notes: 24 deployment · 32 topic · 40 partition · 44 zero
-//!   · 48 and 56 parked records, from and to · 64 and 72 new records, from and to.
+//! The file consists of blocks of 80 bytes, with numbers in little-endian order:
 //!
-//! The last byte of the file is nonzero if a fatal signal terminated the process.
+//! | Block | Offset | Content |
+//! |---|--:|---|
+//! | Every block | 0 | CRC-32C of the rest of the block |
+//! | | 4 | Format version |
+//! | | 8 | Boot ID (16 bytes) |
+//! | The first, called the *head* | 24 | The machine's count of OOM kills at process startup |
+//! | | 32 | The ID of the process's cgroup |
+//! | | 40 | That cgroup's count of OOM kills at process startup |
+//! | A note | 24 | Deployment ID |
+//! | | 32 | Topic ID |
+//! | | 40 | Partition (4 bytes) |
+//! | | 48, 56 | Start and end offset of the parked records |
+//! | | 64, 72 | Start and end offset of the new records |
+//!
+//! An unknown number in the head is all ones, and unused bytes are zero. One more byte ends the
+//! file. It is nonzero if a fatal signal terminated the process.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -32,31 +43,34 @@ use logmill_state::clock::{BootId, boot_id};
 use logmill_wasm::record_fatal_signals;
 use parking_lot::Mutex;
 
-/// In-flight ranges by lane.
+/// The records that were in flight at a crash, by lane.
 pub(crate) type InFlight = BTreeMap<LaneId, Vec<InFlightRanges>>;
 
-/// The slots that a run may use: one for records and one for timers.
+/// The number of slots that a run may use: one for records and one for timers.
 pub const RUN_SLOTS: usize = 2;
+/// The name of the in-flight file in the data directory.
 const FILE: &str = "board";
 const NOTE_BYTES: usize = 80;
 const VERSION: u32 = 2;
-/// The boot ID of notes that are meant for other machines.
+/// The boot ID in the notes of a crash report, which are meant for other machines.
 const ANY_BOOT: BootId = [0; 16];
 
-/// The records of a lane that are being handled.
+/// The offsets of the records that a run of one lane is handling.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InFlightRanges {
-    /// Records that were parked before.
-    pub(crate) left: Range<Offset>,
-    /// New records.
+    /// The parked records that the run is retrying.
+    pub(crate) parked: Range<Offset>,
+    /// The new records that the run is handling, or may handle before its next note.
     pub(crate) new: Range<Offset>,
 }
 
 /// The file in which runs note their in-flight records. Each slot belongs to one run at a time.
 pub struct InFlightFile {
+    /// The open file; `None` if the broker runs without one.
     file: Option<Open>,
+    /// The numbers of the slots that no run is using.
     free: Mutex<Vec<u64>>,
-    /// The records in flight when the previous process exited.
+    /// The records that were in flight at a crash, until their lanes take them.
     found: Mutex<BTreeMap<LaneId, Vec<InFlightRanges>>>,
 }
 
@@ -66,14 +80,14 @@ struct Open {
     boot: BootId,
 }
 
-/// A slot reserved for the duration of a run.
+/// A slot of the in-flight file, reserved for the duration of a run. Dropping it clears its note.
 pub(crate) struct Slot {
     in_flight: Arc<InFlightFile>,
     slot: u64,
 }
 
 impl Slot {
-    /// Records the ranges that are handled next, replacing the previous ones.
+    /// Writes the ranges of records that the run handles next, replacing its previous note.
     pub(crate) fn note(&self, lane: LaneId, ranges: &InFlightRanges) {
         if let Some(open) = &self.in_flight.file {
             open.write(self.slot, &encode(open.boot, lane, ranges));
@@ -121,19 +135,19 @@ impl InFlightFile {
 
     /// Adds the records that other processes had in flight when they crashed.
     pub fn with_found(self, others: InFlight) -> Self {
-        let mut found = self.found.lock();
-        others.into_iter().for_each(|(lane, ranges)| found.entry(lane).or_default().extend(ranges));
-        drop(found);
+        for (lane, ranges) in others {
+            self.found.lock().entry(lane).or_default().extend(ranges);
+        }
         self
     }
 
-    /// Reserves a slot for a run; None if there is no file.
+    /// Reserves a slot for a run; `None` if there is no file, or no free slot.
     pub(crate) fn slot(self: &Arc<Self>) -> Option<Slot> {
         let slot = self.free.lock().pop()?;
         Some(Slot { in_flight: Arc::clone(self), slot })
     }
 
-    /// Takes the records of a lane that were in flight when the previous process exited.
+    /// Takes the records of a lane that were in flight at a crash.
     pub fn take(&self, lane: LaneId) -> Vec<InFlightRanges> {
         let mut found = self.found.lock();
         found.remove(&lane).unwrap_or_default()
@@ -158,8 +172,9 @@ impl Open {
     }
 }
 
-/// Creates the file without notes. It is written at its full size, and reuses the space of an older
-/// one, so that a full disk cannot prevent notes.
+/// Creates the file with its `head` and without notes, and has fatal signals recorded in its last
+/// byte. The file is written at its full size, and reuses the space of an older one, so that a full
+/// disk cannot prevent notes.
 fn begin(path: &Path, slots: usize, head: [u8; NOTE_BYTES]) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
@@ -173,7 +188,8 @@ fn begin(path: &Path, slots: usize, head: [u8; NOTE_BYTES]) -> io::Result<File> 
     Ok(file)
 }
 
-/// The notes of the previous process with this data directory, for another machine. Empty if it did not crash.
+/// Encodes the notes of the previous process with this data directory, for a crash report to
+/// another machine. Returns no bytes if that process did not crash.
 pub(super) fn notes_after_crash(data_dir: &Path) -> Vec<u8> {
     let (Some(boot), Ok(bytes)) = (boot_id(), std::fs::read(data_dir.join(FILE))) else {
         return Vec::new();
@@ -184,34 +200,39 @@ pub(super) fn notes_after_crash(data_dir: &Path) -> Vec<u8> {
     notes.flat_map(|(lane, ranges)| encode(ANY_BOOT, lane, &ranges)).collect()
 }
 
-/// The notes of another machine.
+/// Decodes the notes of a crash report from another machine.
 pub(super) fn decode_notes(notes: &[u8]) -> impl Iterator<Item = (LaneId, InFlightRanges)> {
     notes.as_chunks().0.iter().filter_map(|note| decode(note, ANY_BOOT))
 }
 
-/// Removes the file, after its notes were reported.
+/// Removes the in-flight file from a data directory, after its notes were reported.
 pub(super) fn remove(data_dir: &Path) {
     // If there is none, no record is blamed.
     let _ = std::fs::remove_file(data_dir.join(FILE));
 }
 
-/// Returns this boot's notes, if the previous process died of a fatal signal or an OOM kill.
+/// Decodes the file's notes from this `boot` of the machine, if the previous process died of a
+/// fatal signal or an OOM kill. Otherwise returns none. `kills` has the current counts of OOM
+/// kills.
 fn read(bytes: &[u8], boot: BootId, kills: &OomKills) -> BTreeMap<LaneId, Vec<InFlightRanges>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
     let (notes, last) = bytes.as_chunks();
     let Some((head, notes)) = notes.split_first() else { return found };
+
     let had_signal = last.iter().any(|byte| *byte != 0);
     let is_out_of_memory =
         || decode_head(head, boot).is_some_and(|before| kills.has_grown_since(&before));
     if !had_signal && !is_out_of_memory() {
         return found;
     }
+
     for (lane, ranges) in notes.iter().filter_map(|note| decode(note, boot)) {
         found.entry(lane).or_default().push(ranges);
     }
     found
 }
 
+/// Returns a block that has only the format version and the boot ID.
 fn blank(boot: BootId) -> [u8; NOTE_BYTES] {
     let mut note = [0; NOTE_BYTES];
     note[4..8].copy_from_slice(&VERSION.to_le_bytes());
@@ -219,12 +240,14 @@ fn blank(boot: BootId) -> [u8; NOTE_BYTES] {
     note
 }
 
+/// Writes the checksum of a finished block.
 fn seal(note: &mut [u8; NOTE_BYTES]) {
     let crc = crc32c::crc32c(&note[4..]);
     note[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Whether this is an intact block of this boot.
+/// Whether a block is intact, has the current format, and was written during this `boot` of the
+/// machine.
 fn is_ours(note: &[u8; NOTE_BYTES], boot: BootId) -> bool {
     note[..4] == crc32c::crc32c(&note[4..]).to_le_bytes()
         && note[4..8] == VERSION.to_le_bytes()
@@ -252,7 +275,7 @@ fn encode(boot: BootId, lane: LaneId, ranges: &InFlightRanges) -> [u8; NOTE_BYTE
     note[24..32].copy_from_slice(&lane.deployment.0.to_le_bytes());
     note[32..40].copy_from_slice(&lane.source.topic.0.to_le_bytes());
     note[40..44].copy_from_slice(&lane.source.index.to_le_bytes());
-    let offsets = [ranges.left.start, ranges.left.end, ranges.new.start, ranges.new.end];
+    let offsets = [ranges.parked.start, ranges.parked.end, ranges.new.start, ranges.new.end];
     for (at, offset) in offsets.into_iter().enumerate() {
         note[48 + at * 8..56 + at * 8].copy_from_slice(&offset.0.to_le_bytes());
     }
@@ -260,7 +283,7 @@ fn encode(boot: BootId, lane: LaneId, ranges: &InFlightRanges) -> [u8; NOTE_BYTE
     note
 }
 
-/// Decodes a note; None if it is of another boot, incomplete, or unused.
+/// Decodes a note; `None` if it is from another boot of the machine, incomplete, or unused.
 fn decode(note: &[u8; NOTE_BYTES], boot: BootId) -> Option<(LaneId, InFlightRanges)> {
     let u32_at = |at: usize| Some(u32::from_le_bytes(note[at..].first_chunk().copied()?));
     let u64_at = |at: usize| Some(u64::from_le_bytes(note[at..].first_chunk().copied()?));
@@ -270,7 +293,7 @@ fn decode(note: &[u8; NOTE_BYTES], boot: BootId) -> Option<(LaneId, InFlightRang
     let source = PartitionId::new(TopicId(u64_at(32)?), u32_at(40)?);
     let lane = LaneId { deployment: DeploymentId(u64_at(24)?), source };
     let offset = |at: usize| Some(Offset(u64_at(at)?));
-    let ranges = InFlightRanges { left: offset(48)?..offset(56)?, new: offset(64)?..offset(72)? };
+    let ranges = InFlightRanges { parked: offset(48)?..offset(56)?, new: offset(64)?..offset(72)? };
     Some((lane, ranges))
 }
 
@@ -284,7 +307,7 @@ pub(super) mod tests {
     }
 
     fn ranges(from: u64) -> InFlightRanges {
-        InFlightRanges { left: Offset(1)..Offset(2), new: Offset(from)..Offset(from + 10) }
+        InFlightRanges { parked: Offset(1)..Offset(2), new: Offset(from)..Offset(from + 10) }
     }
 
     #[test]

@@ -1,7 +1,9 @@
-//! Keeps the instances of lanes, routers and filters between their jobs, within a part of the machine's memory.
+//! Keeps the module instances of lanes, routers and filters between their jobs, within a part of
+//! the machine's memory.
 //!
-//! An instance is charged the memory that it uses. Losing one costs only time, since the next job creates another.
-//! So the cache evicts by size times idle time: neither large nor unused instances keep a small, busy one out.
+//! A *job* is a piece of work on a worker thread. Each instance is *charged* the memory that it
+//! uses. Losing an instance costs only time, since the next job creates another. So the cache
+//! evicts by size times idle time: neither large nor unused instances keep a small, busy one out.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -16,14 +18,14 @@ use tokio::sync::Notify;
 use super::handler::Handler;
 use crate::limits::{IDLE_INSTANCES_MAX, INSTANCES_MAX, INSTANCES_MEMORY_PART};
 
-/// Shared by all shards of the process.
+/// The instance cache that all shards of the process share.
 static CACHE: LazyLock<Arc<InstanceCache>> = LazyLock::new(|| {
     InstanceCache::new(logmill_platform::current().memory_bytes() / INSTANCES_MEMORY_PART)
 });
 
-/// An instance that can be cached.
+/// A module instance that can be cached.
 pub(crate) trait Cached: Any + Send {
-    /// See [`Instance::footprint`].
+    /// Returns the memory to charge for the instance, in bytes. See [`Instance::footprint`].
     fn footprint(&self) -> u64;
 }
 
@@ -39,53 +41,63 @@ impl Cached for Box<dyn Handler> {
     }
 }
 
+/// A cache of module instances that together use at most `bytes_max` bytes.
 pub(crate) struct InstanceCache {
     bytes_max: u64,
+    /// The ID of the next slot that is created.
     next_id: AtomicU64,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
+    /// The cached instances, by the IDs of their slots.
     entries: HashMap<u64, Entry>,
-    /// The charges of all entries, and of those whose instances are in use.
+    /// The bytes that are charged for all entries.
     bytes: u64,
+    /// The bytes that are charged for the entries whose instances are in use, and so cannot be
+    /// evicted.
     taken_bytes: u64,
-    /// Counts insertions, as a measure of time.
+    /// The number of insertions so far, which serves as a measure of time.
     clock: u64,
 }
 
 struct Entry {
-    /// `None` while a job uses it.
+    /// The cached instance; `None` while a job uses it.
     instance: Option<Box<dyn Any + Send>>,
+    /// The bytes that are charged for the instance.
     bytes: u64,
+    /// The value of the cache's `clock` when the instance was last put back.
     used: u64,
 }
 
-/// A place for one instance in the cache.
+/// A place for one instance in the cache, which may evict that instance at any time. Dropping the
+/// slot drops its instance.
 pub(crate) struct InstanceSlot<T> {
     cache: Arc<InstanceCache>,
     id: u64,
     instance: PhantomData<fn() -> T>,
 }
 
-/// The instances of one version that no job uses. All its lanes or batches share them, so a version has only as many instances
-/// as it has had jobs at once.
+/// The instances of one module version that no job is using. All its lanes or batches share them,
+/// so a version has only as many instances as it has had jobs at once.
 ///
-/// Starting an instance runs `init`, including the top-level code of a Python or TypeScript module, which can take seconds. If
-/// each waiting lane started its own, they would compete for the cores, and all finish late. So lanes start one instance at a
-/// time, and the others use whichever is free first.
+/// Starting an instance runs `init`, including the top-level code of a Python or TypeScript module,
+/// which can take seconds. If each waiting lane started its own, they would compete for the cores,
+/// and all finish late. So lanes start one instance at a time, and the others use whichever is free
+/// first.
 pub(crate) struct IdleInstances<T> {
     cache: Arc<InstanceCache>,
-    /// The most recently used one is last.
+    /// The slots of the idle instances, with the most recently used one last.
     slots: Mutex<Vec<InstanceSlot<T>>>,
-    /// Whether a [`StartPermit`] exists.
+    /// Whether a job is starting an instance, and so holds the [`StartPermit`].
     is_starting: AtomicBool,
     /// Notified when an instance becomes idle, and when a start ends.
     changed: Notify,
 }
 
-/// The exclusive right to start an instance of a version. Drop it when the start has succeeded or failed.
+/// The exclusive right to start an instance of a version. Drop it when the start has succeeded or
+/// failed.
 pub(crate) struct StartPermit<'a, T>(&'a IdleInstances<T>);
 
 impl<T> Drop for StartPermit<'_, T> {
@@ -130,15 +142,16 @@ impl<T> IdleInstances<T> {
 }
 
 impl<T> Default for IdleInstances<T> {
-    /// Uses the cache of the process.
+    /// Creates an empty set of instances in the cache of the process.
     fn default() -> Self {
         Self::new(Arc::clone(&CACHE))
     }
 }
 
 impl<T: Cached> IdleInstances<T> {
-    /// Takes the instance that was used last, whose memory is most likely in the processor's caches. The instance is `None` if
-    /// none is idle, or if it was evicted. Pass the slot to [`put`](Self::put).
+    /// Takes the instance that was used last, whose memory is most likely in the processor's
+    /// caches. The instance is `None` if none is idle, or if it was evicted. Pass the slot to
+    /// [`put`](Self::put).
     pub(crate) fn take(&self) -> (InstanceSlot<T>, Option<T>) {
         let slot = self.slots.lock().pop().unwrap_or_else(|| self.new_slot());
         let instance = slot.take();
@@ -150,7 +163,8 @@ impl<T: Cached> IdleInstances<T> {
         self.cache.slot()
     }
 
-    /// Keeps an instance for the next job. See [`InstanceSlot::put`].
+    /// Keeps an instance in its `slot` for the next job, if there is room. If `instance` is `None`,
+    /// frees the slot.
     pub(crate) fn put(&self, slot: InstanceSlot<T>, instance: Option<T>) {
         let Some(instance) = instance else { return };
         slot.put(Some(instance));
@@ -184,6 +198,8 @@ impl State {
         Some(entry)
     }
 
+    /// Removes the idle entry with the largest product of size and idle time; `None` if no entry is
+    /// idle.
     fn evict(&mut self) -> Option<Entry> {
         let idle = self.entries.iter().filter(|(_, entry)| entry.instance.is_some());
         let (id, _) = idle.max_by_key(|(_, entry)| {
@@ -200,7 +216,8 @@ impl<T> Default for InstanceSlot<T> {
 }
 
 impl<T: Cached> InstanceSlot<T> {
-    /// Takes the instance, unless it was evicted. It stays charged until the next [`put`](Self::put).
+    /// Takes the instance, unless it was evicted. It stays charged until the next
+    /// [`put`](Self::put).
     pub(crate) fn take(&self) -> Option<T> {
         let state = &mut *self.cache.state.lock();
         let entry = state.entries.get_mut(&self.id)?;
@@ -209,21 +226,26 @@ impl<T: Cached> InstanceSlot<T> {
         instance.downcast().ok().map(|instance| *instance)
     }
 
-    /// Replaces the instance. It is dropped if it would leave no room for smaller ones.
+    /// Puts an instance into the slot, and evicts others to make room. Drops the instance instead
+    /// if it would leave no room for smaller ones. `None` empties the slot.
     ///
-    /// Call this before the job ends, which releases the memory by which the instance has grown.
+    /// Call this before the job ends, because that releases the memory by which the instance has
+    /// grown.
     pub(crate) fn put(&self, instance: Option<T>) {
         let bytes_max = self.cache.bytes_max;
-        // Dropped after the lock, since unmapping memory is slow.
+        // The removed instances are dropped after the lock is released, since unmapping memory is
+        // slow.
         let mut removed = Vec::new();
         let mut state = self.cache.state.lock();
         removed.extend(state.remove(self.id).and_then(|entry| entry.instance));
         let Some(instance) = instance else { return };
+
         let bytes = instance.footprint().max(bytes_max / INSTANCES_MAX).max(1);
         let instance: Box<dyn Any + Send> = Box::new(instance);
         if state.taken_bytes + bytes + bytes / 8 > bytes_max {
             return removed.push(instance);
         }
+
         state.clock += 1;
         state.bytes += bytes;
         while state.bytes > bytes_max
@@ -238,7 +260,7 @@ impl<T: Cached> InstanceSlot<T> {
 
 impl<T> Drop for InstanceSlot<T> {
     fn drop(&mut self) {
-        // Dropped after the lock.
+        // The instance is dropped after the lock is released.
         let _removed = self.cache.state.lock().remove(self.id);
     }
 }

@@ -10,10 +10,11 @@ use tokio::sync::Notify;
 use crate::limits::MODULE_LOG_BYTES_MAX;
 use crate::modules::failures::RecentFailures;
 
-/// Approximate overhead of a line, in bytes.
+/// The approximate memory of a log line in addition to its text, in bytes.
 const LINE_OVERHEAD_BYTES: usize = 160;
 
-/// Upper estimate of the lines that a log gets per millisecond, on average.
+/// An upper estimate of how many lines a log gets per millisecond, on average. The line numbers of
+/// a new log start at this multiple of the time.
 const LINES_PER_MS_MAX: u64 = 1000;
 
 /// The log of one deployment.
@@ -21,6 +22,7 @@ const LINES_PER_MS_MAX: u64 = 1000;
 pub struct ModuleLog {
     lines: Mutex<Lines>,
     written: Notify,
+    /// The deployment's most recent failed attempts, which the module's own lines do not displace.
     pub failures: RecentFailures,
 }
 
@@ -28,6 +30,7 @@ pub struct ModuleLog {
 struct Lines {
     kept: VecDeque<ModuleLogLine>,
     bytes: usize,
+    /// The number of the next line.
     next: u64,
 }
 
@@ -39,7 +42,8 @@ impl ModuleLog {
         Self { lines: Mutex::new(lines), ..Self::default() }
     }
 
-    /// Adds a line, and removes the oldest ones if the log is too large.
+    /// Adds a line, and removes the oldest ones if the log is too large. `at` is the record that
+    /// the line is about, if any.
     pub fn write(&self, ts: Timestamp, level: LogLevel, at: Option<&Message>, text: &str) {
         let mut lines = self.lines.lock();
         let line = ModuleLogLine {
@@ -63,8 +67,9 @@ impl ModuleLog {
         self.written.notify_waiters();
     }
 
-    /// Returns the first line of a failure's detail, for a producer or subscriber. Its source position
-    /// and the other lines, such as a stack trace with source code, are only for those who may read the log.
+    /// Returns the part of a failure's `detail` that a producer or subscriber may see: its first
+    /// line, without a source position. The rest, such as a stack trace with source code, is only
+    /// for those who may read the log, so the whole detail is logged.
     pub fn withhold_trace(&self, ts: Timestamp, at: Option<&Message>, detail: &str) -> String {
         let first = detail.split_once('\n').map_or(detail, |(first, _)| first);
         let shown =
@@ -72,6 +77,7 @@ impl ModuleLog {
         if shown == detail {
             return detail.to_owned();
         }
+
         // The SDKs for Python and TypeScript log a more complete trace themselves.
         let is_logged =
             self.lines.lock().kept.back().is_some_and(|last| {
@@ -90,8 +96,11 @@ impl ModuleLog {
         lines.kept.iter().filter(|line| line.sequence >= first).take(max).cloned().collect()
     }
 
-    /// Like [`read`](Self::read), and numbers future lines from `floor` at least. Also returns a number
-    /// that no later line is below, whether it is written yet or not.
+    /// Reads this shard's part of a log that is merged from several shards. Returns the lines as
+    /// [`read`](Self::read) does, and a number below which this part has no further line, now or
+    /// later.
+    ///
+    /// Also raises the numbers of future lines to at least `floor`.
     pub fn read_part(
         &self,
         after: Option<u64>,
@@ -104,12 +113,14 @@ impl ModuleLog {
             lines.next
         };
         let lines = self.read(after, max);
-        let end =
-            lines.last().filter(|_| lines.len() == max).map_or(next, |last| last.sequence + 1);
+        let end = match lines.last() {
+            Some(last) if lines.len() == max => last.sequence + 1,
+            _ => next,
+        };
         (lines, end)
     }
 
-    /// Like [`read`](Self::read), but waits until there is a line.
+    /// Returns at most `max` lines after number `after`, and waits until there is at least one.
     pub async fn next(&self, after: Option<u64>, max: usize) -> Vec<ModuleLogLine> {
         loop {
             let written = self.written.notified();

@@ -1,4 +1,9 @@
-//! The outputs of modules: resolves their topics, checks them, and packs them into batches. Pure.
+//! The outputs of modules: resolves their topics, checks them, and packs them into batches.
+//! Performs no IO.
+//!
+//! A *grant* allows a module to write to a topic, under a name of the module's choice. A *control*
+//! is a header that the broker acts on, such as a time to live. A module sets controls only through
+//! the options of an output.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,15 +28,18 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::requests::origin::key_of;
 
-/// A borrowed [`RecordWrite`].
+/// A record to write to a topic, which borrows its content. The owned form is [`RecordWrite`].
 #[derive(Debug, Clone)]
 pub(crate) struct WriteRef<'a> {
     pub(crate) topic: &'a TopicName,
     record: RecordParts<'a>,
-    /// The control headers that the output's options stand for. They follow those of `record`.
+    /// The control headers that the output's options stand for. They follow the headers of
+    /// `record`.
     controls: Vec<Header>,
     hops: u8,
+    /// When a delayed record is due; `None` if it is written at once.
     pub(crate) deliver_at: Option<Timestamp>,
+    /// Whether the module has set a create time other than the default one.
     has_custom_time: bool,
 }
 
@@ -50,7 +58,7 @@ impl<'a> From<&'a RecordWrite> for WriteRef<'a> {
 }
 
 impl WriteRef<'_> {
-    /// The record with all its headers.
+    /// Returns the record with all its headers, including the controls.
     #[inline]
     fn record(&self) -> Cow<'_, RecordParts<'_>> {
         let mut record = Cow::Borrowed(&self.record);
@@ -60,7 +68,8 @@ impl WriteRef<'_> {
         record
     }
 
-    /// A copy with one more header; `None` if it has one of that name.
+    /// Returns a copy of the write with one more `header`; `None` if it already has a header of
+    /// that name.
     pub(crate) fn with_default_header<'s>(&'s self, header: &'s Header) -> Option<WriteRef<'s>> {
         if self.record.find_header(&header.name).is_some() {
             return None;
@@ -71,19 +80,20 @@ impl WriteRef<'_> {
     }
 }
 
-/// The valid outputs of one attempt.
+/// The outputs and HTTP requests of one module invocation, after they were validated.
 #[derive(Debug)]
 pub struct Writes<'a> {
-    /// Each with the index of its topic in [`Grants::topics`].
+    /// The records for topics, each with the index of its topic in [`Grants::topics`].
     pub(crate) outputs: Vec<(usize, WriteRef<'a>)>,
-    /// The HTTP requests, which follow them.
+    /// The HTTP requests, which are written after the `outputs`.
     pub(crate) requests: Vec<RecordWrite>,
-    /// Whether their timer has sent its requests before a repair armed it again.
+    /// Whether the invocation handles a timer that had already sent HTTP requests before a repair
+    /// armed it again.
     pub were_sent: bool,
 }
 
 impl Writes<'_> {
-    /// Their encoded size, in bytes.
+    /// Returns the encoded size of the outputs and HTTP requests, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let outputs =
             self.outputs.iter().map(|(_, write)| BatchBuilder::encoded_bytes(&*write.record()));
@@ -91,12 +101,13 @@ impl Writes<'_> {
         outputs.chain(requests).sum()
     }
 
-    /// Their [`OutputsHash`].
+    /// Returns the [`OutputsHash`] of the outputs and HTTP requests; `None` if there are none.
     pub fn hash(&self) -> Option<u32> {
         self.hash_each(|_| {})
     }
 
-    /// As [`hash`](Self::hash), and visits that of each one.
+    /// Returns the same value as [`hash`](Self::hash), and passes the hash of each single output or
+    /// request to `visit`.
     #[inline]
     pub(crate) fn hash_each(&self, mut visit: impl FnMut(u32)) -> Option<u32> {
         let mut hash = OutputsHash::default();
@@ -109,7 +120,7 @@ impl Writes<'_> {
         self.outputs.len() + self.requests.len()
     }
 
-    /// Copies them out of the module's verdict.
+    /// Copies the outputs and HTTP requests out of the module's verdict, which they borrow.
     pub fn into_owned(self) -> Vec<RecordWrite> {
         let outputs = self.outputs.into_iter().map(|(_, write)| {
             let WriteRef { topic, hops, deliver_at, has_custom_time, .. } = write;
@@ -128,8 +139,9 @@ impl Writes<'_> {
 /// The topics that a deployment may write to, by the names that its module uses.
 #[derive(Debug, Clone)]
 pub struct Grants {
-    /// Sorted.
+    /// The granted topics, each after the name that the module uses for it. Sorted by that name.
     by_name: Vec<(String, TopicName)>,
+    /// The hosts and secrets that the module's HTTP requests may use.
     pub(crate) http: Arc<HttpAccess>,
 }
 
@@ -147,39 +159,47 @@ impl Grants {
 
     /// Creates the grants of a deployment, including those for HTTP requests.
     pub(crate) fn from_settings(settings: &DeploymentSpec) -> Self {
-        // Validated at deploy time.
+        // The settings were validated at deploy time.
         let http = HttpAccess::new(settings.http()).unwrap_or_default();
         Self { http: Arc::new(http), ..Self::new(&settings.out) }
     }
 
-    /// The granted topics.
+    /// Returns the granted topics, in the order of the names that the module uses.
     pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
         self.by_name.iter().map(|(_, topic)| topic)
     }
 
+    /// Returns the index and the topic of the grant with this name. An output without a name goes
+    /// to the only granted topic.
     #[inline]
     fn resolve(&self, name: Option<&str>) -> Result<(usize, &TopicName), Failure> {
         let index = match name {
             Some(name) => self.by_name.binary_search_by_key(&name, |(name, _)| name).ok(),
             None => (self.by_name.len() == 1).then_some(0),
         };
-        index.map(|index| (index, &self.by_name[index].1)).ok_or_else(|| {
-            let granted = self.by_name.iter().map(|(name, _)| name).join(", ");
-            output_failure(
-                FailureReason::NotGranted,
-                match name {
-                    Some(name) => {
-                        format!("output to {name:?} is not granted; granted topics: {granted}")
-                    }
-                    None => format!(
-                        "output without a topic needs exactly one --out; granted topics: {granted}"
-                    ),
-                },
-            )
-        })
+        match index {
+            Some(index) => Ok((index, &self.by_name[index].1)),
+            None => Err(self.not_granted(name)),
+        }
     }
 
-    /// As [`check`](Self::check), for outputs that outlive their call.
+    #[cold]
+    fn not_granted(&self, name: Option<&str>) -> Failure {
+        let granted = self.by_name.iter().map(|(name, _)| name).join(", ");
+        let detail = match name {
+            Some(name) => format!("output to {name:?} is not granted; granted topics: {granted}"),
+            None => {
+                format!("output without a topic needs exactly one --out; granted topics: {granted}")
+            }
+        };
+        output_failure(FailureReason::NotGranted, detail)
+    }
+
+    /// Validates the outputs for the record `input` as [`check`](Self::check) does, and returns
+    /// owned copies of them.
+    ///
+    /// # Errors
+    /// Fails if an output is not granted or is invalid.
     pub fn writes(
         &self,
         outputs: &[Output],
@@ -191,8 +211,11 @@ impl Grants {
         Ok(self.check(outputs, input, hops, input.create_ts, now)?.into_owned())
     }
 
-    /// Validates the outputs for the record `input`. Each inherits `input_ts` as its create time, unless it sets
-    /// another or is delayed.
+    /// Validates a module's outputs for the record `input`, and gives them the hop count `hops`.
+    /// Each inherits `input_ts` as its create time, unless it sets another or is delayed.
+    ///
+    /// # Errors
+    /// Fails if an output is not granted or is invalid.
     #[inline]
     pub fn check<'a>(
         &'a self,
@@ -216,14 +239,17 @@ impl Grants {
                 writes.requests.push(RecordWrite { hops, ..request });
                 continue;
             }
+
             let (grant, topic) = self.resolve(topic)?;
             record.create_ts = input_ts;
-            // Only the options control an output. The role is stored, so copies, delays and recovery agree.
+            // Only the options control an output. The role is stored, so copies, delays and
+            // recovery agree.
             for header in &mut record.headers {
                 if is_control(header) {
                     header.role = HeaderRole::Data;
                 }
             }
+
             let mut write = WriteRef {
                 topic,
                 record,
@@ -255,6 +281,8 @@ impl Grants {
     }
 }
 
+/// Builds the failure for the invalid output with this index. `what` completes the sentence "output
+/// N".
 #[cold]
 fn invalid(index: usize, what: String) -> Failure {
     output_failure(FailureReason::InvalidOutput, format!("output {index} {what}"))
@@ -266,7 +294,8 @@ fn is_control(header: &HeaderRef<'_>) -> bool {
     header.role == HeaderRole::Native && Header::CONTROLS.contains(&header.name)
 }
 
-/// Applies the options of an output that has the create time of its input.
+/// Applies the options of the output with this index: its create time, delay, time to live and
+/// idempotency key. The output must still have the create time of its input.
 fn apply_options(
     index: usize,
     write: &mut WriteRef<'_>,
@@ -296,13 +325,16 @@ fn apply_options(
     Ok(())
 }
 
+/// Checks the output with this index against the limits on sizes and headers.
 #[inline]
 fn check(index: usize, record: &RecordParts<'_>) -> Result<(), Failure> {
     let invalid = |what: String| invalid(index, what);
-    let (bytes, max) = (record.value.map_or(0, <[u8]>::len), limits::VALUE_BYTES_MAX);
+    let bytes = record.value.map_or(0, <[u8]>::len);
+    let max = limits::VALUE_BYTES_MAX;
     if bytes > max {
         return Err(invalid(format!("has {bytes} bytes, at most {max} are allowed")));
     }
+
     let bytes = BatchBuilder::metadata_bytes(record);
     let max = limits::METADATA_BYTES_MAX + limits::BROKER_HEADER_BYTES_MAX;
     if bytes > max {
@@ -310,6 +342,7 @@ fn check(index: usize, record: &RecordParts<'_>) -> Result<(), Failure> {
             "has {bytes} bytes besides its value, at most {max} are allowed"
         )));
     }
+
     if record.headers.len() > limits::PRODUCED_HEADERS_MAX {
         return Err(invalid(format!("has more than {} headers", limits::PRODUCED_HEADERS_MAX)));
     }
@@ -326,13 +359,16 @@ fn check(index: usize, record: &RecordParts<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A failure caused by an output: the instance stays usable.
+/// Builds a failure that an output has caused, after which the module's instance stays usable.
 fn output_failure(reason: FailureReason, detail: String) -> Failure {
     Failure { reason, detail, instance_lost: false }
 }
 
-/// A hash of a record's outputs: topics, keys, values, headers and the times that the module has set, in
-/// order. The low 32 bits of a chain of XXH3, in which each field's hash seeds the next. That of a single output is also that of its record.
+/// A hash of the outputs for one record, by which a replay detects that they have changed.
+///
+/// It covers the topics, keys, values, headers and the times that the module has set, in order. The
+/// value is the low 32 bits of a chain of XXH3 hashes, in which each field's hash seeds the next.
+/// If a record has a single output, that output's own hash is also the record's.
 #[derive(Debug, Default)]
 pub struct OutputsHash(Option<u32>);
 
@@ -349,9 +385,12 @@ impl OutputsHash {
         let RecordParts { key, value, headers, create_ts } = &*record;
         let mut hash = 0_u64;
         let mut field = |bytes: Option<&[u8]>| {
-            hash =
-                bytes.map_or_else(|| hash.wrapping_add(1), |bytes| xxh3_64_with_seed(bytes, hash));
+            hash = match bytes {
+                Some(bytes) => xxh3_64_with_seed(bytes, hash),
+                None => hash.wrapping_add(1),
+            };
         };
+
         field(Some(write.topic.as_str().as_bytes()));
         field(*key);
         field(*value);
@@ -371,20 +410,25 @@ impl OutputsHash {
         if let Some(time) = write.deliver_at {
             field(Some(&time.0.to_le_bytes()));
         }
-        self.0 =
-            Some(self.0.map_or(hash, |earlier| xxh3_64_with_seed(&earlier.to_le_bytes(), hash))
-                as u32);
+
+        let combined = match self.0 {
+            Some(earlier) => xxh3_64_with_seed(&earlier.to_le_bytes(), hash),
+            None => hash,
+        };
+        self.0 = Some(combined as u32);
         hash as u32
     }
 
-    /// Returns the hash, or None without outputs, and starts the next record's.
+    /// Returns the hash of the outputs that were added, or `None` if there were none, and starts
+    /// over for the next record.
     pub fn take(&mut self) -> Option<u32> {
         self.0.take()
     }
 }
 
-/// The index of the partition for a record that the broker writes. One without a key goes to `keyless` modulo the
-/// number of partitions.
+/// Chooses the partition of a record that the broker writes, and returns its index. A record
+/// without a key goes to `keyless` modulo the number of partitions. Dead letters, and keyless
+/// records of a transaction, stay in this shard.
 pub(crate) fn place(
     topic: &TopicRecord,
     key: Option<&[u8]>,
@@ -400,52 +444,66 @@ pub(crate) fn place(
     if is_local { topic.local_index(index) } else { index }
 }
 
-/// Batches under construction, one or more for each destination partition.
+/// Collects records into batches, one or more for each destination partition.
+///
+/// A router's output can have *sources*: the produced records from which it was derived. The
+/// sequencer omits it if all of them turn out to be duplicates.
 #[derive(Debug, Default)]
 pub struct BatchAccumulator {
     batches: Vec<OutputBatch>,
-    /// The newest batch of each partition. Only that one grows, to preserve order.
+    /// The index in `batches` of each partition's newest batch. Only that one grows, to preserve
+    /// order.
     open: BTreeMap<PartitionId, usize>,
+    /// The delayed records, each with its destination and due time.
     delayed: Vec<(ScheduleRecord, Record)>,
-    /// The sources of the delayed records.
+    /// The produced records from which the delayed records were derived.
     pub delayed_sources: Vec<RecordIndex>,
     records: usize,
     bytes: usize,
-    /// The size at which a small record begins a new batch.
+    /// The size in bytes beyond which a small record begins a new batch; `None` if a batch grows as
+    /// far as it can.
     batch_bytes_max: Option<usize>,
-    /// Whether the records join a Kafka transaction, whose copies cannot be forwarded to another shard.
+    /// Whether the records join a Kafka transaction, whose copies cannot be forwarded to another
+    /// shard.
     is_transactional: bool,
-    /// The sources of the next records: each is stored only if one of these is. Empty for no condition.
+    /// The produced records from which the next added records are derived. Each of those is stored
+    /// only if one of these is. Empty for no such condition.
     pub sources: Vec<RecordIndex>,
 }
 
+/// A batch under construction. All its records have the same hop count.
 #[derive(Debug)]
 struct OutputBatch {
     partition: PartitionId,
     hops: u8,
     records: BatchBuilder,
-    /// The sources of the records, if they may turn out to be duplicates.
+    /// Pairs of a record's index in this batch and a produced record from which it was derived.
+    /// Empty unless those may turn out to be duplicates.
     sources: Vec<(u32, RecordIndex)>,
 }
 
-/// The destination topic does not exist.
+/// The error for a record whose destination topic does not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicMissing(pub TopicName);
 
 impl BatchAccumulator {
-    /// Creates an accumulator for the outputs of routers.
+    /// Creates an accumulator for the outputs of routers. `is_transactional` is whether they join a
+    /// Kafka transaction.
     pub fn for_routers(is_transactional: bool) -> Self {
         Self { is_transactional, ..Self::default() }
     }
 
-    /// Creates an accumulator for the many outputs of a run. Its batches have equal buffers, which are never
-    /// copied to grow, and which the allocator can reuse.
+    /// Creates an accumulator for the many outputs of a run. Its batches have equal buffers, which
+    /// are never copied to grow, and which the allocator can reuse.
     pub(crate) fn for_run() -> Self {
         Self { batch_bytes_max: Some(crate::limits::RUN_BATCH_BYTES), ..Self::default() }
     }
 
     /// Adds a record, and returns its partition. A record without a key goes to partition `keyless`
     /// modulo the number of partitions, so that the same input always writes to the same partition.
+    ///
+    /// # Errors
+    /// Fails if the record's topic is not in the catalog.
     pub fn add(
         &mut self,
         catalog: &Catalog,
@@ -461,7 +519,8 @@ impl BatchAccumulator {
         self.delayed.iter().map(|(schedule, _)| schedule.topic)
     }
 
-    /// As [`add`](Self::add), with the definition of the record's topic.
+    /// Adds a record to `topic` as [`add`](Self::add) does, and returns its partition. For a
+    /// delayed record, that is the partition of `_schedules`.
     #[inline]
     pub(crate) fn add_borrowed(
         &mut self,
@@ -474,9 +533,10 @@ impl BatchAccumulator {
         let index = place(topic, write.record.key, is_dead_letter, self.is_transactional, keyless);
         let partition = PartitionId::new(topic.id, index);
         let record = write.record();
+
         if let Some(due) = write.deliver_at {
             self.count(BatchBuilder::encoded_bytes(&*record));
-            // Its key determines the partition when it is due.
+            // A record's key determines its partition only when it is due.
             let partition = write.record.key.is_none().then_some(index);
             let schedule = ScheduleRecord { due, topic: topic.id, partition, hops: write.hops };
             self.delayed.push((schedule, record.to_owned_record()));
@@ -487,7 +547,11 @@ impl BatchAccumulator {
         partition
     }
 
-    /// Adds an output of a deployment, which may be an HTTP request.
+    /// Adds an output of a deployment as [`add`](Self::add) does. An HTTP request goes to the
+    /// deployment's partition of pending requests instead.
+    ///
+    /// # Errors
+    /// Fails if the record's topic is not in the catalog.
     pub fn add_output(
         &mut self,
         deployment: DeploymentId,
@@ -495,13 +559,13 @@ impl BatchAccumulator {
         write: &RecordWrite,
         keyless: u64,
     ) -> Result<PartitionId, TopicMissing> {
-        match PartitionId::requests_of(deployment).filter(|_| write.is_request()) {
-            Some(partition) => {
-                self.add_to(partition, &write.record, write.hops);
-                Ok(partition)
-            }
-            None => self.add(catalog, write, keyless),
+        if write.is_request()
+            && let Some(partition) = PartitionId::requests_of(deployment)
+        {
+            self.add_to(partition, &write.record, write.hops);
+            return Ok(partition);
         }
+        self.add(catalog, write, keyless)
     }
 
     /// Adds a record to this partition, whatever its key.
@@ -510,11 +574,17 @@ impl BatchAccumulator {
         let bytes = BatchBuilder::encoded_bytes(record);
         self.count(bytes);
         let open = self.open.get(&partition).copied();
-        let is_full = |max: &usize| {
-            open.is_some_and(|at| self.batches[at].records.encoded_len() + bytes > *max)
-        };
-        // The successor of a full batch will probably fill up too.
-        let capacity = self.batch_bytes_max.filter(|max| bytes <= max / 8).filter(is_full);
+
+        // A small record that overfills its batch begins a new one. That will probably fill up too,
+        // so it gets its full capacity at once.
+        let mut capacity = None;
+        if let Some(max) = self.batch_bytes_max
+            && bytes <= max / 8
+            && open.is_some_and(|at| self.batches[at].records.encoded_len() + bytes > max)
+        {
+            capacity = Some(max);
+        }
+
         if capacity.is_none()
             && let Some(newest) = open.map(|at| &mut self.batches[at])
             && newest.hops == hops
@@ -524,6 +594,7 @@ impl BatchAccumulator {
             newest.sources.extend(self.sources.iter().map(|source| (index, *source)));
             return;
         }
+
         let mut records = BatchBuilder::with_capacity(capacity.unwrap_or(0));
         records.push(record).expect("a checked record fits an empty batch");
         self.open.insert(partition, self.batches.len());
@@ -537,7 +608,7 @@ impl BatchAccumulator {
         self.bytes += record_bytes;
     }
 
-    /// The number of batches so far.
+    /// Returns the number of batches so far. All delayed records together count as one.
     pub(crate) fn batches(&self) -> usize {
         self.batches.len() + usize::from(!self.delayed.is_empty())
     }
@@ -552,7 +623,8 @@ impl BatchAccumulator {
         self.bytes
     }
 
-    /// Returns the appends, ordered by first record, with delayed records last.
+    /// Converts the batches to appends, in the order of their first records, with the delayed
+    /// records last. `ids` supplies the IDs of those.
     pub fn into_appends(self, ids: &ScheduleIds) -> impl Iterator<Item = Append> {
         let delayed =
             self.delayed.iter().map(|(schedule, record)| schedule.encode(ids.next(), record));
@@ -560,9 +632,12 @@ impl BatchAccumulator {
         let delayed = delayed.into_iter().map(|batch| Append::new(PartitionId::SCHEDULES, batch));
         let appends = self.batches.into_iter().map(|output| {
             let batch = output.records.seal();
-            let sources = output.sources;
-            let records = batch.plain().filter(|_| !sources.is_empty());
-            let sources = records.map(|records| OutputSources { records, sources });
+            let mut sources = None;
+            if !output.sources.is_empty()
+                && let Some(records) = batch.plain()
+            {
+                sources = Some(OutputSources { records, sources: output.sources });
+            }
             Append { hops: output.hops, sources, ..Append::new(output.partition, batch) }
         });
         appends.chain(delayed)

@@ -1,13 +1,17 @@
-//! The thread pool that runs modules. Calls are synchronous, so they stay off the async runtime.
+//! The thread pool that runs modules. Invoking a module is synchronous, so it stays off the async
+//! runtime.
 //!
-//! One job runs per core. Each is charged to a deployment, and the one that has used the least CPU
-//! time runs first (`pool/fair_queue.rs`). Long-running guests are preempted: [`yield_if_preempted`] is
-//! called about once per millisecond on the guest's thread, and parks it if another job is due. An
-//! idle deployment's job starts without waiting for that. A busy deployment thus takes only its
-//! fair share.
+//! A *job* is a closure that a *worker* thread executes, and a *guest* is the module code that it
+//! runs. One job runs per core. Each is charged to a *payer*, which is a deployment, and the payer
+//! that has used the least CPU time runs first (`pool/fair_queue.rs`).
 //!
-//! Taking turns has a cost: a lane commits at the end of each turn, and a preempted guest keeps a thread and an instance. So
-//! the lanes of one deployment take long turns while all that wait have a backlog (`Urgency::Backlog`).
+//! Long-running guests are preempted: [`yield_if_preempted`] is called about once per millisecond
+//! on the guest's thread, and parks it if another job is due. The job of an idle deployment starts
+//! without waiting for that. A busy deployment thus takes only its fair share.
+//!
+//! Taking turns has a cost: a lane commits at the end of each turn, and a preempted guest keeps a
+//! thread and an instance. So the lanes of one deployment take long turns while all that wait have
+//! a backlog. Any other job is *live*, and shortens the turns while it waits.
 
 mod fair_queue;
 mod growth;
@@ -33,12 +37,14 @@ pub(super) use growth::GrowthBudget;
 /// How often a paused guest checks for cancellation.
 const CANCEL_CHECK: Duration = Duration::from_millis(20);
 
-/// How long idle workers in excess of the cores are kept after one was last needed.
+/// How long idle worker threads in excess of the cores are kept after one was last needed.
 const SPARE_WORKER_KEPT: Duration = Duration::from_secs(10);
-/// Niceness added for a slow job. Any more would delay others that wait for its locks.
+/// The niceness that is added to the thread of a slow job. Any more would delay others that wait
+/// for its locks.
 const SLOW_NICENESS: i32 = 5;
 
-/// The deployment charged for a job's CPU time. Trials of undeployed modules share one account.
+/// The deployment that is charged for a job's CPU time. All jobs with `None`, such as trials of
+/// undeployed modules, share one account.
 pub(crate) type Payer = Option<DeploymentName>;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -46,17 +52,18 @@ type Job = Box<dyn FnOnce() + Send>;
 /// How soon a job should start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Urgency {
-    /// Its latency matters, so the running jobs take short turns while it waits.
+    /// The job's latency matters, so the running jobs take short turns while it waits.
     Live,
-    /// It continues a backlog, so only its throughput matters.
+    /// The job continues a backlog, so only its throughput matters.
     Backlog,
 }
 
-/// A handle to the workers.
+/// A handle to a pool of worker threads that run modules.
 #[derive(Clone)]
 pub struct Pool(Arc<Shared>);
 
-/// See [`Pool::announce_live_job`].
+/// A guard that makes the pool act as if a live job were waiting, until it is dropped. See
+/// [`Pool::announce_live_job`].
 pub(crate) struct AnnouncedJob(Arc<Shared>);
 
 impl Drop for AnnouncedJob {
@@ -69,32 +76,39 @@ struct Shared {
     state: Mutex<State>,
     /// Signaled when a job may run, or the pool is closed.
     work: Condvar,
-    /// Number of jobs that wait for a core, plus those running in excess of the cores.
+    /// The number of jobs that wait for a core, plus those running in excess of the cores.
     waiting: AtomicUsize,
-    /// Number of live jobs that cannot be queued until a running job ends. See [`Pool::announce_live_job`].
+    /// The number of live jobs that cannot be queued until a running job ends. See
+    /// [`Pool::announce_live_job`].
     announced: AtomicUsize,
     cores: usize,
+    /// The niceness that the worker threads add to that of the process.
     niceness: i32,
+    /// The memory by which the instances of running jobs may grow.
     memory: Arc<GrowthBudget>,
 }
 
 struct State {
     queue: FairQueue<Payer, Waiting>,
-    /// Jobs that were granted a core but have no worker yet.
+    /// The jobs that were granted a core, but that no worker thread has picked up yet.
     granted: VecDeque<(Payer, Job)>,
-    /// Number of running jobs. May briefly reach twice the number of cores.
+    /// The number of jobs that have a core. It may briefly reach twice the number of cores.
     running: usize,
+    /// The number of worker threads.
     workers: usize,
-    /// Workers without a job, including those that are starting.
+    /// The number of worker threads without a job, including those that are starting.
     idle: usize,
-    /// When fewer workers than cores were last idle. Spare workers exit [`SPARE_WORKER_KEPT`] after that.
+    /// When fewer workers than cores were last idle. Spare workers exit [`SPARE_WORKER_KEPT`] after
+    /// that.
     spares_needed_at: Instant,
     closed: bool,
 }
 
 /// Work that is waiting for a core.
 enum Waiting {
+    /// A job that has not started.
     Job(Job, Urgency),
+    /// A job that was preempted.
     Paused(Arc<Paused>),
 }
 
@@ -104,20 +118,21 @@ impl Waiting {
     }
 }
 
-/// A guest in the middle of a call.
+/// A preempted job, whose thread is parked in the middle of a module invocation.
 struct Paused {
     thread: Thread,
     may_run: AtomicBool,
 }
 
-/// The job that a worker is running.
+/// The bookkeeping for the job that the current worker thread is running.
 struct RunningJob {
     pool: Arc<Shared>,
     payer: Payer,
-    /// When it last got a core.
+    /// When the job last got a core.
     since: Instant,
-    /// CPU time used before `since`.
+    /// The time that the job had run before `since`.
     before: Duration,
+    /// Whether the job has run so long that its thread's priority was lowered.
     is_slow: bool,
     growth: Growth,
 }
@@ -126,7 +141,8 @@ thread_local! {
     static RUNNING_JOB: Cell<Option<RunningJob>> = const { Cell::new(None) };
 }
 
-/// Pauses this thread's job if another one is due to run. Returns early on cancellation.
+/// Pauses this thread's job if another one is due to run, until it gets a core again. Returns early
+/// once `is_canceled` is true. Does nothing outside a pool.
 pub fn yield_if_preempted(is_canceled: &dyn Fn() -> bool) {
     if let Some(mut job) = RUNNING_JOB.take() {
         job.yield_if_preempted(is_canceled);
@@ -134,7 +150,8 @@ pub fn yield_if_preempted(is_canceled: &dyn Fn() -> bool) {
     }
 }
 
-/// Pauses this thread's job until its instances may grow by `bytes`. Returns early on cancellation.
+/// Pauses this thread's job until its instances may grow by `bytes`. Returns early once
+/// `is_canceled` is true. Does nothing outside a pool.
 pub fn wait_for_memory(bytes: u64, is_canceled: &dyn Fn() -> bool) {
     if let Some(mut job) = RUNNING_JOB.take() {
         job.wait_for_memory(bytes, is_canceled);
@@ -143,59 +160,60 @@ pub fn wait_for_memory(bytes: u64, is_canceled: &dyn Fn() -> bool) {
 }
 
 impl Pool {
-    /// Starts a worker for each core. Their niceness is added to that of the process.
+    /// Starts a pool with one worker thread for each core. The threads add `niceness` to that of
+    /// the process.
     pub(crate) fn start(
         cores: usize,
         niceness: i32,
         memory: Arc<GrowthBudget>,
     ) -> std::io::Result<Self> {
         let cores = cores.max(1);
-        let queue = FairQueue::new();
-        let granted = VecDeque::new();
         let state = State {
-            queue,
-            granted,
+            queue: FairQueue::new(),
+            granted: VecDeque::new(),
             running: 0,
             workers: 0,
             idle: 0,
             spares_needed_at: Instant::now(),
             closed: false,
         };
-        let work = Condvar::new();
-        let (waiting, announced) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let shared = Arc::new(Shared {
             state: state.into(),
-            work,
-            waiting,
-            announced,
+            work: Condvar::new(),
+            waiting: AtomicUsize::new(0),
+            announced: AtomicUsize::new(0),
             cores,
             niceness,
             memory,
         });
+
         for _ in 0..cores {
             Shared::start_worker(&shared, &mut shared.lock())?;
         }
         Ok(Self(shared))
     }
 
-    /// The maximum number of workers.
+    /// Returns the maximum number of worker threads, including those of preempted jobs.
     pub fn workers_max(&self) -> usize {
         self.0.cores + WORKERS_MAX
     }
 
-    /// Whether a running job of this payer should end soon, to free its core for another payer or for a live job.
+    /// Whether a running job of this payer should end soon, to free its core for another payer or
+    /// for a live job.
     pub(crate) fn is_contended(&self, payer: &Payer) -> bool {
         if self.0.announced.load(Ordering::Relaxed) > 0 {
             return true;
         }
-        self.0.waiting.load(Ordering::Relaxed) > 0 && {
-            let state = self.0.lock();
-            state.running > self.0.cores || state.has_urgent_waiter(payer)
+        if self.0.waiting.load(Ordering::Relaxed) == 0 {
+            return false;
         }
+        let state = self.0.lock();
+        state.running > self.0.cores || state.has_urgent_waiter(payer)
     }
 
-    /// Makes running jobs take short turns until the result is dropped, as if a live job were queued. This is for a lane that
-    /// waits outside the pool, because its deployment already has as many jobs as it may.
+    /// Makes running jobs take short turns until the result is dropped, as if a live job were
+    /// queued. This is for a lane that waits outside the pool, because its deployment already has
+    /// as many jobs as it may.
     pub(crate) fn announce_live_job(&self) -> AnnouncedJob {
         self.0.announced.fetch_add(1, Ordering::Relaxed);
         AnnouncedJob(Arc::clone(&self.0))
@@ -204,7 +222,8 @@ impl Pool {
     /// Runs a job on a worker, and returns its result.
     ///
     /// # Errors
-    /// [`StateError::ShuttingDown`] if the pool is closed; [`StateError::Panicked`] if the job panicked.
+    /// [`StateError::ShuttingDown`] if the pool is closed; [`StateError::Panicked`] if the job
+    /// panicked.
     pub async fn run<T, F>(&self, payer: Payer, job: F) -> Result<T, Error>
     where
         T: Send + 'static,
@@ -213,11 +232,12 @@ impl Pool {
         self.begin(payer, Urgency::Live, job)?.await
     }
 
-    /// Queues a job for a worker, and returns a future of its result. Callers limit how many jobs wait.
+    /// Queues a job for a worker, and returns a future of its result. Callers limit how many jobs
+    /// wait.
     ///
     /// # Errors
-    /// [`StateError::ShuttingDown`] if the pool is closed. The future returns [`StateError::Panicked`] if the
-    /// job panicked.
+    /// [`StateError::ShuttingDown`] if the pool is closed. The future returns
+    /// [`StateError::Panicked`] if the job panicked.
     pub(crate) fn begin<T, F>(
         &self,
         payer: Payer,
@@ -235,6 +255,7 @@ impl Pool {
                 let _ = reply.send(job());
             }
         };
+
         let mut state = self.0.lock();
         if state.closed {
             return Err(StateError::ShuttingDown.into());
@@ -257,7 +278,9 @@ impl Shared {
         self.state.lock()
     }
 
-    /// Grants free cores to the next jobs. The caller runs `taken` of them itself.
+    /// Grants free cores to the next jobs, and wakes or starts a thread for each. The first job of
+    /// an idle payer may exceed the number of cores. The calling thread will itself pick up the
+    /// first `taken` granted jobs.
     fn grant<'a>(
         self: &'a Arc<Self>,
         mut state: MutexGuard<'a, State>,
@@ -265,7 +288,7 @@ impl Shared {
     ) -> MutexGuard<'a, State> {
         let first = state.granted.len().max(taken);
         while state.running < self.cores
-            || state.running < 2 * self.cores && state.queue.is_first_new()
+            || (state.running < 2 * self.cores && state.queue.is_first_new())
         {
             let Some((payer, waiting)) = state.queue.next() else { break };
             state.running += 1;
@@ -277,8 +300,10 @@ impl Shared {
                 Waiting::Paused(guest) => guest.resume(),
             }
         }
+
         let excess = state.running.saturating_sub(self.cores);
         self.waiting.store(state.queue.waiting() + excess, Ordering::Relaxed);
+
         for number in first..state.granted.len() {
             if number >= state.idle
                 && let Err(error) = Self::start_worker(self, &mut state)
@@ -300,10 +325,13 @@ impl Shared {
         Ok(())
     }
 
+    /// The loop of a worker thread. It exits when the pool is closed, when the thread is no longer
+    /// needed, or after a slow job.
     fn work(self: &Arc<Self>) {
         // On failure, guests merely compete with the broker for CPU.
         let _ = logmill_platform::current().lower_thread_priority(self.niceness);
         logmill_matching::yield_with(|| yield_if_preempted(&|| false));
+
         let mut state = self.lock();
         loop {
             if let Some((payer, job)) = state.granted.pop_front() {
@@ -312,10 +340,12 @@ impl Shared {
                     state.spares_needed_at = Instant::now();
                 }
                 drop(state);
+
                 RUNNING_JOB.set(Some(RunningJob::new(self, payer)));
                 // A panic aborts only the job, and its caller gets an error.
                 let _ = catch_unwind(AssertUnwindSafe(job));
                 let finished = RUNNING_JOB.take();
+
                 state = self.lock();
                 state.running -= 1;
                 state.idle += 1;
@@ -325,16 +355,17 @@ impl Shared {
                     state.queue.end(&finished.payer);
                     is_slow = finished.is_slow;
                 }
+
                 if is_slow {
                     // Exit, because a thread cannot raise its priority again.
-                    (state.workers, state.idle) = (state.workers - 1, state.idle - 1);
+                    state.remove_idle_worker();
                     return drop(self.grant(state, 0));
                 }
                 state = self.grant(state, 1);
-            } else if state.closed && state.queue.waiting() == 0
+            } else if (state.closed && state.queue.waiting() == 0)
                 || state.has_unneeded_worker(self.cores)
             {
-                (state.workers, state.idle) = (state.workers - 1, state.idle - 1);
+                state.remove_idle_worker();
                 if state.closed {
                     self.work.notify_all();
                 }
@@ -350,6 +381,12 @@ impl Shared {
 }
 
 impl State {
+    /// Stops counting an idle worker thread that is about to exit.
+    fn remove_idle_worker(&mut self) {
+        self.workers -= 1;
+        self.idle -= 1;
+    }
+
     /// Whether a job of another payer, or a live job, waits for a core.
     fn has_urgent_waiter(&self, payer: &Payer) -> bool {
         self.queue.items().any(|(other, waiting)| other != payer || waiting.is_live())
@@ -360,8 +397,9 @@ impl State {
         self.idle > cores && self.spares_needed_at.elapsed() >= SPARE_WORKER_KEPT
     }
 
-    /// How long a job may run while the next one is of the same payer. A lane ends its run by itself after
-    /// [`SHARED_RUN_TIME_MAX`] or [`RUN_TIME_MAX`]. Allowing twice that preempts only a slow call.
+    /// Returns how long a job may run while the next waiting job has the same payer. A lane ends
+    /// its run by itself after [`SHARED_RUN_TIME_MAX`] or [`RUN_TIME_MAX`]. Allowing twice that
+    /// preempts only a slow module invocation.
     fn own_turn(&self, payer: &Payer) -> Duration {
         2 * if self.has_urgent_waiter(payer) { SHARED_RUN_TIME_MAX } else { RUN_TIME_MAX }
     }
@@ -381,13 +419,11 @@ impl Paused {
 
 impl RunningJob {
     fn new(pool: &Arc<Shared>, payer: Payer) -> Self {
-        let since = Instant::now();
-        let before = Duration::ZERO;
         Self {
             pool: Arc::clone(pool),
             payer,
-            since,
-            before,
+            since: Instant::now(),
+            before: Duration::ZERO,
             is_slow: false,
             growth: Growth::new(&pool.memory),
         }
@@ -400,6 +436,7 @@ impl RunningJob {
             // On failure, the job merely keeps its priority.
             let _ = logmill_platform::current().lower_thread_priority(SLOW_NICENESS);
         }
+
         if self.pool.waiting.load(Ordering::Relaxed) == 0 {
             return;
         }
@@ -409,24 +446,29 @@ impl RunningJob {
         if state.is_full() || !(is_crowded || is_turn_over) {
             return;
         }
+
         let guest = Arc::new(Paused { thread: thread::current(), may_run: AtomicBool::new(false) });
         state.queue.charge(&self.payer, ran);
         state.queue.push(&self.payer, Waiting::Paused(Arc::clone(&guest)));
         state.running -= 1;
         drop(self.pool.grant(state, 0));
+
         while !guest.may_run.load(Ordering::Acquire) {
             thread::park_timeout(CANCEL_CHECK);
-            // Jobs that wait for this one may hold all cores.
+            // Jobs that wait for this one to release its memory may hold all cores.
             let is_awaited = self.growth.has_turn && self.pool.lock().is_full();
             if (is_awaited || is_canceled()) && self.take_back(&guest) {
                 break;
             }
         }
-        (self.since, self.before) = (Instant::now(), self.before + ran);
+        self.since = Instant::now();
+        self.before += ran;
     }
 
+    /// Waits until the job may grow by `bytes`. Gives up its core meanwhile, unless there is no
+    /// thread for another job.
     fn wait_for_memory(&mut self, bytes: u64, is_canceled: &dyn Fn() -> bool) {
-        // How long it ran before it gave up its core.
+        // How long the job ran before it gave up its core; `None` while it still has it.
         let mut ran = None;
         while !self.growth.try_add(bytes) && !is_canceled() {
             if ran.is_none()
@@ -439,16 +481,19 @@ impl RunningJob {
             }
             thread::park_timeout(CANCEL_CHECK);
         }
+
         if let Some(ran) = ran {
-            // If that exceeds the cores, a job yields at its next tick.
+            // If this exceeds the number of cores, some job yields at its next check.
             let mut state = self.pool.lock();
             state.running += 1;
             drop(self.pool.grant(state, 0));
-            (self.since, self.before) = (Instant::now(), self.before + ran);
+            self.since = Instant::now();
+            self.before += ran;
         }
     }
 
-    /// Resumes a guest ahead of the queue. Returns `false` if it was already scheduled.
+    /// Takes a preempted job out of the queue, so that it resumes at once. Returns `false` if it
+    /// was already scheduled.
     fn take_back(&self, guest: &Arc<Paused>) -> bool {
         let mut state = self.pool.lock();
         let is_guest = |waiting: &Waiting| matches!(waiting, Waiting::Paused(paused) if Arc::ptr_eq(paused, guest));

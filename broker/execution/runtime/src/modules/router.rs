@@ -1,5 +1,5 @@
-//! Calls a router for one record, and applies its policy for records without a route. Produce requests and replays
-//! share these rules.
+//! Invokes a router module for one record, and applies its policy for records without a route.
+//! Produce requests and replays share these rules.
 
 use logmill_model::{FailureReason, LogLevel, Message, Record, Timestamp, TopicName, Unrouted};
 use logmill_state::internal::RecordWrite;
@@ -7,7 +7,8 @@ use logmill_wasm::{CallContext, Failure, Instance, Seed};
 
 use super::active_version::ActiveVersion;
 
-/// The hop count of a router's outputs. Its inputs come from producers, and have none.
+/// The hop count of a router's outputs. Its inputs come from producers, and so have a hop count of
+/// 0.
 const OUTPUT_HOPS: u8 = 1;
 
 /// The result of routing one record.
@@ -26,7 +27,8 @@ impl Routing {
     pub const UNROUTED_DETAIL: &str = "the router returned no output";
 }
 
-/// The message that a router gets. It has no offset and no append time, because a router runs before the append.
+/// Builds the message that a router gets. It has no offset and no append time, because a router
+/// runs before the append.
 pub fn router_message(topic: TopicName, partition: u32, record: Record) -> Message {
     Message {
         topic,
@@ -76,11 +78,11 @@ pub fn route_record(
     }
 }
 
-/// Checks an output of a router whose topic has a dedupe window.
+/// Checks an output of a router whose source topic has a dedupe window.
 ///
 /// # Errors
-///
-/// If the output is delayed. Only the sequencer detects duplicates, so the output of a duplicate would be scheduled too.
+/// Fails if the output is delayed. Only the sequencer detects duplicates, so the output of a
+/// duplicate would be scheduled too.
 pub fn check_deduplicated_output(write: &RecordWrite) -> Result<(), Failure> {
     if write.deliver_at.is_none() {
         return Ok(());

@@ -1,12 +1,12 @@
-//! Seeds of modules. They are keyed with the secret of the deployment, so that an attempt can be
-//! repeated but not predicted.
+//! Derives the seeds of a module's random numbers. They depend on the secret of the deployment, so
+//! that an attempt can be repeated but not predicted.
 
 use logmill_model::Timestamp;
 use logmill_state::internal::DeploymentRecord;
 use logmill_wasm::Seed;
 use sha2::{Digest, Sha256};
 
-/// The key of a deployment's random numbers.
+/// The secret key from which the random seeds of a deployment's module are derived.
 #[derive(Clone, Copy)]
 pub struct SeedKey([u8; 32]);
 
@@ -17,16 +17,18 @@ impl From<&DeploymentRecord> for SeedKey {
 }
 
 impl SeedKey {
-    /// For calls whose results are never stored: module tests, and the trial `init` of a deploy.
+    /// A key of zeros, for invocations whose results are never stored: module tests, and the trial
+    /// `init` of a deploy.
     pub const FIXED: Self = Self([0; 32]);
 
-    /// The seed of a record. All its attempts and redrives share it, so they draw the same IDs. `lane` is the `seed`
-    /// of its partition.
+    /// Returns the seed for invoking a module on a record. All attempts and redrives of the record
+    /// share it, so they draw the same IDs. `lane` is the seed of the record's partition, and
+    /// `appended` is the record's append time.
     pub fn for_call(self, lane: u64, offset: u64, appended: Timestamp) -> Seed {
         Seed { key: self.0, nonce: [lane, offset, appended.0, 1] }
     }
 
-    /// The seed of `init`, which is given this time.
+    /// Returns the seed for a module's `init` that sees the time `now`.
     pub(crate) fn for_init(self, now: Timestamp) -> Seed {
         Seed { key: self.0, nonce: [0, 0, now.0, 0] }
     }

@@ -1,4 +1,4 @@
-//! The threads and the memory that modules run with.
+//! The two thread pools that run modules, and the memory by which their instances may grow.
 
 use std::num::NonZero;
 use std::sync::{Arc, LazyLock};
@@ -6,17 +6,18 @@ use std::sync::{Arc, LazyLock};
 use super::pool::{GrowthBudget, Pool};
 use crate::limits::{CONSUMER_NICENESS, GROWTH_MEMORY_PARTS};
 
-/// One for each pool, so that no client waits for a consumer. Shared by all shards of the process.
+/// The memory budget for the growth of instances in each pool. They are separate, so that no client
+/// waits for a consumer module. Shared by all shards of the process.
 static GROWTH: LazyLock<[Arc<GrowthBudget>; 2]> = LazyLock::new(|| {
     GROWTH_MEMORY_PARTS
         .map(|part| GrowthBudget::new(logmill_platform::current().memory_bytes() / part))
 });
 
-/// Shared by all deployments of an engine.
+/// The thread pools that run modules, which all deployments of a shard share.
 pub struct Workers {
-    /// Runs consumers.
+    /// The pool that runs consumer modules, at a lower priority.
     pub pool: Pool,
-    /// Runs routers and filters, for which a client waits.
+    /// The pool that runs routers, filters and expressions, for which a client usually waits.
     pub front_pool: Pool,
 }
 

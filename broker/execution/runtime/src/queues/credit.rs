@@ -1,40 +1,49 @@
-//! Tracks since when the credit of a consumer has been free. Pure.
+//! Tracks since when a consuming session has had free credit. Performs no IO.
 //!
-//! A record does not expire if a consumer had free credit for it when it became readable. The lane may reach
-//! it several commits later, so that moment is measured in offsets, and does not depend on the speed of storage.
+//! *Free credit* is the number of further records that a session is ready to receive. A record does
+//! not expire if a consumer had free credit for it when it became readable. The lane may reach that
+//! record several commits later, so the moment at which credit became free is measured in offsets,
+//! and does not depend on the speed of storage.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use logmill_model::{Offset, PartitionId};
 
-/// The offsets that the grants of one consumer store, unless there are only two. Further credit joins the last
-/// grant, and so counts from slightly earlier.
+/// The number of offsets that the grants of one consumer may store together. Once there are that
+/// many, and at least two grants, further credit joins the last grant, and so counts from slightly
+/// earlier.
 const OFFSETS_MAX: usize = 32;
 
 /// The readable end of each partition of a queue.
 pub type PartitionEnds = BTreeMap<PartitionId, Offset>;
 
-/// The free credit of a consumer, in records. The oldest is spent first.
+/// The free credit of a consumer, as grants in the order in which they became free. The oldest is
+/// spent first.
 pub(super) struct FreeCredit(VecDeque<Grant>);
 
-/// Credit that became free at one time.
+/// An amount of credit that became free at one time.
 struct Grant {
+    /// The ends of the partitions at that time. The credit counts for the records from these
+    /// offsets on.
     since: PartitionEnds,
     records: u32,
 }
 
 impl FreeCredit {
-    /// A new consumer, whose first credit will count from `since`.
+    /// Creates the credit of a new consumer, whose first grant will count from the offsets in
+    /// `since`.
     pub(super) fn new(since: PartitionEnds) -> Self {
         Self(VecDeque::from([Grant { since, records: 0 }]))
     }
 
-    /// Sets the amount. An increase applies to the records from `ends` on.
+    /// Sets the total free credit to this number of `records`. An increase counts for the records
+    /// from the offsets in `ends` on.
     pub(super) fn set(&mut self, records: u32, ends: PartitionEnds) {
         let before: u32 = self.0.iter().map(|grant| grant.records).sum();
         if records <= before {
             return self.spend(before - records);
         }
+
         let is_full = self.0.len() >= 2 && self.0.len() * ends.len() >= OFFSETS_MAX;
         match self.0.back_mut() {
             Some(last) if is_full || last.records == 0 || last.since == ends => {
@@ -55,7 +64,8 @@ impl FreeCredit {
         }
     }
 
-    /// The part that was already free when a record became readable.
+    /// Returns how much of the credit was already free when the record at `offset` became readable,
+    /// in records.
     pub(super) fn on_arrival(&self, partition: PartitionId, offset: Offset) -> usize {
         let precedes =
             |grant: &&Grant| grant.since.get(&partition).is_none_or(|end| *end <= offset);

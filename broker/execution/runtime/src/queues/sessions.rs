@@ -1,7 +1,12 @@
 //! The open sessions of a queue. They exist only in memory, and outlive its lanes.
 //!
-//! A lease stores the ID of its session, and a lane ends each lease whose session is not open. That one
-//! rule covers a closed session, a start and a failover, and leaves a redeploy without effect.
+//! A *session* is a connected worker whose leases last until it disconnects. A *consumer* is a
+//! session that is not passive. Its *credit* is the number of further records that it is ready to
+//! receive.
+//!
+//! A lease stores the ID of its session, and a lane ends each lease whose session is not open. That
+//! one rule covers a closed session, a restart and a failover, and leaves the leases intact across
+//! a redeploy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,11 +19,13 @@ use crate::{CatalogError, Error};
 /// How a session takes part in its queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionRole {
-    /// One of its consumers.
+    /// The session is one of the queue's consumers.
     Consumer,
-    /// Its only consumer: the queue admits no other, and no polls.
+    /// The session is the queue's only consumer. The queue admits no other consumer, and no worker
+    /// without a session.
     Exclusive,
-    /// It holds leases, but is no consumer: it conflicts with none, and does not affect auto-delete.
+    /// The session holds leases, but does not count as a consumer: it conflicts with no other
+    /// session, and does not keep an auto-delete queue alive.
     Passive,
 }
 
@@ -26,28 +33,39 @@ pub enum SessionRole {
 #[derive(Clone)]
 pub struct Sessions {
     state: watch::Sender<SessionsState>,
-    /// Becomes true when the queue is deleted. Every consumer waits for that, so it is a channel of its own:
-    /// otherwise closing one session would wake all others.
+    /// Becomes true when the queue is deleted. Every consumer waits for that, so it is a channel of
+    /// its own: otherwise closing one session would wake all others.
     deletion: watch::Sender<bool>,
 }
 
-/// Its watchers are notified when a session ends or becomes passive, and when the queue is deleted.
+/// The open sessions of a queue, and whether the queue is still in use. Watchers are notified only
+/// when a session ends or becomes passive, and when the queue is deleted.
 #[derive(Default)]
 pub(crate) struct SessionsState {
+    /// The IDs of all open sessions.
     open: BTreeSet<u64>,
-    /// The open sessions that are not passive, each with its key in `seniority`.
-    consumers: BTreeMap<u64, (u64, FreeCredit)>,
-    /// Their IDs, oldest first.
+    /// The open sessions that are not passive, by ID.
+    consumers: BTreeMap<u64, Consumer>,
+    /// The IDs of the consumers by rank, so that the oldest is first.
     seniority: BTreeMap<u64, u64>,
-    /// Whether the one consumer is exclusive.
+    /// Whether the queue's only consumer is exclusive.
     is_exclusive: bool,
-    /// Whether it has had a consumer since the shard was opened, while it was auto-delete.
+    /// Whether the queue has had a consumer since the shard was opened, while it was set to
+    /// auto-delete.
     had_consumer: bool,
-    /// Until when it is known to be in use, apart from consumers.
+    /// The time until which the queue is known to be in use, not counting its current consumers.
     used_ts: Timestamp,
-    /// Whether its lifetime has ended, so that it admits no worker.
+    /// Whether the queue's lifetime has ended, so that it admits no worker and is about to be
+    /// deleted.
     is_ending: bool,
     is_deleted: bool,
+}
+
+/// A session that is not passive.
+struct Consumer {
+    /// The consumer's key in [`SessionsState::seniority`]. A newer consumer has a higher rank.
+    rank: u64,
+    credit: FreeCredit,
 }
 
 impl SessionsState {
@@ -63,9 +81,10 @@ impl SessionsState {
         !self.consumers.is_empty()
     }
 
-    /// The free credit that the consumers already had when a record became readable, in records.
+    /// Returns how many more records the consumers were already able to take when the record at
+    /// `offset` became readable.
     pub(super) fn credit_on_arrival(&self, partition: PartitionId, offset: Offset) -> usize {
-        self.consumers.values().map(|(_, credit)| credit.on_arrival(partition, offset)).sum()
+        self.consumers.values().map(|consumer| consumer.credit.on_arrival(partition, offset)).sum()
     }
 
     fn idle_since(&self) -> Option<Timestamp> {
@@ -79,6 +98,7 @@ impl SessionsState {
         Ok(())
     }
 
+    /// Checks that the queue admits another worker: it exists, and has no exclusive session.
     fn check_access(&self, name: &DeploymentName) -> Result<(), Error> {
         self.check_exists(name)?;
         if self.is_exclusive {
@@ -101,6 +121,7 @@ impl SessionsState {
             self.open.insert(id);
             return Ok(());
         }
+
         self.check_access(name)?;
         let is_exclusive = role == SessionRole::Exclusive;
         if is_exclusive && !self.consumers.is_empty() {
@@ -109,16 +130,17 @@ impl SessionsState {
                 self.consumers.len()
             )));
         }
+
         self.open.insert(id);
         let rank = self.seniority.last_key_value().map_or(0, |(newest, _)| newest + 1);
-        self.consumers.insert(id, (rank, FreeCredit::new(ends)));
+        self.consumers.insert(id, Consumer { rank, credit: FreeCredit::new(ends) });
         self.seniority.insert(rank, id);
         self.is_exclusive = is_exclusive;
         Ok(())
     }
 
     fn remove_consumer(&mut self, id: u64) {
-        if let Some((rank, _)) = self.consumers.remove(&id) {
+        if let Some(Consumer { rank, .. }) = self.consumers.remove(&id) {
             self.seniority.remove(&rank);
             self.is_exclusive = false;
         }
@@ -130,7 +152,12 @@ impl Sessions {
         Self { state: watch::Sender::default(), deletion: watch::Sender::default() }
     }
 
-    /// Adds a session, unless it conflicts with another one or the queue was deleted.
+    /// Opens the session `id` on the queue `name`. `ends` has the current end of each partition,
+    /// from which the session's first credit counts.
+    ///
+    /// # Errors
+    /// Fails if the queue is deleted or about to be, or if an exclusive session and another
+    /// consumer would coexist.
     pub fn open(
         &self,
         name: &DeploymentName,
@@ -151,11 +178,12 @@ impl Sessions {
         });
     }
 
-    /// Notes how many more records a session can take, now that the partitions have these `ends`.
+    /// Sets how many more `records` a consumer can take. Added credit counts for the records from
+    /// the partitions' current `ends` on.
     pub fn set_free_credit(&self, id: u64, records: u32, ends: PartitionEnds) {
         self.update(|state| {
-            if let Some((_, credit)) = state.consumers.get_mut(&id) {
-                credit.set(records, ends);
+            if let Some(consumer) = state.consumers.get_mut(&id) {
+                consumer.credit.set(records, ends);
             }
         });
     }
@@ -175,13 +203,13 @@ impl Sessions {
         self.state.borrow().had_consumer
     }
 
-    /// Since when the queue is unused; `None` while it has a consumer.
+    /// Returns since when the queue has been unused; `None` while it has a consumer.
     pub fn idle_since(&self) -> Option<Timestamp> {
         self.state.borrow().idle_since()
     }
 
-    /// Stops admitting workers if `decide` finds a reason, given [`idle_since`](Self::idle_since). No
-    /// session can open in between.
+    /// Calls `decide` with [`idle_since`](Self::idle_since). If that returns a reason to delete the
+    /// queue, stops admitting workers and returns the reason. No session can open in between.
     pub fn end_if<T>(&self, decide: impl FnOnce(Option<Timestamp>) -> Option<T>) -> Option<T> {
         let mut reason = None;
         self.update(|state| {
@@ -201,6 +229,7 @@ impl Sessions {
         self.update(|state| state.is_ending = false);
     }
 
+    /// Closes a session. The lanes then end its leases.
     pub fn close(&self, id: u64) {
         self.state.send_modify(|state| {
             state.open.remove(&id);
@@ -208,11 +237,13 @@ impl Sessions {
         });
     }
 
+    /// Stops counting a session as a consumer. It keeps its leases.
     pub fn make_passive(&self, id: u64) {
         self.state.send_modify(|state| state.remove_consumer(id));
     }
 
-    /// Waits until no older session consumes. A passive session does not wait.
+    /// Waits until the session `id` is the queue's oldest consumer. Returns at once if the session
+    /// is not a consumer.
     pub async fn wait_until_oldest(&self, id: u64) {
         let is_oldest = |state: &SessionsState| {
             !state.is_consumer(id) || state.seniority.values().next() == Some(&id)
@@ -229,11 +260,15 @@ impl Sessions {
         self.state.borrow().consumers.len() as u64
     }
 
-    /// Admits a worker that has no session, unless the queue is in exclusive use.
+    /// Checks that a worker without a session may poll the queue `name`.
+    ///
+    /// # Errors
+    /// Fails if the queue is deleted or about to be, or has an exclusive session.
     pub fn admit_poll(&self, name: &DeploymentName) -> Result<(), Error> {
         self.state.borrow().check_access(name)
     }
 
+    /// Returns the number of open sessions, including passive ones.
     pub fn count(&self) -> u64 {
         self.state.borrow().open.len() as u64
     }

@@ -1,58 +1,64 @@
-//! Acknowledges and transfers [unlimited leases](logmill_model::QueueSpec::unlimited_leases) by their offsets.
+//! Requests that acknowledge or transfer [unlimited
+//! leases](logmill_model::QueueSpec::unlimited_leases), which have no deadline and are addressed by
+//! the offsets of their records.
 //!
-//! The lane checks the conditions of a change when it makes it, so only one of several workers gets an old lease.
+//! The lane checks the conditions of a change at the moment when it applies it, so only one of
+//! several competing workers takes over an old lease.
 
 use logmill_model::{Offset, Timestamp};
 use logmill_state::commit::CommitPart;
 use tokio::sync::oneshot;
 
-/// Acknowledgments that take effect only if a [joint commit](logmill_state::commit::JointCommit) does.
+/// Acknowledgments that take effect only if a [joint commit](logmill_state::commit::JointCommit)
+/// does, which several writers share.
 #[derive(Debug)]
 pub struct JointAck {
     /// The offsets of the records, at most [`ANSWERS_MAX`](logmill_wire::QueuePoll::ANSWERS_MAX).
     pub offsets: Vec<Offset>,
-    /// Receives whether each record was leased.
+    /// Receives, for each offset, whether its record had an unlimited lease and is thus
+    /// acknowledged.
     pub leased: oneshot::Sender<Vec<bool>>,
-    /// Receives the lane's commit, if any was. The lane waits until that is proposed or dropped.
+    /// Receives the lane's part of the joint commit, if any record was acknowledged. The lane waits
+    /// until that part is proposed or dropped.
     pub part: oneshot::Sender<CommitPart>,
 }
 
-/// A change of the leases at some offsets.
+/// A request to acknowledge or transfer the unlimited leases of some records.
 #[derive(Debug, Clone)]
 pub struct LeaseChange {
     /// The offsets of the records, at most [`ANSWERS_MAX`](logmill_wire::QueuePoll::ANSWERS_MAX).
     pub offsets: Vec<Offset>,
-    /// Changes only the leases of this worker.
+    /// If set, only the leases of the worker with this name are changed.
     pub holder: Option<String>,
-    /// Changes only the leases that are at least this old, in milliseconds.
+    /// Only the leases that are at least this old are changed, in milliseconds.
     pub min_age_ms: u64,
-    /// What happens to them.
+    /// The change to make to each lease that meets the conditions.
     pub action: LeaseAction,
 }
 
-/// What happens to a lease.
+/// A change of an unlimited lease.
 #[derive(Debug, Clone)]
 pub enum LeaseAction {
-    /// Its record is done.
+    /// Acknowledges the leased record.
     Ack,
-    /// A worker gets its record, under a new lease.
+    /// Gives the leased record to a worker, under a new lease.
     Transfer {
-        /// The name of the worker.
+        /// The name of the worker that gets the record.
         worker: String,
-        /// The time from which the age of the new lease counts; None for now.
+        /// The time from which the age of the new lease counts; `None` for now.
         since: Option<Timestamp>,
-        /// The attempt that the record is then in.
+        /// How the transfer changes the record's attempt number.
         attempt: TransferAttempt,
     },
 }
 
-/// How a transfer counts.
+/// How the transfer of a lease changes its record's attempt number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TransferAttempt {
-    /// It continues the current attempt.
+    /// The new lease continues the current attempt.
     Same,
-    /// It begins another one.
+    /// The new lease begins the next attempt.
     Next,
-    /// It begins the one with this number, from 1.
+    /// The new lease begins the attempt with this number, from 1.
     Number(u32),
 }

@@ -428,7 +428,7 @@ impl Run {
                 let end = Offset(at.offset.0.saturating_add(IN_FLIGHT_RECORDS_MAX as u64));
                 ranges.new = at.offset..end;
             }
-            InFlight::Parked => ranges.left = at.offset..at.offset.next(),
+            InFlight::Parked => ranges.parked = at.offset..at.offset.next(),
         }
 
         if let Some(slot) = &slot {

@@ -19,7 +19,7 @@ async fn at_the_limit(bench: &Bench, module: &Arc<Scripted>) -> Lane {
     let mut lane = bench.lane(module);
     let left = Offset(0)..Offset(1);
     let new = Offset(1)..Offset(1);
-    lane.poison = PoisonCheck::new([vec![InFlightRanges { left, new }]]);
+    lane.poison = PoisonCheck::new([vec![InFlightRanges { parked: left, new }]]);
     lane
 }
 

@@ -1,28 +1,31 @@
 //! Fair CPU scheduling: the payer that has used the least time runs next.
 //!
-//! This is start-time fair queueing (Goyal, Vin and Cheng, 1996). An idle payer resumes slightly
-//! ahead of the running ones, so it neither waits long nor accumulates credit.
+//! A *payer* is the party to which a job's time is charged, and has an *account* of the time that
+//! it has used. This is start-time fair queueing (Goyal, Vin and Cheng, 1996). An idle payer
+//! resumes slightly ahead of the running ones, so it neither waits long nor accumulates credit.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 use std::time::Duration;
 
-/// How far a payer may get ahead of a waiting one.
+/// By how much a running payer's used time may exceed that of a waiting one before it must yield.
 const SLICE: Duration = Duration::from_millis(2);
-/// Idle accounts are pruned once there are this many payers.
+/// The number of accounts from which on idle ones are pruned.
 const PAYERS_MIN: usize = 64;
 
-/// Jobs that are waiting for a core, by payer.
+/// The jobs `T` that are waiting for a core, by payer `P`.
 #[derive(Debug)]
 pub(super) struct FairQueue<P, T> {
     accounts: HashMap<P, Account<T>>,
-    /// The used time of the payer that was served last.
+    /// The queue's virtual time: the highest used time that any payer had when it was served.
     time: Duration,
     waiting: usize,
 }
 
 #[derive(Debug)]
 struct Account<T> {
+    /// The payer's used time. It is raised to the queue's virtual start time after the payer has
+    /// been idle.
     used: Duration,
     waiting: VecDeque<T>,
     /// Number of jobs that have started and not finished.
@@ -45,17 +48,20 @@ impl<P: Hash + Eq + Clone, T> FairQueue<P, T> {
         accounts.flat_map(|(payer, account)| account.waiting.iter().map(move |item| (payer, item)))
     }
 
-    /// The virtual start time of a payer that has been idle.
+    /// Returns the used time with which a new or idle payer starts.
     fn start(&self) -> Duration {
         self.time.saturating_sub(SLICE)
     }
 
+    /// Returns a payer's account, which is created or brought up to the virtual start time if
+    /// necessary.
     fn account(&mut self, payer: &P) -> &mut Account<T> {
         let start = self.start();
         if self.accounts.len() >= PAYERS_MIN && !self.accounts.contains_key(payer) {
             let is_busy = |account: &Account<T>| account.begun > 0 || !account.waiting.is_empty();
             self.accounts.retain(|_, account| is_busy(account) || account.used > start);
         }
+
         let new = || Account { used: start, waiting: VecDeque::new(), begun: 0 };
         let account = self.accounts.entry(payer.clone()).or_insert_with(new);
         account.used = account.used.max(start);
@@ -67,7 +73,7 @@ impl<P: Hash + Eq + Clone, T> FairQueue<P, T> {
         self.waiting += 1;
     }
 
-    /// Whether the next payer has no started jobs.
+    /// Whether the payer whose job is next has no other job that has started.
     pub(super) fn is_first_new(&self) -> bool {
         self.first().is_some_and(|(_, account)| account.begun == 0)
     }
@@ -87,6 +93,7 @@ impl<P: Hash + Eq + Clone, T> FairQueue<P, T> {
         self.account(payer).used += time;
     }
 
+    /// Returns the payer that has used the least time among those with a waiting job.
     fn first(&self) -> Option<(&P, &Account<T>)> {
         let waiting = self.accounts.iter().filter(|(_, account)| !account.waiting.is_empty());
         waiting.min_by_key(|(_, account)| account.used)
@@ -102,15 +109,16 @@ impl<P: Hash + Eq + Clone, T> FairQueue<P, T> {
         Some((payer, item))
     }
 
-    /// Whether a payer must yield after running for `ran`, which has not been charged yet. If the next job is its own, it
-    /// yields after `own_turn`.
+    /// Whether a payer's job must yield after running for `ran`, which has not been charged yet. If
+    /// the next job has the same payer, it yields after `own_turn`.
     pub(super) fn should_yield(&self, payer: &P, ran: Duration, own_turn: Duration) -> bool {
         let Some((first, account)) = self.first() else { return false };
         let used = self.accounts.get(payer).map_or_else(|| self.start(), |account| account.used);
         if first == payer { ran >= own_turn } else { used + ran >= account.used + SLICE }
     }
 
-    /// Removes a waiting job. Returns `false` if it was already dequeued.
+    /// Removes a payer's first waiting job that satisfies `predicate`. Returns `false` if there is
+    /// none, for example because it was already dequeued.
     pub(super) fn remove(&mut self, payer: &P, predicate: impl Fn(&T) -> bool) -> bool {
         let Some(account) = self.accounts.get_mut(payer) else { return false };
         let Some(at) = account.waiting.iter().position(predicate) else { return false };

@@ -1,7 +1,9 @@
-//! Applies the rate of a queue to one of its lanes.
+//! Applies the rate limit of a queue to one of its lanes.
 //!
-//! A lane must keep settling records while it has no token, so it cannot simply wait for one. It joins the throttle's queue
-//! in the background instead. Once it has a token, it wakes its workers, and keeps the token briefly for their next request.
+//! The lanes of a queue share a *throttle*, from which each takes one *token* per record. A lane
+//! must keep settling records while it has no token, so it cannot simply wait for one. It joins the
+//! throttle's line in the background instead. Once it has a token, it wakes its workers, and keeps
+//! the token briefly for their next request.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -18,30 +20,32 @@ const TOKEN_KEPT: Duration = Duration::from_millis(50);
 
 /// A lane's access to the throttle of its queue.
 pub(super) struct LaneRate {
-    /// `None` if the queue has no rate.
+    /// The throttle that the queue's lanes share; `None` if the queue has no rate limit.
     throttle: Option<Arc<Throttle>>,
     turn: Turn,
 }
 
+/// A lane's progress in waiting for a token.
 enum Turn {
+    /// The lane neither waits for a token nor holds one.
     NotRequested,
-    /// The lane has records and a worker, and waits for a token. The mutex only makes the future `Sync`.
+    /// The lane has records and a worker, and waits for a token. The mutex only makes the future
+    /// `Sync`.
     Waiting(parking_lot::Mutex<BoxFuture<'static, Tokens>>),
-    Granted {
-        tokens: Tokens,
-        until: Instant,
-    },
+    /// The lane holds a token, which it gives up at the time `until` unless a worker uses it.
+    Granted { tokens: Tokens, until: Instant },
 }
 
 /// The permission to lease a number of records.
 pub(super) struct Allowance {
-    /// The number of records.
+    /// The maximum number of records that may be leased.
     pub(super) records: usize,
+    /// The tokens that pay for them; `None` if the queue has no rate limit.
     tokens: Option<Tokens>,
 }
 
 impl Allowance {
-    /// Counts the records that were leased toward the rate.
+    /// Spends the tokens for the number of `records` that were actually leased.
     pub(super) fn spend(self, records: usize) {
         if let Some(tokens) = self.tokens {
             tokens.spend(records);
@@ -59,7 +63,8 @@ impl LaneRate {
         matches!(self.turn, Turn::Waiting(_))
     }
 
-    /// Allows up to `max` records. Returns `None` if there is no token, and then begins to wait for one.
+    /// Allows up to `max` records. Returns `None` if there is no token, and then begins to wait for
+    /// one.
     pub(super) fn allow(&mut self, max: usize) -> Option<Allowance> {
         let Some(throttle) = &self.throttle else {
             return Some(Allowance { records: max, tokens: None });
@@ -82,7 +87,7 @@ impl LaneRate {
         Some(Allowance { records: tokens.count().min(max), tokens: Some(tokens) })
     }
 
-    /// Returns when the lane has got its token, or has given it up unused. It is cancel safe.
+    /// Returns when the lane has got its token, or has given it up unused. Cancel safe.
     pub(super) async fn changed(&mut self) {
         self.turn = match &mut self.turn {
             Turn::NotRequested => pending().await,
@@ -97,7 +102,7 @@ impl LaneRate {
         };
     }
 
-    /// Leaves the throttle's queue, where a lane that no longer runs would block the others.
+    /// Leaves the throttle's line, where a lane that no longer runs would block the others.
     pub(super) fn withdraw(&mut self) {
         self.turn = Turn::NotRequested;
     }
