@@ -1,4 +1,4 @@
-//! The errors of running deployments, and their codes.
+//! The errors of running deployments, and their conversion to the error codes of the wire protocol.
 
 use logmill_model::{DeploymentName, FailureReason, Offset};
 use logmill_state::corrupt::without_location;
@@ -6,9 +6,9 @@ use logmill_wire::{ErrorCode, Fault};
 
 use crate::{CatalogError, StateError};
 
-/// Why a deployment cannot run, or a record cannot pass it.
+/// Why a deployment cannot run, or why a record cannot pass it.
 ///
-/// The conversion flattens nested errors, so an unknown topic is always [`Error::Catalog`].
+/// Converting a lower layer's error flattens it, so an unknown topic is always [`Error::Catalog`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A definition is missing, or does not allow the request.
@@ -23,42 +23,43 @@ pub enum Error {
     /// An exclusive session and another consumer of a queue exclude each other.
     #[error("{0}")]
     ConsumerConflict(String),
-    /// A router of the topic is compiling, paused or failed.
+    /// A router or binding of the topic is compiling, paused or failed.
     #[error("router not ready: deployment {deployment} is {state}")]
     RouterNotReady {
-        /// The router.
+        /// The name of the router or binding.
         deployment: DeploymentName,
-        /// Its state.
+        /// The state of that deployment, such as `paused`.
         state: String,
     },
-    /// A router rejected a record of the batch, or failed on it.
+    /// A router or binding rejected a record of the batch, or failed on it.
     #[error("router {deployment} rejected record {index}: {reason}: {detail}")]
     RouterRejected {
-        /// The router.
+        /// The name of the router or binding.
         deployment: DeploymentName,
         /// The record's index in the batch.
         index: u32,
-        /// `unrouted`, or how the router failed.
+        /// `unrouted` if the record has no destination, or else the kind of failure.
         reason: String,
-        /// Details.
+        /// The explanation for the producer.
         detail: String,
     },
     /// A subscription's filter failed on a record.
     #[error("filter {deployment} failed at offset {offset}: {reason}: {detail}")]
     FilterFailed {
-        /// The filter.
+        /// The name of the filter.
         deployment: DeploymentName,
-        /// The record's offset.
+        /// The offset of the record on which the filter failed.
         offset: Offset,
-        /// The failure reason.
+        /// The kind of failure.
         reason: FailureReason,
-        /// Details.
+        /// The explanation of the failure.
         detail: String,
     },
 }
 
 impl Error {
-    /// See [`StateError::redacted`].
+    /// Returns the error's message without the paths of files and the URLs of buckets, which a
+    /// client may not see.
     #[must_use]
     pub fn redacted(&self) -> String {
         match self {
@@ -68,7 +69,7 @@ impl Error {
     }
 }
 
-/// Converts the errors of all lower layers.
+/// Converts any error of a lower layer, by way of [`StateError`].
 impl<E> From<E> for Error
 where
     StateError: From<E>,

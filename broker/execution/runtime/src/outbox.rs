@@ -1,9 +1,12 @@
-//! Sends outbound HTTP requests.
+//! Sends the outbound HTTP requests of webhooks and modules.
 //!
-//! A sender is the only worker of a [leased lane](crate::queues), so attempts, backoff,
-//! ordering, dead letters and redrives work as in queues. A record is sent **only once it is
-//! durable**, and resent until the receiver responds: at least once, always with the same
-//! idempotency key. A module's [calls](crate::calls) have a sender of their own, which shares the limits of the other.
+//! A *sender* is the only worker of a [lane that leases records](crate::queues), so attempts,
+//! backoff, ordering, dead letters and redrives work as in queues. A record is sent **only once it
+//! is durable**, and resent until the receiver responds: at least once, always with the same
+//! idempotency key. Each transmission is a *try*.
+//!
+//! A module's [HTTP calls](crate::calls), whose responses return to its handler, have a sender of
+//! their own. It shares the limits of the sender of the module's other requests.
 
 mod adaptive_rate;
 mod breaker;
@@ -38,59 +41,62 @@ use crate::limits::{SEND_BYTES_PER_SECOND_MIN, SENDING_KIB_MAX};
 use format::WebhookFormatFactory;
 use gate::Hosts;
 
-/// The longest sleep of a sender before it reads the clock again, since that may have been adjusted.
+/// The longest sleep of a sender before it reads the clock again, since that may have been
+/// adjusted.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// An error that the implementation of an [`HttpClient`] defines.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The engine's interface for outbound HTTP.
+/// The interface through which the broker sends HTTP requests. The server supplies the
+/// implementation.
 pub trait HttpClient: Send + Sync {
     /// Sends a request and reads its response within a timeout. Does not follow redirects.
     fn send(&self, request: HttpRequest) -> TaskFuture<'_, Result<HttpResponse, HttpError>>;
 
-    /// Checks whether requests to this URL are allowed, judging by the URL alone.
+    /// Checks whether requests to this URL are allowed, judging by the URL alone. `allow_private`
+    /// permits private, loopback and link-local addresses.
     ///
     /// # Errors
-    /// The reason the URL is denied, and how to fix it.
+    /// Returns the reason why the URL is denied, and how to fix that.
     fn check(&self, url: &::url::Url, allow_private: bool) -> Result<(), BoxError>;
 
-    /// Reads a local secret: `env:VARIABLE` or `file:PATH`.
+    /// Reads a secret from the broker's machine. `source` is `env:VARIABLE` or `file:PATH`.
     ///
     /// # Errors
-    /// The reason the secret cannot be read, and how to fix it.
+    /// Returns the reason why the secret cannot be read, and how to fix that.
     fn read_secret(&self, source: &str) -> Result<Secret, BoxError>;
 }
 
-/// A request to send.
+/// An HTTP request to send.
 #[derive(Debug, Clone)]
 pub struct HttpRequest {
-    /// The method.
     pub method: Method,
     /// The URL, without a user name or password.
     pub url: ::url::Url,
     /// The headers, excluding hop-by-hop headers.
     pub headers: HeaderMap,
-    /// The body.
     pub body: Bytes,
-    /// Whether it may go to a private, loopback or link-local address.
+    /// Whether the request may go to a private, loopback or link-local address.
     pub allow_private: bool,
-    /// Timeout for the request and its response.
+    /// The timeout for sending the request and reading its response.
     pub time_max: Duration,
-    /// Maximum number of response body bytes to read.
+    /// The maximum number of bytes of the response's body to read.
     pub response_bytes_max: usize,
-    /// If set, one of its permits is needed to read more than [`SMALL_BODY_BYTES`](Self::SMALL_BODY_BYTES) of the response.
-    /// This bounds the memory of concurrent responses. The wait does not count towards the timeout.
+    /// If set, one of this semaphore's permits is needed to read more than
+    /// [`SMALL_BODY_BYTES`](Self::SMALL_BODY_BYTES) of the response. This bounds the memory of
+    /// concurrent responses. The wait does not count toward the timeout.
     pub large_bodies: Option<Arc<Semaphore>>,
 }
 
 impl HttpRequest {
-    /// The bytes of a response's body that are read without a permit from [`large_bodies`](Self::large_bodies).
+    /// The number of bytes of a response's body that are read without a permit from
+    /// [`large_bodies`](Self::large_bodies).
     pub const SMALL_BODY_BYTES: usize = 128 << 10;
 
-    /// Adds the idempotency key by which the receiver recognizes the tries of one request, and extends the timeout by the time
-    /// that the body may take on a slow link. The progress of an upload cannot be observed instead, because sockets and proxies
-    /// buffer megabytes of it.
+    /// Adds the idempotency key by which the receiver recognizes the tries of one request, and
+    /// extends the timeout by the time that the body may take on a slow link. The progress of an
+    /// upload cannot be observed instead, because sockets and proxies buffer megabytes of it.
     fn prepare_try(&mut self, idempotency_key: &str) {
         let key = HeaderValue::from_str(idempotency_key).expect("a key is plain text");
         self.headers.insert(HeaderName::from_static("idempotency-key"), key);
@@ -101,17 +107,15 @@ impl HttpRequest {
 /// An HTTP response.
 #[derive(Debug, Clone, Default)]
 pub struct HttpResponse {
-    /// The status code.
     pub status: u16,
-    /// The headers.
     pub headers: HeaderMap,
-    /// The body, possibly truncated.
+    /// The body, up to the request's `response_bytes_max`.
     pub body: Bytes,
     /// Whether the body was truncated or incomplete.
     pub is_truncated: bool,
 }
 
-/// The reason a request got no response.
+/// The reason why an HTTP request got no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HttpError {
     /// No connection was established: name resolution, connecting or the TLS handshake failed or
@@ -123,7 +127,7 @@ pub enum HttpError {
     Failed(String),
 }
 
-/// Why the sender of a webhook or a module cannot run.
+/// Why the HTTP sender of a webhook or a module cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     #[error("outbound HTTP is disabled on this broker")]
@@ -134,33 +138,39 @@ pub enum SetupError {
     Grants(#[from] InvalidGrants),
     #[error(transparent)]
     Expression(#[from] InvalidExpression),
+    /// The HTTP client does not allow requests to a URL.
     #[error(transparent)]
     Denied(BoxError),
     #[error("secret {0} not readable: {1}")]
     UnreadableSecret(String, BoxError),
     #[error(transparent)]
     Header(#[from] InvalidHeader),
+    /// The stored secrets of this webhook cannot be decrypted.
     #[error("{1}; `logmill webhook rotate {0}` replaces the secrets of this webhook")]
     Decrypt(DeploymentName, SecretsKeyError),
     #[error("bad secret; run `logmill webhook rotate {0}`")]
     BadSecret(DeploymentName),
     #[error("this broker has no webhook format {0:?}")]
     UnknownFormat(String),
+    /// The webhook's format has rejected its settings.
     #[error(transparent)]
     Format(BoxError),
+    /// The deployment lacks the key from which the idempotency keys of its requests are derived.
     #[error("its key is missing; deploy it again")]
     NoKey,
     #[error("cannot tell which requests a repair has withdrawn: {0}")]
     WithdrawalsUnknown(logmill_state::Error),
 }
 
-/// State shared by all senders.
+/// The resources that all HTTP senders of a shard share.
 pub struct Outbox {
+    /// The HTTP client; `None` if outbound HTTP is disabled.
     client: Option<Arc<dyn HttpClient>>,
+    /// Decrypts the stored secrets of webhooks.
     secrets: Secrets,
     formats: Vec<Arc<dyn WebhookFormatFactory>>,
     hosts: Hosts,
-    /// A permit for each KiB of records that are being sent.
+    /// One permit for each KiB of records that may be in the process of being sent.
     memory: Arc<Semaphore>,
 }
 
@@ -178,7 +188,10 @@ impl Outbox {
         self.client.clone().ok_or(SetupError::Disabled)
     }
 
-    /// Rejects a URL that the client would never connect to.
+    /// Checks that a URL is valid, and that the HTTP client would connect to it.
+    ///
+    /// # Errors
+    /// Fails if the URL is invalid or denied, or if outbound HTTP is disabled.
     pub fn check_url(&self, text: &str, allow_private: bool) -> Result<(), SetupError> {
         let url = url::parse(text)?;
         self.client()?.check(&url, allow_private).map_err(SetupError::Denied)

@@ -1,7 +1,8 @@
-//! What is known about a module's HTTP request besides its content: its [`origin`], whether one of its [`tries`] may have
-//! arrived, and whether a repair has [`withheld`] it.
+//! The facts about a module's HTTP request besides its content: its [`origin`], whether one of its
+//! [`tries`] may have reached the receiver, and whether a repair has [`withheld`] it.
 //!
-//! The lane that commits a request, its sender and a repair all need these facts, so this module imports none of them.
+//! The lane that commits a request, its sender and a repair all need these facts, so this module
+//! imports none of them.
 
 pub mod origin;
 pub mod tries;

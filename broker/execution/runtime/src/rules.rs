@@ -1,12 +1,17 @@
-//! Applies the rules of topics to every write: their bindings, dedupe windows and route-only policies.
+//! Applies the *rules* of topics to every write: their bindings, dedupe windows and route-only
+//! policies.
 //!
-//! Each commit that appends to a user's topic passes [`Rules::apply_in_order`]: those of producers, delayed records,
-//! cron entries, lanes, replays and edits of dead letters. It adds the copies to the same commit, if need be as a
-//! [plan](logmill_state::commit::deferred), and gives
-//! the sequencer the idempotency keys. Only a lane's append to its own timers topic, which
-//! all others are denied, does not pass it.
-//! A direct batch was routed on receipt, and gets only its keys.
-//! A TTL needs no step here: it counts from the append, and readers check it.
+//! A *binding* copies the records of a topic that match its conditions to another topic. A
+//! *route-only* topic passes records to its routers and bindings without storing them. A record
+//! that then reaches no topic that stores it is *unrouted*.
+//!
+//! Each commit that appends to a user's topic passes [`Rules::apply_in_order`]: the commits of
+//! producers, delayed records, cron entries, lanes, replays and edits of dead letters. That adds
+//! the copies to the same commit, if need be as a [plan](logmill_state::commit::deferred) for later
+//! commits, and gives the sequencer the idempotency keys. The only exception is a lane's append to
+//! its own timers topic, to which no other writer may append.
+//!
+//! A time to live needs no step here: it counts from the append, and readers check it.
 
 mod copies;
 pub mod deadline;
@@ -46,24 +51,37 @@ use order::InputOrder;
 use route_only::{Copied, Reach};
 use table::RoutingTable;
 
-/// The rules of the topics of a shard.
+/// Applies the bindings, dedupe windows and route-only policies of a shard's topics to commits.
 pub struct Rules {
     db: Arc<Database>,
-    /// Evaluates conditions.
+    /// The threads that evaluate the conditions of bindings.
     pool: Pool,
+    /// The newest routing table that was built. It may be older than the catalog.
     table: RwLock<Arc<RoutingTable>>,
     /// Held while a table is built, so that each is built once.
     building: Mutex<()>,
 }
 
-/// What happens to a record that a binding fails on, or that an unrouted policy rejects. A dead letter is
-/// always stored.
+/// The treatment of a record that a binding fails on, or that a topic's policy for unrouted records
+/// rejects. A dead letter is always stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnFailure {
     /// The commit fails with [`Error::RouterRejected`].
     Reject,
-    /// The record is stored with the copies that are possible, because its writer cannot take it back.
+    /// The record is stored with the copies that are possible, because its writer cannot take it
+    /// back.
     Store,
+}
+
+/// The result of adding the copies of bindings to a commit.
+struct AddedCopies {
+    /// The permit that limits how many batches of copies are in memory; `None` if no binding
+    /// applies.
+    permit: Option<OwnedSemaphorePermit>,
+    /// The number of appends that precede the copies.
+    originals: usize,
+    /// Where the copies of the records that may be unrouted are.
+    copied: Vec<Copied>,
 }
 
 impl Rules {
@@ -77,8 +95,9 @@ impl Rules {
         Arc::new(Self { db: Arc::clone(db), pool, table, building: Mutex::default() })
     }
 
-    /// The table of the durable catalog. The first call after a change of the catalog updates it,
-    /// so a binding is in effect from its commit on, and has no state in which it is not ready.
+    /// Returns the routing table of the durable catalog. The first call after a change of the
+    /// catalog updates the table, so a binding is in effect from its commit on, and has no state in
+    /// which it is not ready.
     pub fn table(&self) -> Arc<RoutingTable> {
         let end = self.db.views.catalog().end();
         let is_current = |table: &RoutingTable| table.catalog.end() >= end;
@@ -86,6 +105,7 @@ impl Rules {
         if is_current(&table) {
             return table;
         }
+
         let _building = self.building.lock();
         let table = Arc::clone(&self.table.read());
         if is_current(&table) {
@@ -105,15 +125,18 @@ impl Rules {
             && table.catalog.topic(topic).is_none_or(|topic| !topic.is_routed_elsewhere())
     }
 
-    /// Adds the copies of a commit's records after its appends, and the idempotency keys of all of them.
-    /// Removes the records of route-only topics.
+    /// Adds the copies that bindings make of a commit's records after its `appends`, and the
+    /// idempotency keys of all records. Removes the records from appends to route-only topics.
     ///
-    /// Returns the permit that limits how many batches of copies are in memory, if there are bindings, and
-    /// the [`Reach`], with which the caller counts the unrouted records once they are committed.
+    /// Returns the permit that limits how many batches of copies are in memory, if there are
+    /// bindings, and the [`Reach`], with which the caller counts the unrouted records once they are
+    /// committed.
     ///
     /// # Errors
-    /// [`Error::RouterNotReady`] while a binding on the way cannot copy; [`Error::RouterRejected`];
-    /// [`CatalogError::TimersTopic`]; [`StateError::ShuttingDown`]. The appends must not be committed then.
+    /// Fails with [`Error::RouterNotReady`] while a binding on the way cannot copy, with
+    /// [`Error::RouterRejected`] if one rejects a record, with [`CatalogError::TimersTopic`] for an
+    /// append to a timers topic, and with [`StateError::ShuttingDown`]. The appends must not be
+    /// committed then.
     pub async fn apply(
         &self,
         table: &Arc<RoutingTable>,
@@ -123,8 +146,13 @@ impl Rules {
         self.apply_in_order(table, appends, on_failure, InputOrder::default(), Vec::new()).await
     }
 
-    /// Like [`apply`](Self::apply), for produced batches that the outputs of routers follow. Only the produced
-    /// batches keep their indices. `delayed` are the records for which a router has delayed an output.
+    /// Applies the rules as [`apply`](Self::apply) does, to produced batches that are followed by
+    /// the outputs of routers. Only the produced batches keep their indexes in `appends`. `order`
+    /// is the order in which the producer gave its records, and `delayed` lists the records for
+    /// which a router has delayed an output.
+    ///
+    /// # Errors
+    /// Fails as [`apply`](Self::apply) does.
     pub async fn apply_in_order(
         &self,
         table: &Arc<RoutingTable>,
@@ -139,9 +167,12 @@ impl Rules {
                 self.db.peers.require_current()?;
             }
         }
+
         add_keys(table, appends).await?;
-        let (permit, count, copied) = self.add_copies(table, appends, on_failure, order).await?;
-        let reach = Reach::new(&table.catalog, &appends[..count], delayed, copied);
+        let AddedCopies { permit, originals, copied } =
+            self.add_copies(table, appends, on_failure, order).await?;
+        let reach = Reach::new(&table.catalog, &appends[..originals], delayed, copied);
+
         route_only::omit_records(&table.catalog, appends);
         for append in appends {
             append.awaits_routing = table.catalog.is_routed_on_arrival(append.partition);
@@ -149,10 +180,11 @@ impl Rules {
         Ok((permit, reach))
     }
 
-    /// The failure of a binding that cannot make its copy of a record. A failed record would be stored without it.
+    /// Checks whether the bindings of a record's topic can make all their copies of it, and returns
+    /// the first failure if not. A dead letter would be stored without such a copy.
     ///
     /// # Errors
-    /// [`StateError::ShuttingDown`].
+    /// Fails with [`StateError::ShuttingDown`] at shutdown.
     pub(crate) async fn missing_copy(&self, write: &RecordWrite) -> Result<Option<NoRoute>, Error> {
         let table = self.table();
         let Some(binding) = table.first_of(&write.topic).map(|(name, _)| name.clone()) else {
@@ -162,20 +194,21 @@ impl Rules {
         self.pool.run(Some(binding), move || copies::missing(&table, &write)).await?
     }
 
-    /// Adds the copies and their keys. Also returns the number of appends that precede them, and where those that a
-    /// [`Reach`] needs are.
+    /// Appends the copies that bindings make of the records in `appends`, with their idempotency
+    /// keys.
     async fn add_copies(
         &self,
         table: &Arc<RoutingTable>,
         appends: &mut Vec<Append>,
         on_failure: OnFailure,
         order: InputOrder,
-    ) -> Result<(Option<OwnedSemaphorePermit>, usize, Vec<Copied>), Error> {
+    ) -> Result<AddedCopies, Error> {
         let Some((name, permits)) = table.first_binding(appends)? else {
-            return Ok((None, appends.len(), Vec::new()));
+            return Ok(AddedCopies { permit: None, originals: appends.len(), copied: Vec::new() });
         };
         let permit = Arc::clone(permits).acquire_owned().await;
         let permit = permit.map_err(|_| StateError::ShuttingDown)?;
+
         let count = copies::move_merged_last(table, appends, &order);
         let mut all = std::mem::take(appends);
         let shared = Arc::clone(table);
@@ -185,7 +218,8 @@ impl Rules {
             shared.tie_to_queues(&all, &mut copies);
             let merged = all.split_off(count);
             for copy in &mut copies {
-                // The outputs of routers do not end with a queue.
+                // Copies that are merged with a router's outputs must not be omitted when a queue
+                // is deleted, since the outputs are not.
                 if merged.iter().any(|outputs| outputs.partition == copy.partition) {
                     copy.ends_with_queue = None;
                 }
@@ -193,10 +227,11 @@ impl Rules {
             all.extend(copies);
             Ok((all, copied))
         };
+
         let (all, copied) = self.pool.run(Some(name.clone()), copy).await??;
         *appends = all;
         add_keys(table, &mut appends[count..]).await?;
-        Ok((Some(permit), count, copied))
+        Ok(AddedCopies { permit: Some(permit), originals: count, copied })
     }
 }
 
@@ -211,13 +246,15 @@ pub fn to_rejection(error: Error) -> Rejection {
     }
 }
 
-/// The scope of the idempotency keys of a partition's records, if this shard compares them.
+/// Returns the scope of the idempotency keys of a partition's records; `None` unless this shard
+/// deduplicates them.
 fn key_scope(catalog: &Catalog, partition: PartitionId) -> Option<IdempotencyScope> {
     let topic = catalog.deduplicated(partition.topic)?;
     (!topic.is_routed_on_arrival(partition.index)).then_some(topic.policy.dedupe_scope)
 }
 
-/// Adds the idempotency keys to the appends for topics with a dedupe window that lack them.
+/// Computes the idempotency keys of each append to a topic with a dedupe window, unless it already
+/// has them.
 async fn add_keys(table: &RoutingTable, appends: &mut [Append]) -> Result<(), Error> {
     for append in appends {
         if append.keys.is_none()
@@ -230,7 +267,11 @@ async fn add_keys(table: &RoutingTable, appends: &mut [Append]) -> Result<(), Er
     Ok(())
 }
 
-/// Runs `inspect` on the records of a batch, on a blocking thread if they are many or large.
+/// Decompresses a batch and runs `inspect` on its records, on a blocking thread if they are many or
+/// large.
+///
+/// # Errors
+/// Fails if the batch cannot be decompressed, if `inspect` fails, or at shutdown.
 pub async fn with_records<T: Send + 'static>(
     batch: RecordBatch,
     inspect: impl FnOnce(PlainBatch) -> Result<T, logmill_model::Error> + Send + 'static,
@@ -238,16 +279,15 @@ pub async fn with_records<T: Send + 'static>(
     let is_small = batch.record_count() <= INLINE_RECORDS_MAX
         && batch.records_bytes() <= SHARED_BATCH_BYTES_MAX;
     let inspect = move || batch.decompressed().and_then(inspect);
-    let result = match is_small {
-        true => inspect(),
-        false => {
-            tokio::task::spawn_blocking(inspect).await.map_err(|_| StateError::ShuttingDown)?
-        }
-    };
+    if is_small {
+        return Ok(inspect()?);
+    }
+    let result =
+        tokio::task::spawn_blocking(inspect).await.map_err(|_| StateError::ShuttingDown)?;
     Ok(result?)
 }
 
-/// Counts the records of a commit that dedupe windows have dropped.
+/// Adds the records of a commit that dedupe windows have dropped to the metric of duplicates.
 pub fn count_duplicates(duplicates: &[(usize, DuplicateRecord)]) {
     if !duplicates.is_empty() {
         metrics::counter!("logmill_duplicate_records_total").increment(duplicates.len() as u64);

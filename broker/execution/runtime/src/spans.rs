@@ -1,5 +1,5 @@
-//! Tracing spans for producing a traced record (`topics/produce/traced.rs`) and for each attempt
-//! at it (`lanes/traced.rs`), whose outputs continue the trace.
+//! The tracing spans that the broker reports for a traced record: one for producing it, and one for
+//! each attempt at it, whose outputs continue the trace.
 //!
 //! A record is traced if it has a [`traceparent`](https://www.w3.org/TR/trace-context/) header.
 //! Without a tracer, the only cost is checking an `Option`.
@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use logmill_model::{DeploymentName, Header, Offset, Record, Timestamp, TopicName};
 
+/// The name of the header that has a record's trace ID and parent span.
 pub const HEADER: &str = "traceparent";
-/// The header with the vendor-specific part of a trace context.
+/// The name of the header with the vendor-specific part of a trace context.
 pub const STATE_HEADER: &str = "tracestate";
-/// The longest trace header that is forwarded. The specification asks for at least 512 bytes.
+/// The maximum size of a trace header that is forwarded, in bytes. The W3C specification asks for
+/// at least 512.
 const FORWARDED_BYTES_MAX: usize = 2048;
 
-/// A sink for spans. Must not block.
+/// Receives finished spans. An implementation must not block.
 pub trait Tracer: Send + Sync {
     /// Reports a finished span.
     fn report(&self, span: Span);
@@ -23,54 +25,57 @@ pub trait Tracer: Send + Sync {
 /// An operation that the broker performed on a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Span {
-    /// The trace ID.
+    /// The ID of the trace to which the span belongs.
     pub trace: u128,
     /// The ID of the parent span.
     pub parent: u64,
-    /// The span ID.
+    /// The ID of this span.
     pub id: u64,
     /// The kind of operation.
     pub work: Work,
     /// The topic of the record.
     pub topic: TopicName,
-    /// Its partition.
+    /// The index of the record's partition.
     pub partition: u32,
-    /// Its offset; `None` if it was not appended.
+    /// The record's offset; `None` if it was not appended.
     pub offset: Option<Offset>,
     /// The failure reason, if the operation failed.
     pub failure: Option<String>,
-    /// When it began.
+    /// When the operation began.
     pub started: Timestamp,
-    /// How long it took.
+    /// How long the operation took.
     pub duration: Duration,
 }
 
-/// The kinds of spans.
+/// The kind of operation that a span describes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Work {
     /// The record was appended. Consecutive records of a batch with the same parent share a span.
     Produce,
-    /// A consumer handled it.
+    /// A module, a queue or a webhook made an attempt at the record.
     Attempt {
-        /// The consumer.
+        /// The deployment that made the attempt.
         deployment: DeploymentName,
-        /// Its version.
+        /// The version of that deployment.
         version: u32,
         /// The number of the attempt, from 1.
         attempt: u32,
     },
 }
 
-/// A record's trace context.
+/// The trace context of a record, as its `traceparent` header encodes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceParent {
+    /// The ID of the trace.
     pub trace: u128,
+    /// The ID of the span that is the parent of whatever handles the record.
     pub span: u64,
+    /// Whether the spans of this trace are to be reported.
     pub is_sampled: bool,
 }
 
 impl TraceParent {
-    /// Parses the header value.
+    /// Parses the value of a `traceparent` header; `None` if it is invalid.
     pub fn parse(header: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(header).ok()?;
         let mut parts = text.split('-');
@@ -81,6 +86,7 @@ impl TraceParent {
         if version.len() != 2 || version == "ff" || (trace.len(), span.len()) != (32, 16) {
             return None;
         }
+
         let trace = u128::from_str_radix(trace, 16).ok().filter(|id| *id != 0)?;
         let span = u64::from_str_radix(span, 16).ok().filter(|id| *id != 0)?;
         let is_sampled = u8::from_str_radix(flags, 16).ok()? & 1 == 1;
@@ -93,8 +99,9 @@ impl TraceParent {
     }
 }
 
-/// The headers that continue a record's trace: `traceparent`, then `tracestate` if it has one. As the
-/// specification requires, invalid ones are not forwarded. The values are valid in HTTP.
+/// Returns the headers that continue a record's trace in an HTTP request: `traceparent`, then
+/// `tracestate` if the record has one. As the W3C specification requires, invalid ones are not
+/// forwarded. The values are valid in HTTP.
 pub(crate) fn trace_headers(record: &Record) -> Vec<Header> {
     let is_text = |value: &[u8]| {
         value.len() <= FORWARDED_BYTES_MAX && value.iter().all(|byte| matches!(byte, b' '..=b'~'))
@@ -104,6 +111,7 @@ pub(crate) fn trace_headers(record: &Record) -> Vec<Header> {
     else {
         return Vec::new();
     };
+
     let states = record.headers.iter().filter(|header| header.name == STATE_HEADER);
     let state = states.map(|header| &header.value[..]).collect::<Vec<_>>().join(&b',');
     let mut headers = vec![Header::new(HEADER, parent.clone())];

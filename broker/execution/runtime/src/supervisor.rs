@@ -1,8 +1,9 @@
 //! The running deployments: their compiled modules, their lanes and their instances.
 //!
-//! The catalog records what is deployed; this module runs it. A per-deployment lock (`Control`)
-//! serializes deploys, pauses and resumes, so only one of them starts or stops lanes at a time.
-//! They cancel running module calls instead of waiting for them.
+//! The catalog records what is deployed; this module runs it. To *activate* a deployment is to make
+//! what runs match the catalog. A per-deployment lock serializes deploys, pauses and resumes, so
+//! only one of them starts or stops lanes at a time. They cancel running module invocations instead
+//! of waiting for them.
 
 mod bindings;
 pub mod connections;
@@ -43,7 +44,7 @@ use crate::supervisor::deployment::{Deployment, ModuleStatus};
 use crate::supervisor::launcher::Launcher;
 use crate::{CatalogError, Error};
 
-/// Runs the deployments of the catalog.
+/// Runs the deployments of the catalog in one shard.
 pub struct Supervisor {
     pub db: Arc<Database>,
     pub modules: Arc<Modules>,
@@ -52,26 +53,30 @@ pub struct Supervisor {
     /// Set at shutdown. Also cancels the `init` of modules that are being deployed.
     pub stopping: CancelFlag,
     lane_services: LaneServices,
-    /// Locked only for a lookup or insert.
+    /// The running deployments. Locked only for a lookup or a change of the map.
     by_name: RwLock<BTreeMap<DeploymentName, Arc<Deployment>>>,
     /// Locks a deployment while it is deployed, paused, resumed, reset or deleted.
     pub control: Control,
+    /// The client connections with which temporary queues are deleted.
     pub connections: Arc<OwnerConnections>,
-    /// Permits to try the `init` of modules that are being deployed.
+    /// The permits that limit how many modules run a trial of their `init` at once while they are
+    /// being deployed.
     pub inits: Semaphore,
-    /// Handle for tasks that need other deployments.
+    /// A handle to this supervisor, for its background tasks.
     this: Weak<Self>,
 }
 
-/// Resources shared by all lanes, in addition to [`Database`].
+/// The resources that all lanes share, in addition to the [`Database`].
 pub struct LaneServices {
-    /// Tracks the records that runs are handling.
+    /// The file that lists the records being handled, to identify a record that crashes the
+    /// process.
     pub in_flight: Arc<InFlightFile>,
-    /// Fail points for tests.
+    /// A hook for tests that runs before each invocation of a consumer module.
     pub before_call: Option<BeforeCall>,
+    /// A hook for tests that runs before each poll of a lane's task.
     pub before_lane_poll: Option<Arc<dyn Fn() + Send + Sync>>,
     pub tracer: Option<Arc<dyn Tracer>>,
-    /// Requests to pause deployments whose module fails on every record.
+    /// Receives the requests to pause deployments whose module fails on every record.
     pub pauses: mpsc::Sender<PauseRequest>,
     pub outbox: Arc<Outbox>,
     /// Parses the access policies of queues, for the routing table.
@@ -85,26 +90,19 @@ impl Supervisor {
         workers: Arc<Workers>,
         lane_services: LaneServices,
     ) -> Arc<Self> {
-        Arc::new_cyclic(|this| {
-            let (by_name, control) = Default::default();
-            let inits = Semaphore::new(INITS_MAX);
-            let this = Weak::clone(this);
-            let stopping = CancelFlag::default();
-            let rules =
-                Rules::new(&db, workers.front_pool.clone(), lane_services.queue_policy_parser);
-            Self {
-                db,
-                modules,
-                workers,
-                rules,
-                stopping,
-                lane_services,
-                by_name,
-                control,
-                connections: Arc::default(),
-                inits,
-                this,
-            }
+        let rules = Rules::new(&db, workers.front_pool.clone(), lane_services.queue_policy_parser);
+        Arc::new_cyclic(|this| Self {
+            db,
+            modules,
+            workers,
+            rules,
+            stopping: CancelFlag::default(),
+            lane_services,
+            by_name: RwLock::default(),
+            control: Control::default(),
+            connections: Arc::default(),
+            inits: Semaphore::new(INITS_MAX),
+            this: Weak::clone(this),
         })
     }
 
@@ -122,6 +120,7 @@ impl Supervisor {
         Arc::clone(by_name.entry(name.clone()).or_insert_with(new))
     }
 
+    /// Forgets a deployment that was deleted. If it is a queue, notifies its sessions.
     pub fn remove(&self, name: &DeploymentName) {
         let removed = self.by_name.write().remove(name);
         if let Some(deployment) = removed {
@@ -130,13 +129,14 @@ impl Supervisor {
     }
 
     /// Compiles and starts all deployments in the background, so that producers do not wait for a
-    /// slow compilation. For the same reason, those without a module start first, and those
+    /// slow compilation. For the same reason, deployments without a module start first, and those
     /// whose module is not compiled yet start last.
     pub fn start_all(self: &Arc<Self>) {
         let catalog = self.db.views.catalog();
         for (name, _) in catalog.deployments() {
             self.get_or_insert(name);
         }
+
         let this = Arc::clone(self);
         tokio::spawn(async move {
             let names = catalog.deployments().map(|(name, _)| name);
@@ -154,20 +154,25 @@ impl Supervisor {
         });
     }
 
-    /// The module of a deployment's active version, if it runs in this shard.
+    /// Returns the digest of the module of a deployment's active version; `None` if it has no
+    /// module, or if that does not run in this shard.
     pub fn module_of(&self, catalog: &Catalog, name: &DeploymentName) -> Option<ModuleDigest> {
         let record = catalog.deployment(name)?;
-        let runs_here = !record.world.has_lanes() || self.has_lanes_of(record);
-        catalog.active_version(name)?.digest.filter(|_| runs_here)
+        if record.world.has_lanes() && !self.has_lanes_of(record) {
+            return None;
+        }
+        catalog.active_version(name)?.digest
     }
 
-    /// Compiles a deployment's module and starts it, unless it has since been redeployed or deleted.
+    /// Compiles a deployment's module and starts it, unless it has since been redeployed or
+    /// deleted.
     async fn start(&self, name: &DeploymentName, digest: Option<ModuleDigest>) {
         if let Some(digest) = digest {
-            // Compile before taking the lock; `activate` reports errors.
+            // The module is compiled before the lock is taken. `activate` reports any error.
             let _ =
                 self.db.tasks.catch_panic("activation", Some(name), self.modules.get(digest)).await;
         }
+
         let _control = self.control.lock(name).await;
         if let Some(ModuleStatus::Compiling) =
             self.get(name).map(|deployment| deployment.module_status())
@@ -178,28 +183,33 @@ impl Supervisor {
         }
     }
 
-    /// Like [`activate`](Self::activate), but returns without waiting for the compiler. The deployment
-    /// is then stopped until its module is compiled.
+    /// [Activates](Self::activate) a deployment, but returns without waiting for the compiler. If
+    /// its module is not compiled yet, the deployment stays stopped until it is. The caller must
+    /// hold the deployment's lock.
     pub async fn activate_when_compiled(self: &Arc<Self>, name: &DeploymentName) {
         let digest = self.module_of(&self.db.views.catalog(), name);
         if digest.is_none_or(|digest| self.modules.is_compiled(digest)) {
             return self.activate(name).await;
         }
+
         let deployment = self.get_or_insert(name);
         deployment.stop_lanes().await;
         deployment.set_module_status(ModuleStatus::Compiling);
-        let (this, name) = (Arc::clone(self), name.clone());
+        let this = Arc::clone(self);
+        let name = name.clone();
         logmill_log::spawn_logged("activation", async move { this.start(&name, digest).await });
     }
 
-    /// Stops a deployment's lanes until it is activated. The caller holds its lock.
+    /// Stops a deployment's lanes until it is activated again. The caller must hold the
+    /// deployment's lock.
     pub async fn stop_lanes(&self, name: &DeploymentName) {
         if let Some(deployment) = self.get(name) {
             deployment.stop_lanes().await;
         }
     }
 
-    /// Restarts a deployment's lanes so that they read the clock again. The caller holds its lock.
+    /// Restarts a deployment's lanes so that they read the clock again, if its module is ready. The
+    /// caller must hold the deployment's lock.
     pub async fn restart(&self, name: &DeploymentName) {
         let Some(deployment) = self.get(name) else { return };
         if let ModuleStatus::Ready(_) = deployment.module_status() {
@@ -208,8 +218,9 @@ impl Supervisor {
         }
     }
 
-    /// Makes the running deployment match the catalog: loads the module of the active version, and starts the
-    /// lanes of a consumer that is not paused. The caller holds its lock.
+    /// Makes a running deployment match the catalog: stops its lanes, loads the module of its
+    /// active version, and starts the lanes again unless it is a paused consumer. The caller must
+    /// hold the deployment's lock.
     pub async fn activate(&self, name: &DeploymentName) {
         let activation =
             self.db.tasks.catch_panic("activation", Some(name), self.load_and_launch(name));
@@ -223,9 +234,12 @@ impl Supervisor {
         record.world.has_lanes() && record.shards.contains(&self.db.directory.shard)
     }
 
+    /// Does the work of [`activate`](Self::activate), and records the result in the deployment's
+    /// module status.
     async fn load_and_launch(&self, name: &DeploymentName) {
         let deployment = self.get_or_insert(name);
         deployment.stop_lanes().await;
+
         let catalog = self.db.views.catalog();
         let Some((record, version)) =
             catalog.deployment(name).cloned().zip(catalog.active_version(name).cloned())
@@ -240,6 +254,7 @@ impl Supervisor {
         if !self.db.peers.is_current() {
             return deployment.set_module_status(ModuleStatus::Compiling);
         }
+
         let launcher = Launcher::new(self, &deployment, &record, &version);
         let Some(digest) = version.digest else {
             let label = metric_label(&self.db, &deployment.name);
@@ -254,6 +269,7 @@ impl Supervisor {
             }
             return;
         };
+
         match self.modules.get(digest).await {
             Ok(module) => {
                 let guest = Guest {
@@ -282,7 +298,8 @@ impl Supervisor {
         }
     }
 
-    /// Stops all lanes, with a timeout. Uncommitted work is discarded and costs no attempt.
+    /// Stops the lanes of all deployments, and aborts those that take longer than a few seconds.
+    /// Uncommitted work is discarded and costs no attempt.
     pub async fn stop(&self) {
         let all: Vec<_> = self.by_name.read().values().cloned().collect();
         let stopping: Vec<_> =
@@ -298,7 +315,8 @@ impl Supervisor {
         }
     }
 
-    /// Returns a deployment's active version for the records of a topic, or its state if it is not ready.
+    /// Returns the active version of a router or filter, for the records of `topic`. Fails with the
+    /// deployment's state if it is not ready.
     fn ready(
         &self,
         catalog: &Catalog,
@@ -313,7 +331,8 @@ impl Supervisor {
         }
     }
 
-    /// Returns a deployment's module status, or its state if it is not ready.
+    /// Returns the status of a deployment's module. Fails with the deployment's state if it is
+    /// paused, has failed or is still compiling.
     fn status(&self, catalog: &Catalog, name: &DeploymentName) -> Result<ModuleStatus, NotReady> {
         if let Some(why) = self.db.quarantine.everything() {
             return Err(NotReady::Quarantined(why.to_owned()));
@@ -330,7 +349,10 @@ impl Supervisor {
         }
     }
 
-    /// The routers of a topic, in name order.
+    /// Returns the routers of a topic, in the order of their names.
+    ///
+    /// # Errors
+    /// Fails with [`Error::RouterNotReady`] if one of them is not running.
     pub fn routers_of(
         &self,
         table: &RoutingTable,
@@ -346,8 +368,12 @@ impl Supervisor {
         Ok(routers)
     }
 
-    /// The active version of a filter on a topic. Callers repeat this for each use, since the name may
-    /// belong to another tenant's deployment by then.
+    /// Returns the active version of the filter `name`, for use on `topic`. Callers look it up for
+    /// each use, since the name may belong to another tenant's deployment by then.
+    ///
+    /// # Errors
+    /// Fails if there is no such deployment, if it is not a filter for this topic, or if it is not
+    /// running.
     pub fn filter_of(
         &self,
         name: &DeploymentName,

@@ -1,8 +1,9 @@
-//! A rate limit that several lanes share.
+//! A rate limit that several lanes share. Each record that a lane delivers costs one *token*.
 //!
-//! A lane takes tokens *before* it leases records, so a throttled backlog stays unread in the log and costs no commits.
-//! It cannot know beforehand how many records it will find, so it takes as many tokens as it could use, and the rest
-//! return when they are dropped. Lanes that must wait get their tokens in the order in which they began to wait.
+//! A lane takes tokens *before* it leases records, so a throttled backlog stays unread in the log
+//! and costs no commits. It cannot know beforehand how many records it will find, so it takes as
+//! many tokens as it could use, and the rest return when they are dropped. Lanes that must wait get
+//! their tokens in the order in which they began to wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +12,19 @@ use logmill_model::TokenBucket;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// A throttle saves the unused tokens of this period, and at least one.
+/// A throttle saves up the unused tokens of at most this period, but at least one token.
 const BURST: Duration = Duration::from_millis(100);
 
 /// A token bucket with a fair queue of waiting tasks.
 pub(crate) struct Throttle {
     bucket: Mutex<TokenBucket>,
-    /// Held by the task that gets the next token. Tokio's mutex grants it in the order of the requests.
+    /// Held by the task that gets the next token. Tokio's mutex grants it in the order of the
+    /// requests.
     turn: tokio::sync::Mutex<()>,
 }
 
-/// Tokens of a [`Throttle`]. Those that are not [spent](Self::spend) return to it when this value is dropped.
+/// Tokens that were taken from a [`Throttle`]. Those that are not [spent](Self::spend) return to it
+/// when this value is dropped.
 pub(crate) struct Tokens {
     throttle: Arc<Throttle>,
     count: usize,
@@ -38,16 +41,19 @@ impl Throttle {
         self.bucket.lock().set_rate(per_second, Instant::now().into_std());
     }
 
-    /// Takes between 1 and `max` tokens. Returns `None` if there is none, or if another task is waiting for one.
+    /// Takes between 1 and `max` tokens. Returns `None` if there is none, or if another task is
+    /// waiting for one.
     pub(crate) fn try_acquire(self: &Arc<Self>, max: usize) -> Option<Tokens> {
-        // Locking the bucket first keeps two callers of this function from mistaking each other for waiting tasks.
+        // Locking the bucket first keeps two callers of this function from mistaking each other for
+        // waiting tasks.
         let mut bucket = self.bucket.lock();
         drop(self.turn.try_lock().ok()?);
         let count = take_available(&mut bucket, max);
         (count > 0).then(|| Tokens { throttle: Arc::clone(self), count })
     }
 
-    /// Waits for its turn and for a token, and takes between 1 and `max` tokens. `max` must not be 0.
+    /// Waits behind the tasks that are already waiting, then for a token, and takes between 1 and
+    /// `max` tokens. `max` must not be 0.
     pub(crate) async fn acquire(self: Arc<Self>, max: usize) -> Tokens {
         let _turn = self.turn.lock().await;
         loop {
@@ -78,19 +84,19 @@ impl Tokens {
         self.count
     }
 
-    /// Adds the tokens that the throttle has now, up to a total of `max`.
+    /// Takes the further tokens that the throttle has now, up to a total of `max`.
     pub(crate) fn top_up(&mut self, max: usize) {
         let missing = max.saturating_sub(self.count);
         self.count += take_available(&mut self.throttle.bucket.lock(), missing);
     }
 
-    /// Moves one token to a value of its own. Returns `None` if there is none.
+    /// Splits off one of the tokens. Returns `None` if there is none left.
     pub(crate) fn split_one(&mut self) -> Option<Self> {
         self.count = self.count.checked_sub(1)?;
         Some(Self { throttle: Arc::clone(&self.throttle), count: 1 })
     }
 
-    /// Uses up `count` tokens, and returns the others.
+    /// Uses up `count` tokens, and gives the others back to the throttle.
     pub(crate) fn spend(mut self, count: usize) {
         self.count = self.count.saturating_sub(count);
     }

@@ -4,14 +4,20 @@ use std::num::NonZero;
 use std::sync::{Arc, LazyLock};
 
 use super::pool::{GrowthBudget, Pool};
-use crate::limits::{CONSUMER_NICENESS, GROWTH_MEMORY_PARTS};
+use crate::limits::{CONSUMER_GROWTH_MEMORY_PART, CONSUMER_NICENESS, FRONT_GROWTH_MEMORY_PART};
 
-/// The memory budget for the growth of instances in each pool. They are separate, so that no client
-/// waits for a consumer module. Shared by all shards of the process.
-static GROWTH: LazyLock<[Arc<GrowthBudget>; 2]> = LazyLock::new(|| {
-    GROWTH_MEMORY_PARTS
-        .map(|part| GrowthBudget::new(logmill_platform::current().memory_bytes() / part))
-});
+/// The memory by which the instances of consumer modules may grow, in all shards of the process.
+static CONSUMER_GROWTH: LazyLock<Arc<GrowthBudget>> =
+    LazyLock::new(|| growth_budget(CONSUMER_GROWTH_MEMORY_PART));
+/// The memory by which the instances of routers and filters may grow, in all shards of the process.
+/// It is separate so that no client waits for a consumer module.
+static FRONT_GROWTH: LazyLock<Arc<GrowthBudget>> =
+    LazyLock::new(|| growth_budget(FRONT_GROWTH_MEMORY_PART));
+
+/// Creates a budget of the machine's memory divided by `part`.
+fn growth_budget(part: u64) -> Arc<GrowthBudget> {
+    GrowthBudget::new(logmill_platform::current().memory_bytes() / part)
+}
 
 /// The thread pools that run modules, which all deployments of a shard share.
 pub struct Workers {
@@ -24,10 +30,9 @@ pub struct Workers {
 impl Workers {
     pub fn start() -> std::io::Result<Self> {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        let [memory, front_memory] = GROWTH.clone();
         Ok(Self {
-            pool: Pool::start(cores, CONSUMER_NICENESS, memory)?,
-            front_pool: Pool::start(cores, 0, front_memory)?,
+            pool: Pool::start(cores, CONSUMER_NICENESS, Arc::clone(&CONSUMER_GROWTH))?,
+            front_pool: Pool::start(cores, 0, Arc::clone(&FRONT_GROWTH))?,
         })
     }
 

@@ -1,12 +1,14 @@
-//! Learns the request rate that a host accepts from its 429 responses. Pure.
+//! Learns the request rate that a host accepts from its 429 responses. Performs no IO.
 //!
-//! Retrying only the rejected request would leave all others running into the same limit. So the first 429 sets a rate
-//! for all of a deployment's requests to the host, somewhat below what the host has just accepted. Each accepted request
-//! raises that rate a little, and each further 429 lowers it by a fixed factor, as in TCP's congestion control and the
-//! adaptive retry mode of the AWS SDKs. In the steady state, about one request in eighteen is rejected, whatever the limit.
+//! Retrying only the rejected request would leave all others running into the same limit. So the
+//! first 429 sets a rate for all of a deployment's requests to the host, somewhat below what the
+//! host has just accepted. Each accepted request raises that rate a little, and each further 429
+//! lowers it by a fixed factor, as in TCP's congestion control and the adaptive retry mode of the
+//! AWS SDKs. In the steady state, about one request in eighteen is rejected, whatever the limit.
 //!
-//! A series of 429 responses lowers the rate only once. If the host accepts nothing at all, that is an outage, which the
-//! [breaker](super::breaker) handles, and after which the old rate is still the best estimate.
+//! A series of 429 responses lowers the rate only once. If the host accepts nothing at all, that is
+//! an outage, which the [breaker](super::breaker) handles, and after which the old rate is still
+//! the best estimate.
 
 use std::time::{Duration, Instant};
 
@@ -14,25 +16,29 @@ use std::time::{Duration, Instant};
 const DECREASE: f64 = 0.7;
 /// The fraction by which an accepted request raises the rate.
 const INCREASE_PER_REQUEST: f64 = 0.02;
-/// The most by which the rate rises in a second, as a fraction. At high rates, it would otherwise overshoot far before the
-/// first 429 arrives.
+/// The largest fraction by which the rate rises in one second. At high rates, it would otherwise
+/// overshoot far before the first 429 arrives.
 const INCREASE_PER_SECOND: f64 = 0.2;
-/// After this time without a 429, the limit has probably been lifted, and the rate rises five times as fast.
+/// The time without a 429 after which the host has probably lifted its limit, so that the rate
+/// rises faster.
 const RECOVERY_AFTER: Duration = Duration::from_secs(10);
+/// The factor by which the rate rises faster once there has been no 429 for [`RECOVERY_AFTER`].
 const RECOVERY_SPEEDUP: f64 = 5.0;
-/// The lowest rate after the first 429, per second. So few requests have been sent by then that they may prove little.
+/// The lowest rate after the first 429, in requests per second. So few requests have been sent by
+/// then that they may prove little.
 const FIRST_RATE_MIN: f64 = 5.0;
-/// The lowest rate, per second. The breaker spaces requests further if the host still rejects them.
+/// The lowest rate, in requests per second. The breaker spaces requests further if the host still
+/// rejects them.
 const RATE_MIN: f64 = 0.5;
-/// A rate above this many requests per second is no limit.
+/// The rate, in requests per second, above which the limit is removed.
 const RATE_MAX: f64 = 100_000.0;
 
 /// The rate at which one deployment sends to one host.
 #[derive(Debug)]
 pub(super) struct AdaptiveRate {
-    /// Requests per second; `None` for no limit.
+    /// The current rate in requests per second; `None` for no limit.
     limit: Option<f64>,
-    /// How often the rate was lowered.
+    /// The number of times that the rate was lowered.
     generation: Generation,
     /// Whether the host has accepted a request that was sent since the rate was last lowered.
     has_accepted: bool,
@@ -40,7 +46,8 @@ pub(super) struct AdaptiveRate {
     sent: RecentRequests,
 }
 
-/// Identifies the rate at which a request was sent. Responses to requests from before a decrease say nothing about the new rate.
+/// Identifies the rate at which a request was sent. Responses to requests from before a decrease
+/// say nothing about the new rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Generation(u64);
 
@@ -53,6 +60,7 @@ struct RecentRequests {
 }
 
 impl RecentRequests {
+    /// Moves the window of the counts forward to `now`.
     fn advance(&mut self, now: Instant) {
         let seconds = now.saturating_duration_since(self.second_start).as_secs();
         if seconds > 0 {
@@ -78,19 +86,21 @@ impl AdaptiveRate {
         }
     }
 
-    /// The requests per second that may be sent; `None` if the host has shown no limit.
+    /// Returns how many requests per second may be sent; `None` if the host has shown no limit.
     pub(super) fn limit(&self) -> Option<f64> {
         self.limit
     }
 
-    /// Counts a request that is being sent. Its response is reported with the result.
+    /// Counts a request that is being sent. Returns the generation with which its response must be
+    /// reported.
     pub(super) fn on_request(&mut self, now: Instant) -> Generation {
         self.sent.advance(now);
         self.sent.this_second = self.sent.this_second.saturating_add(1);
         self.generation
     }
 
-    /// Accounts for a response other than 429.
+    /// Raises the rate after a response other than 429, unless its request was `sent_in` an earlier
+    /// generation.
     pub(super) fn on_accepted(&mut self, sent_in: Generation, now: Instant) {
         let Some(rate) = self.limit else { return };
         if sent_in != self.generation {
@@ -106,11 +116,13 @@ impl AdaptiveRate {
         self.limit = (raised <= RATE_MAX).then_some(raised);
     }
 
-    /// Accounts for a 429 response.
+    /// Lowers the rate after a 429 response, unless the host has accepted no request since it was
+    /// last lowered, or the request was `sent_in` an earlier generation.
     pub(super) fn on_rejected(&mut self, sent_in: Generation, now: Instant) {
         self.last_rejection = now;
         self.sent.advance(now);
         self.sent.this_second = self.sent.this_second.saturating_sub(1);
+
         // The limit may be far above the traffic, if that has been too light to reach it.
         let observed = (self.sent.per_second() * DECREASE).max(FIRST_RATE_MIN);
         let lowered = match self.limit {
@@ -120,6 +132,7 @@ impl AdaptiveRate {
             }
             Some(_) => return,
         };
+
         self.limit = Some(lowered);
         self.generation.0 += 1;
         self.has_accepted = false;
@@ -132,8 +145,8 @@ mod tests {
 
     use super::*;
 
-    /// Sends requests one at a time, as fast as the rate allows, to a host that `accepts` some by their time.
-    /// Returns the fraction of rejected requests, and the accepted ones per second.
+    /// Sends requests one at a time, as fast as the rate allows, to a host that `accepts` some by
+    /// their time. Returns the fraction of rejected requests, and the accepted ones per second.
     fn run(requests: u32, mut accepts: impl FnMut(Instant) -> bool, start: Instant) -> (f64, f64) {
         let mut rate = AdaptiveRate::new(start);
         let mut now = start;

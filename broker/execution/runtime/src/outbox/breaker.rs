@@ -1,13 +1,15 @@
-//! A per-host circuit breaker. After several consecutive failures it opens, so that an outage does
-//! not use up the records' attempts. Later, a single request probes the host.
+//! A circuit breaker for the HTTP requests to one host. After several consecutive failures it
+//! *opens*, so that an outage does not use up the records' attempts. Later, a single request
+//! *probes* the host.
 //!
-//! A few records that always fail look like an outage too. So the probe is the record that was tried
-//! least recently, and preferably never: each lane offers its best one, and the breaker chooses among
-//! the lanes of a webhook, or among the requests of a module.
+//! A few records that always fail look like an outage too. So the probe is the record that was
+//! tried least recently, and preferably an *untried* one, which is in its first attempt. Each lane
+//! offers its best record, and the breaker chooses among the lanes of a webhook, or among the
+//! requests of a module.
 //!
 //! The wait after a failed probe depends on what the failure shows:
 //!
-//! | probe | untried records wait | retries wait |
+//! | Probe | Untried records wait | Retries wait |
 //! |---|---|---|
 //! | [`Health::Down`] | twice as long each time | the same |
 //! | [`Health::Inconclusive`], on a first attempt | briefly; longer only after many such probes | as before |
@@ -19,9 +21,10 @@ use crate::limits::{
     BREAKER_FAILURES, BREAKER_MS, BREAKER_UNTRIED_MS, BREAKER_UNTRIED_PROBES, PROBE_MS_MAX,
 };
 
-/// How often to check whether the probe request has finished, in milliseconds.
+/// How often a waiting record checks whether the probe has finished, in milliseconds.
 const PROBE_POLL_MS: u64 = 100;
-/// How long the probe is reserved for a better record, in milliseconds. That record may be gone.
+/// How long the next probe is reserved for a record that was tried less recently, in milliseconds.
+/// The time is limited because that record may be gone.
 const RESERVED_MS: u64 = 1000;
 
 /// A host's health, as inferred from a response.
@@ -36,36 +39,39 @@ pub(super) enum Health {
     Busy(u64),
 }
 
+/// The circuit breaker of one deployment for one host.
 #[derive(Debug, Default)]
 pub(super) struct Breaker {
-    /// Consecutive failures while it was closed.
+    /// The number of consecutive failures while the breaker was closed.
     failures: u32,
     failed_probes: FailedProbes,
     state: State,
-    /// The number of probes since it opened.
+    /// The number of probes since the breaker opened.
     probes: u64,
-    /// The best record that had to wait since the last probe.
+    /// The least recently tried record among those that had to wait since the last probe.
     candidate: Option<Candidate>,
     /// The end of the pause that the host has requested.
     paused_until: Timestamp,
 }
 
-/// The failed probes since the breaker opened, by kind.
+/// The numbers of failed probes since the breaker opened, by kind.
 #[derive(Debug, Default)]
 struct FailedProbes {
+    /// The number of probes that found the host down.
     down: u32,
-    /// Inconclusive first attempts.
+    /// The number of probes that failed inconclusively in their record's first attempt.
     untried: u32,
-    /// Inconclusive retries.
+    /// The number of probes that failed inconclusively in a retry of their record.
     retried: u32,
 }
 
-/// Time until a request may be sent, in milliseconds.
+/// The time until a breaker admits a request, by the kind of its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Waits {
-    /// For a record that was never tried.
+    /// The wait for a record that was never tried, in milliseconds.
     pub(super) untried_ms: u64,
-    /// For any other record. It is never shorter.
+    /// The wait for a record that was tried before, in milliseconds. It is never shorter than
+    /// `untried_ms`.
     pub(super) retry_ms: u64,
 }
 
@@ -76,11 +82,14 @@ impl Waits {
 }
 
 impl FailedProbes {
+    /// Counts a probe that found the host down, and returns the waits before the next one.
     fn add_down(&mut self) -> Waits {
         self.down = self.down.saturating_add(1);
         Waits::all(doubled(*BREAKER_MS.start(), self.down))
     }
 
+    /// Counts a probe that failed inconclusively, and returns the waits before the next one.
+    /// `is_retry` is whether its record was tried before.
     fn add_inconclusive(&mut self, is_retry: bool) -> Waits {
         let count = if is_retry { &mut self.retried } else { &mut self.untried };
         *count = count.saturating_add(1);
@@ -89,7 +98,7 @@ impl FailedProbes {
     }
 }
 
-/// Doubles a wait repeatedly, up to the maximum.
+/// Doubles a wait of `ms` milliseconds this many `times`, up to the breaker's maximum.
 fn doubled(ms: u64, times: u32) -> u64 {
     ms.saturating_mul(1 << times.min(20)).min(*BREAKER_MS.end())
 }
@@ -97,19 +106,23 @@ fn doubled(ms: u64, times: u32) -> u64 {
 /// A record that should be the next probe.
 #[derive(Debug, Clone, Copy)]
 struct Candidate {
-    /// When it was last tried. `None`, for never, sorts first.
+    /// When the record was last tried. `None`, for never, sorts first.
     tried_ts: Option<Timestamp>,
-    /// Until when other records wait for it. `None` until the first one does.
+    /// Until when other records leave the probe to this one; `None` until the first of them has had
+    /// to.
     reserved_until: Option<Timestamp>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum State {
+    /// All requests are admitted.
     #[default]
     Closed,
-    /// No first attempt, and no retry, is sent before its time.
+    /// No request is sent before the time for its kind: `untried` for a first attempt, and `retry`
+    /// for any other.
     Open { untried: Timestamp, retry: Timestamp },
-    /// One request is probing the host. If it has no result by this time, another may.
+    /// One request is probing the host. If it has no result by the time `until`, another may.
+    /// `is_retry` is whether its record was tried before.
     HalfOpen { until: Timestamp, is_retry: bool },
 }
 
@@ -132,12 +145,14 @@ impl Breaker {
         self.probes
     }
 
-    /// Admits the request of a record that was last tried at `tried_ts`, or returns how long it must
-    /// wait, in milliseconds.
+    /// Admits the request of a record that was last tried at `tried_ts`, or never if that is
+    /// `None`. Unless the breaker is closed, an admitted request becomes the probe. Fails with the
+    /// time that the request must wait, in milliseconds.
     pub(super) fn admit(&mut self, now: Timestamp, tried_ts: Option<Timestamp>) -> Result<(), u64> {
         if self.is_closed() {
             return Ok(());
         }
+
         let is_retry = tried_ts.is_some();
         let waits = self.waits(now);
         let wait_ms = if is_retry { waits.retry_ms } else { waits.untried_ms };
@@ -153,13 +168,14 @@ impl Breaker {
         {
             return Err(PROBE_POLL_MS);
         }
+
         self.state = State::HalfOpen { until: now.plus_ms(PROBE_MS_MAX), is_retry };
         self.probes += 1;
         self.candidate = None;
         Ok(())
     }
 
-    /// Records the result of an admitted request.
+    /// Updates the breaker with the `health` that the result of an admitted request shows.
     pub(super) fn report(&mut self, health: Health, now: Timestamp) {
         let waits = match (health, self.state) {
             // The response to a request from before the pause does not end it.

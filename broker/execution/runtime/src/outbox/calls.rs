@@ -1,7 +1,9 @@
-//! Sends the HTTP [calls](crate::calls) of a deployment until each has a result.
+//! Sends the [HTTP calls](crate::calls) of a deployment's module until each has a result.
 //!
-//! Calls share the rate, the concurrency and the gates of the deployment's other requests. Their tries cost no commit: the
-//! state of the retries is in memory, and starts over after a restart of the broker.
+//! In this file, a *call* is always an HTTP call, and a *try* is one transmission of its request.
+//! Calls share the rate, the concurrency and the per-host [*gates*](super::gate) of the
+//! deployment's other requests. Their tries cost no commit: the state of the retries is in memory,
+//! and starts over after a restart of the broker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,10 +36,10 @@ use crate::limits::{CALL_RETRY_AFTER_MS_MAX, LANE_RETRY_WAIT, SENDER_KIB_MAX};
 
 const CONFLICT: u16 = 409;
 
-/// Sends the calls of one deployment version.
+/// Sends the HTTP calls of one deployment version.
 ///
-/// A request in flight keeps the sender alive after its deployment has stopped. So the sender must not hold anything that a
-/// shutdown waits for.
+/// A request in flight keeps the sender alive after its deployment has stopped. So the sender must
+/// not hold anything that a shutdown waits for.
 #[derive(Clone)]
 pub(crate) struct CallSender {
     pub(super) outbox: Arc<Outbox>,
@@ -48,13 +50,14 @@ pub(crate) struct CallSender {
     pub(super) flow: Arc<Flow>,
     pub(super) calls: Arc<PendingCalls>,
     pub(super) retries: CallRetries,
-    /// See [`HttpRequest::large_bodies`](super::HttpRequest::large_bodies).
+    /// The permits that limit how many large responses are read at once. See
+    /// [`HttpRequest::large_bodies`](super::HttpRequest::large_bodies).
     pub(super) large_bodies: Arc<tokio::sync::Semaphore>,
-    /// Shows why calls are held back.
+    /// Shows operators why calls are held back.
     pub(super) status: SharedStatus,
 }
 
-/// How often and when a call is tried again.
+/// How often and when an HTTP call is tried again.
 #[derive(Clone)]
 pub(crate) struct CallRetries {
     pub(crate) max_tries: u32,
@@ -72,26 +75,32 @@ struct TryPermits {
 /// Whether a try has ended its call, or the call must be tried again.
 #[derive(Debug, PartialEq, Eq)]
 enum TryResult {
+    /// The call has this result, which its handler gets.
     Final(CallResult),
-    /// The call is tried again. If that is not possible, it ends with this failure.
+    /// The call is to be tried again. If it has no tries left, it ends with this failure.
     Retry(CallFailure),
 }
 
 impl CallSender {
-    /// Sends calls until it is canceled.
+    /// Sends the pending calls until the future is dropped. Returns at once if the deployment may
+    /// call no host.
     pub(crate) async fn run(self: Arc<Self>) {
         join_all(self.requests.gates().map(|gate| self.serve(gate))).await;
     }
 
-    /// Returns a function that sends calls for which no lane waits. It shares this sender's limits, even if that has stopped.
+    /// Returns a function that sends a call for which no lane waits, as a repair needs. That shares
+    /// this sender's limits, even if this sender has stopped.
     pub(crate) fn to_send_alone(&self) -> SendAlone {
         let sender = self.clone();
         Arc::new(move |call| Box::pin(sender.clone().send_alone(call)))
     }
 
+    /// Sends a single call that is not among the deployment's pending ones, with the usual retries,
+    /// and returns its result.
     async fn send_alone(self, call: OutgoingCall) -> CallResult {
         let calls = Arc::<PendingCalls>::default();
-        let (inbox, record, ticket) = (calls.inbox(call.lane), call.record, call.ticket);
+        let inbox = calls.inbox(call.lane);
+        let OutgoingCall { record, ticket, .. } = call;
         calls.replace(record, Some(call));
         let sender = Self { calls: Arc::clone(&calls), status: SharedStatus::default(), ..self };
 
@@ -112,7 +121,8 @@ impl CallSender {
         }
     }
 
-    /// Starts a try whenever a call to this host is due and has its permits.
+    /// Starts a try whenever a call to the host of this `gate` is due and has its permits. Never
+    /// returns.
     async fn serve(self: &Arc<Self>, gate: &Arc<Gate>) {
         let hosts = self.requests.hosts_behind(gate);
         let mut changes = self.calls.subscribe();
@@ -131,7 +141,8 @@ impl CallSender {
         }
     }
 
-    /// Waits until a call is due and the host's breaker would admit it. Returns how to choose that call.
+    /// Waits until a call to one of these `hosts` is due and their circuit breaker would admit it.
+    /// Returns how to choose that call.
     async fn wait_until_due(
         &self,
         gate: &Gate,
@@ -175,7 +186,8 @@ impl CallSender {
         }
     }
 
-    /// Waits for the permits of one try. Returns `None` if the host has begun to limit the rate meanwhile.
+    /// Waits for the permits of one try. Returns `None` if the host has begun to limit the rate
+    /// meanwhile.
     async fn acquire(&self, gate: &Gate) -> Option<TryPermits> {
         let _slot = Arc::clone(&gate.slots).acquire_owned().await.ok()?;
         // The permits of `flow` do not cover the tries that an earlier version has left in flight.
@@ -186,7 +198,8 @@ impl CallSender {
         Some(TryPermits { flow, _slot, _host, _in_flight })
     }
 
-    /// Makes one try, and passes its result on.
+    /// Makes one try of a call, and then either passes the result to its lane or queues the call
+    /// for another try.
     async fn send(self: Arc<Self>, gate: Arc<Gate>, taken: TakenCall, mut permits: TryPermits) {
         let mut attempt = UnfinishedTry { sender: &self, taken: Some(taken.clone()) };
         let TakenCall { call, tries, .. } = &taken;
@@ -221,7 +234,8 @@ impl CallSender {
         }
         let now = self.clock.now();
         let mut outcome = Outcome::from_response(&result, now);
-        // For a call, a redirect is an ordinary response that the handler may follow. It must not open the host's breaker.
+        // For a call, a redirect is an ordinary response that the handler may follow. It must not
+        // open the host's breaker.
         if matches!(result, Ok(HttpResponse { status: 300..=399, .. })) {
             outcome.health = Health::Up;
         }
@@ -237,14 +251,16 @@ impl CallSender {
     }
 }
 
-/// A guard that returns the call of a try to its queue if the try ends without a result, as after a panic.
+/// A guard that returns the call of a try to its queue if the try ends without a result, as after a
+/// panic.
 struct UnfinishedTry<'a> {
     sender: &'a CallSender,
+    /// The call; `None` once it has been answered or requeued.
     taken: Option<TakenCall>,
 }
 
 impl UnfinishedTry<'_> {
-    /// Notes that the request may arrive from now on.
+    /// Notes that the request may reach its receiver from now on.
     fn begin(&mut self) {
         if let Some(taken) = &mut self.taken {
             taken.tries.may_have_arrived = true;
@@ -257,7 +273,8 @@ impl UnfinishedTry<'_> {
         }
     }
 
-    /// Queues the call for after its backoff, or after the delay that the receiver has requested if that is longer.
+    /// Queues the call to be tried again after its backoff, or after the delay that the receiver
+    /// has requested if that is longer.
     fn retry(mut self, failure: CallFailure, result: AttemptResult, now: Timestamp) {
         let Some(mut taken) = self.taken.take() else { return };
         let tries = &mut taken.tries;
@@ -287,12 +304,14 @@ impl Drop for UnfinishedTry<'_> {
     }
 }
 
+/// Reads a call's request from its record's history in the lane's state.
 fn read_request(call: &OutgoingCall) -> Result<HttpOutput, StateError> {
     CallPart::Request(&call.name)
         .read(call.record, |key| Ok(call.state.get(key, &mut DiskReads::default())?))
 }
 
-/// Decides what follows from a try. `was_uncertain` is whether an earlier try may have arrived, and `detail` describes this one.
+/// Decides whether the `result` of a try ends its call. `was_uncertain` is whether an earlier try
+/// may have reached the receiver, and `detail` describes this try's result.
 fn classify(
     call: &OutgoingCall,
     was_uncertain: bool,
@@ -309,7 +328,8 @@ fn classify(
         return TryResult::Retry(failure(detail));
     }
 
-    // This rejection says nothing about the earlier try, so the handler must not conclude that the call has had no effect.
+    // This rejection says nothing about the earlier try, so the handler must not conclude that the
+    // call has had no effect.
     if CallResponse::is_rejection(status) && was_uncertain && !call.is_safe {
         // The receiver is probably still working on that try.
         if status == CONFLICT {

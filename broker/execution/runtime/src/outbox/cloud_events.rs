@@ -1,19 +1,21 @@
-//! Converts the `CloudEvents` attributes of a record, which are headers as in the Kafka binding, to the
-//! binary content mode of the
-//! [HTTP binding](https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/bindings/http-protocol-binding.md).
-//! Pure.
+//! Converts the `CloudEvents` attributes of a record, which are headers as in the Kafka binding, to
+//! the binary content mode of the [HTTP
+//! binding](https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/bindings/http-protocol-binding.md).
+//! Performs no IO.
 
 use http::header::{CONTENT_TYPE, HeaderName};
 use http::{HeaderMap, HeaderValue};
 use logmill_model::Record;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
-/// The ASCII characters that the binding requires to be percent-encoded, like all non-ASCII ones.
+/// The ASCII characters that the HTTP binding requires to be percent-encoded, in addition to all
+/// non-ASCII ones.
 const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 const PARTITION_KEY: &str = "partitionkey";
 
-/// The HTTP headers for a record's attributes. An event that was posted to the broker has its
-/// `partitionkey` in the record's key.
+/// Returns the HTTP headers for a record's `CloudEvents` attributes. The record's key becomes the
+/// attribute `partitionkey`, since that is where the broker keeps it for an event that was posted
+/// to it.
 pub(super) fn headers(record: &Record) -> HeaderMap {
     let attributes = record.headers.iter().filter_map(|header| {
         let name = header.name.strip_prefix("ce_").filter(|name| is_attribute(name))?;
@@ -24,6 +26,7 @@ pub(super) fn headers(record: &Record) -> HeaderMap {
             && !key.is_empty()
             && std::str::from_utf8(key).is_ok()
     });
+
     let mut headers = HeaderMap::new();
     // An explicit `partitionkey` replaces the key.
     for (name, value) in key.map(|key| (PARTITION_KEY, key)).into_iter().chain(attributes) {
@@ -41,6 +44,7 @@ pub(super) fn headers(record: &Record) -> HeaderMap {
     headers
 }
 
+/// Whether `name` is a valid name of a `CloudEvents` attribute.
 fn is_attribute(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }

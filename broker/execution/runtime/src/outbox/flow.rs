@@ -1,7 +1,11 @@
-//! Enforces the rate and the concurrency of a deployment's requests, over all its lanes in a shard.
+//! Enforces the rate and the concurrency of a deployment's HTTP requests, over all its lanes in a
+//! shard.
 //!
-//! A sender acquires its [`Permits`] before it leases records, and leases no more records than it has permits. So a limit
-//! never parks a record, and uses none of its attempts.
+//! A sender acquires its [`Permits`] before it leases records, and leases no more records than it
+//! has permits. So a limit never parks a record, and uses none of its attempts.
+//!
+//! A request needs one *token* for the deployment's configured rate. It needs another while its
+//! host's *gate* limits the rate because of 429 responses.
 
 use std::sync::Arc;
 
@@ -13,7 +17,8 @@ use crate::lanes::status::SharedStatus;
 use crate::limits::{HOST_REQUESTS_MAX, SENDS_MAX};
 use crate::throttle::{Throttle, Tokens};
 
-/// One shard's part of a deployment's limits. The shards do not coordinate, so each gets an equal part.
+/// One shard's part of a deployment's limits. The shards do not coordinate, so each gets an equal
+/// part.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ShardShare {
     /// The position of this shard among those of the deployment.
@@ -22,18 +27,19 @@ pub(crate) struct ShardShare {
 }
 
 impl ShardShare {
-    /// The part of `shard`, which is one of the deployment's `shards`.
+    /// Returns the share of `shard`, which is one of the deployment's `shards`.
     pub(crate) fn new(shard: ShardId, shards: &[ShardId]) -> Self {
         let index = shards.iter().position(|other| *other == shard).unwrap_or(0);
         Self { index, shards: shards.len().max(1) }
     }
 
-    /// This shard's part of a rate, per second.
+    /// Returns this shard's part of a rate, per second.
     pub(crate) fn part_of_rate(self, rate: Rate) -> f64 {
         rate.per_second() / self.shards as f64
     }
 
-    /// This shard's part of a concurrency. The first shards get the remainder, and each gets at least 1.
+    /// Returns this shard's part of a concurrency limit. The first shards get the remainder, and
+    /// each gets at least 1.
     fn part_of_concurrency(self, concurrency: u32) -> usize {
         let concurrency = concurrency as usize;
         let extra = usize::from(self.index < concurrency % self.shards);
@@ -41,13 +47,14 @@ impl ShardShare {
     }
 }
 
-/// The limits that the senders of a deployment share.
+/// The limits on rate and concurrency that the senders of a deployment share.
 pub(super) struct Flow {
-    /// A permit for each request that may await its response.
+    /// One permit for each request that may await its response.
     concurrency: Arc<Semaphore>,
-    /// The number of those permits.
+    /// The total number of permits in `concurrency`.
     pub(super) concurrency_max: usize,
-    /// The configured rate, and the throttle that enforces this shard's part of it.
+    /// The configured rate, and the throttle that enforces this shard's part of it; `None` if there
+    /// is no limit.
     rate: Option<(Rate, Arc<Throttle>)>,
 }
 
@@ -55,9 +62,9 @@ pub(super) struct Flow {
 pub(super) struct Permits {
     count: usize,
     concurrency: OwnedSemaphorePermit,
-    /// Tokens of the configured rate.
+    /// The tokens for the configured rate, if there is one.
     tokens: Option<Tokens>,
-    /// Tokens of the rate that the host has shown with its 429 responses.
+    /// The tokens for the rate that was learned from the host's 429 responses, if there is one.
     host_tokens: Option<Tokens>,
 }
 
@@ -69,6 +76,8 @@ pub(super) struct Permit {
 }
 
 impl Flow {
+    /// Creates this shard's `share` of a deployment's `limits`. `has_one_host` is whether all its
+    /// requests go to the same host.
     pub(super) fn new(limits: HttpLimits, share: ShardShare, has_one_host: bool) -> Self {
         let permits = match limits.effective_concurrency() {
             Some(concurrency) => share.part_of_concurrency(concurrency),
@@ -83,8 +92,8 @@ impl Flow {
         }
     }
 
-    /// Waits until at least one request may start, and allows up to `max`. `gate` belongs to the host of all requests, if
-    /// there is only one. A wait for a rate is shown in the lane's `status`.
+    /// Waits until at least one request may start, and allows up to `max`. `gate` is that of the
+    /// host, if all requests go to one. A wait for a token is shown in the lane's `status`.
     pub(super) async fn acquire(
         &self,
         max: usize,
@@ -120,7 +129,7 @@ impl Flow {
     }
 }
 
-/// Takes one token. If it has to wait for that, it shows the `reason` in a lane's status.
+/// Takes one token. If that requires waiting, shows the `reason` in a lane's status.
 async fn acquire_tokens(
     throttle: &Arc<Throttle>,
     status: &SharedStatus,
@@ -134,7 +143,7 @@ async fn acquire_tokens(
 }
 
 impl Permits {
-    /// The number of requests that it allowed at first.
+    /// Returns the number of requests that these permits allowed when they were acquired.
     pub(super) fn count(&self) -> usize {
         self.count
     }
@@ -150,8 +159,9 @@ impl Permits {
 }
 
 impl Permit {
-    /// Takes a token of the host's rate if the request needs one and has none, because its host was unknown or had not yet
-    /// responded with 429. Otherwise returns how long the request must wait, in milliseconds.
+    /// Takes a token of the host's rate if the request needs one and has none, because its host was
+    /// unknown or had not yet responded with 429. If no token is available, fails with the time
+    /// that the request must wait, in milliseconds.
     pub(super) fn add_host_token(&mut self, gate: &Gate) -> Result<(), u64> {
         if self.host_token.is_none() {
             self.host_token = gate.try_token()?;
@@ -159,7 +169,8 @@ impl Permit {
         Ok(())
     }
 
-    /// Counts the request toward the rates. The tokens of a request that is not sent return instead.
+    /// Counts the request toward the rates. Without this, the tokens return to their throttles when
+    /// the permit is dropped.
     pub(super) fn spend_tokens(&mut self) {
         for token in [self.token.take(), self.host_token.take()].into_iter().flatten() {
             token.spend(1);

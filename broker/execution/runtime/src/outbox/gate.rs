@@ -1,8 +1,10 @@
-//! Decides when a deployment may send a request to a host.
+//! Decides when a deployment may send an HTTP request to a host. A deployment has one *gate* for
+//! each host.
 //!
-//! The broker caps the concurrent requests to each host. Beyond that, each deployment watches the host's responses: its
-//! [breaker](super::breaker) holds requests during an outage, and its [adaptive rate](super::adaptive_rate) spaces them
-//! after a 429.
+//! The broker caps the concurrent requests to each host. Beyond that, each deployment watches the
+//! host's responses: its [breaker](super::breaker) holds requests during an outage, and its
+//! [adaptive rate](super::adaptive_rate) spaces them after a 429, by requiring a *token* for each.
+//! A *burst* is a series of requests after an idle period, and starts slowly.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -19,16 +21,17 @@ use super::outcome::Outcome;
 use crate::limits::{HOST_REQUESTS_MAX, SENDS_MAX};
 use crate::throttle::{Throttle, Tokens};
 
-/// The requests that may be in flight at the start of a burst.
+/// The number of requests that may be in flight at the start of a burst.
 const SLOW_START_REQUESTS: usize = 8;
-/// How often a further request may join them.
+/// The interval at which one further request may join those in flight at the start of a burst.
 const SLOW_START_STEP: Duration = Duration::from_millis(5);
-/// A request begins a new burst if there was none for this long.
+/// The time without requests after which the next one begins a new burst.
 const SLOW_START_AFTER_IDLE: Duration = Duration::from_secs(1);
 /// The longest delay of a request that finds no token of the adaptive rate.
 const POSTPONED_MAX: Duration = Duration::from_secs(60);
 
-/// The permits of each host that a running deployment sends to.
+/// For each host that a running deployment sends to, the permits that limit the concurrent requests
+/// of all deployments to it.
 #[derive(Default)]
 pub(super) struct Hosts(Mutex<HashMap<String, Weak<Semaphore>>>);
 
@@ -36,12 +39,13 @@ pub(super) struct Hosts(Mutex<HashMap<String, Weak<Semaphore>>>);
 pub(super) struct Gate {
     /// The host's [name](gate_name).
     host: String,
-    /// Limits the requests of all deployments to the host.
+    /// The permits that limit the concurrent requests of all deployments to the host.
     permits: Arc<Semaphore>,
-    /// Limits this host's in-flight records, so it cannot starve the lane's other hosts.
+    /// The permits that limit the deployment's records in flight to this host, so that it cannot
+    /// starve the deployment's other hosts.
     pub(super) slots: Arc<Semaphore>,
     breaker: Mutex<Breaker>,
-    /// What the last failed request shows about the host, and why it failed.
+    /// The health that the last failed request showed, and why it failed.
     failure: Mutex<(Health, String)>,
     pacing: Mutex<Pacing>,
     /// Enforces the adaptive rate, while there is one.
@@ -49,14 +53,16 @@ pub(super) struct Gate {
     slow_start: SlowStart,
 }
 
+/// The adaptive rate of a gate, and the schedule of the requests that it has postponed.
 struct Pacing {
     rate: AdaptiveRate,
-    /// When the request that was postponed last is due. The next one is due a token later.
+    /// When the request that was postponed last is due. The next one is due one token's interval
+    /// later.
     last_postponed: Instant,
 }
 
-/// Staggers the first requests of a burst. If the host has a rate limit, only a few of them are then in flight when its
-/// first 429 arrives. A host that responds quickly is not slowed.
+/// Staggers the first requests of a burst. If the host has a rate limit, only a few of them are
+/// then in flight when its first 429 arrives. A host that responds quickly is not slowed.
 struct SlowStart {
     permits: Arc<Semaphore>,
     burst: Mutex<Burst>,
@@ -65,16 +71,18 @@ struct SlowStart {
 struct Burst {
     start: Instant,
     last_request: Instant,
+    /// The number of requests in the burst so far, up to the host's maximum of concurrent requests.
     requests: u32,
 }
 
-/// The permits that a request holds until its response arrives.
+/// The permits of a gate that a request holds until its response arrives.
 pub(super) struct Entered {
     _host: Option<OwnedSemaphorePermit>,
     _slow_start: Option<OwnedSemaphorePermit>,
 }
 
-/// The name under which `HOST:PORT` is limited. The default ports of HTTP and HTTPS count as one host.
+/// Returns the name under which requests to `HOST:PORT` are limited. The default ports of HTTP and
+/// HTTPS count as one host.
 pub(super) fn gate_name(host_and_port: &str) -> &str {
     match host_and_port.rsplit_once(':') {
         Some((host, "80" | "443")) => host,
@@ -83,7 +91,8 @@ pub(super) fn gate_name(host_and_port: &str) -> &str {
 }
 
 impl Hosts {
-    /// Creates a gate for `HOST:PORT`.
+    /// Creates a deployment's gate for `HOST:PORT`, which shares its limit on concurrent requests
+    /// with all other gates for that host.
     pub(super) fn gate(&self, host_and_port: &str) -> Gate {
         let host = gate_name(host_and_port);
         let mut hosts = self.0.lock();
@@ -115,7 +124,8 @@ impl Hosts {
 }
 
 impl SlowStart {
-    /// Waits for one of the first permits, but only until it is this request's turn to join without one.
+    /// Waits for one of the burst's initial permits, but only until it is this request's turn to
+    /// join without one. Returns `None` in that case.
     async fn enter(&self) -> Option<OwnedSemaphorePermit> {
         let now = Instant::now();
         let turn = {
@@ -153,31 +163,36 @@ impl Gate {
         Entered { _host: host, _slow_start: slow_start }
     }
 
-    /// The throttle that a request needs a token of, while the host's 429 responses limit the rate.
+    /// Returns the throttle from which a request needs a token; `None` unless the host's 429
+    /// responses limit the rate.
     pub(super) fn throttle(&self) -> Option<&Arc<Throttle>> {
         self.pacing.lock().rate.limit().map(|_| &self.throttle)
     }
 
-    /// Takes a token of the [throttle](Self::throttle) if one is needed, or returns how long the request must wait, in
-    /// milliseconds. Successive waits are a token apart, so that the requests do not all return at once.
+    /// Takes a token of the [throttle](Self::throttle), or returns `None` if no token is needed. If
+    /// none is available, fails with the time that the request must wait, in milliseconds.
+    /// Successive waits are one token's interval apart, so that the requests do not all return at
+    /// once.
     pub(super) fn try_token(&self) -> Result<Option<Tokens>, u64> {
         let mut pacing = self.pacing.lock();
         let Some(per_second) = pacing.rate.limit() else { return Ok(None) };
         if let Some(token) = self.throttle.try_acquire(1) {
             return Ok(Some(token));
         }
+
         let now = Instant::now();
         let due = pacing.last_postponed.max(now) + Duration::from_secs_f64(1.0 / per_second);
         pacing.last_postponed = due.min(now + POSTPONED_MAX);
         Err(as_ms(pacing.last_postponed - now))
     }
 
-    /// Counts a request that is being sent. The result belongs in its [report](Self::report).
+    /// Counts a request that is being sent. Returns the generation of the adaptive rate, which must
+    /// be passed to [`report`](Self::report).
     pub(super) fn begin(&self) -> Generation {
         self.pacing.lock().rate.on_request(Instant::now().into_std())
     }
 
-    /// Records the result of a request.
+    /// Updates the breaker and the adaptive rate with the outcome of a request.
     pub(super) fn report(&self, sent_in: Generation, outcome: &Outcome, now: Timestamp) {
         if outcome.health != Health::Up {
             *self.failure.lock() = (outcome.health, outcome.detail.clone());

@@ -1,14 +1,15 @@
-//! Masks the secrets that a receiver echoes, as in `invalid token: …`. A response ends up in logs, dead
-//! letters and call histories. Pure.
+//! Masks the secrets that a receiver echoes in its response, as in `invalid token: …`. A response
+//! ends up in logs, dead letters and the histories of HTTP calls. Performs no IO.
 
 use http::HeaderValue;
 
 use super::HttpResponse;
 
-/// Shorter secrets are not masked, because they would match unrelated text.
+/// The length of the shortest secret that is masked, in bytes. A shorter one would match unrelated
+/// text.
 const SECRET_BYTES_MIN: usize = 6;
 
-/// Overwrites each occurrence of a secret in the body and the headers with asterisks.
+/// Overwrites each occurrence of a secret in a response's body and headers with asterisks.
 pub(super) fn mask(response: &mut HttpResponse, secret: &[u8]) {
     if secret.len() < SECRET_BYTES_MIN {
         return;
@@ -32,7 +33,8 @@ fn mask_text(response: &mut HttpResponse, secret: &[u8]) {
     }
 }
 
-/// Returns `None` if `text` has no secret. A truncated text may end with the start of one.
+/// Returns a copy of `text` with each occurrence of `secret` overwritten, or `None` if there is
+/// none. If the text `is_truncated`, the start of a secret at its end is overwritten too.
 fn masked(text: &[u8], secret: &[u8], is_truncated: bool) -> Option<Vec<u8>> {
     let mut masked = None;
     for start in 0..text.len() {

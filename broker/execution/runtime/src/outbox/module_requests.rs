@@ -1,4 +1,7 @@
-//! HTTP requests emitted by a consumer's module.
+//! Builds the HTTP requests of a consumer module: checks them against the deployment's grants, and
+//! fills in their secrets.
+//!
+//! Each granted host has a *gate*, which decides when a request may be sent to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,9 +19,10 @@ use super::gate::{Gate, gate_name};
 use super::{HttpRequest, Outbox, SetupError};
 use crate::limits::RESPONSE_QUOTED_BYTES_MAX;
 
-/// The configuration of a consumer's sender.
+/// The granted hosts, secrets and timeout with which a consumer module's HTTP requests are sent.
 pub struct ModuleRequests {
     access: HttpAccess,
+    /// The values of the granted secrets, by the names that the module uses.
     secrets: BTreeMap<String, Secret>,
     /// The gate of each granted host, by its [name](gate_name).
     gates: BTreeMap<String, Arc<Gate>>,
@@ -26,8 +30,10 @@ pub struct ModuleRequests {
 }
 
 impl ModuleRequests {
+    /// Reads the granted secrets, and creates a gate for each granted host.
+    ///
     /// # Errors
-    /// If the sender cannot run, for example because a secret is unreadable.
+    /// Fails if outbound HTTP is disabled, if a host is denied, or if a secret is unreadable.
     pub fn new(
         grants: &HttpGrants,
         limits: HttpLimits,
@@ -38,12 +44,14 @@ impl ModuleRequests {
         for host in &access.hosts {
             outbox.check_url(&format!("http://{host}/"), access.allow_private)?;
         }
+
         let secrets = grants.secrets.iter().map(|(name, source)| {
             let read = client.read_secret(source);
             let secret = read.map_err(|why| SetupError::UnreadableSecret(name.clone(), why))?;
             Ok((name.clone(), secret))
         });
         let secrets = secrets.collect::<Result<_, SetupError>>()?;
+
         let hosts = access.hosts.iter();
         let gates =
             hosts.map(|host| (gate_name(host).to_owned(), Arc::new(outbox.hosts.gate(host))));
@@ -55,40 +63,43 @@ impl ModuleRequests {
         self.gates.values()
     }
 
-    /// The granted hosts, as `HOST:PORT`, that share a gate.
+    /// Returns the granted hosts, as `HOST:PORT`, that share this gate.
     pub(super) fn hosts_behind(&self, gate: &Gate) -> Vec<String> {
         self.access.hosts.iter().filter(|host| gate.is_for(host)).cloned().collect()
     }
 
-    /// The secrets that no response may reveal.
+    /// Returns the secrets that must be masked in each response.
     pub(super) fn secrets(&self) -> impl Iterator<Item = &[u8]> {
         self.secrets.values().map(Secret::expose)
     }
 
-    /// Builds a record's request, and returns it with the gate of its host.
+    /// Builds the request that a record of `_requests` encodes, and returns it with the gate of its
+    /// host. Fails if the request is invalid or not granted.
     pub(super) fn request(&self, record: &Record) -> Result<(HttpRequest, &Gate), Rejected> {
         let request = HttpOutput::from_record(record)
             .map_err(|error| (FailureReason::InvalidOutput, error.to_string()))?;
         self.build(&request)
     }
 
-    /// Checks a request against the grants and fills in its secrets. Returns it with the gate of its host.
+    /// Checks a request against the grants and fills in its secrets. Returns it with the gate of
+    /// its host.
     pub(super) fn build(&self, request: &HttpOutput) -> Result<(HttpRequest, &Gate), Rejected> {
         let invalid = |what| (FailureReason::InvalidOutput, what);
         let url = self.access.check(request)?;
         let no_gate = || (FailureReason::NotGranted, "its host is not granted".to_owned());
         let gate = self.gates.get(gate_name(&host_of(&url))).ok_or_else(no_gate)?;
+
         let mut headers = HeaderMap::new();
         for (name, value) in &request.headers {
             let value = match value {
                 HttpHeaderValue::Text(text) => HeaderValue::from_bytes(text),
                 HttpHeaderValue::Secret { prefix, name } => {
                     let secret = self.secrets.get(name).map(Secret::expose).unwrap_or_default();
-                    let value = HeaderValue::from_bytes(&[prefix.as_bytes(), secret].concat());
-                    value.map(|mut value| {
+                    let mut value = HeaderValue::from_bytes(&[prefix.as_bytes(), secret].concat());
+                    if let Ok(value) = &mut value {
                         value.set_sensitive(true);
-                        value
-                    })
+                    }
+                    value
                 }
             };
             let header = HeaderName::from_bytes(name.as_bytes()).ok().zip(value.ok());
@@ -96,6 +107,7 @@ impl ModuleRequests {
                 header.ok_or_else(|| invalid(format!("bad value of header {name}")))?;
             headers.append(name, value);
         }
+
         let method = Method::from_bytes(request.method.as_bytes());
         let request = HttpRequest {
             method: method.map_err(|error| invalid(error.to_string()))?,

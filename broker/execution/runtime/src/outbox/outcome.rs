@@ -1,6 +1,7 @@
-//! Classifies an HTTP response for its record and its host.
+//! Classifies an HTTP response: what it means for the record that was sent, and what it shows about
+//! the host.
 //!
-//! | response | record | host |
+//! | Response | Record | Host |
 //! |---|---|---|
 //! | 2xx | done | up |
 //! | 429 or 503 with `retry-after` | retried after that time | busy |
@@ -8,7 +9,7 @@
 //! | other 4xx | dead-lettered, but retried on 408 and 425 | up |
 //! | other 5xx, 3xx, none on an established connection | retried | inconclusive |
 //!
-//! A gateway responds with 502, 503 or 504 both in an outage and if one record crashes or stalls the
+//! A proxy responds with 502, 503 or 504 both in an outage and if one record crashes or stalls the
 //! service behind it, so these statuses do not show that the host is down.
 
 use std::time::{Duration, UNIX_EPOCH};
@@ -21,16 +22,19 @@ use logmill_state::delivery::AttemptResult;
 use super::breaker::Health;
 use super::{HttpError, HttpResponse};
 
-/// Maximum characters of a response body quoted in a dead letter or the log.
+/// The maximum number of characters of a response that are quoted in a dead letter or the log.
 const QUOTED_MAX: usize = 200;
 
-/// The result of a request.
+/// The meaning of an HTTP request's result for its record and its host.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Outcome {
+    /// How the record's attempt is settled.
     pub result: AttemptResult,
+    /// Describes the response or the error, for dead letters and the log.
     pub detail: String,
     pub(super) health: Health,
-    /// Whether the status is 429, which lowers the [rate](super::adaptive_rate) of requests to the host.
+    /// Whether the status is 429, which lowers the [rate](super::adaptive_rate) of requests to the
+    /// host.
     pub(super) is_rate_limited: bool,
 }
 
@@ -50,6 +54,7 @@ impl Outcome {
                 return Self { result, detail: detail.to_owned(), health, is_rate_limited: false };
             }
         };
+
         let status = response.status;
         let (result, health) = match status {
             200..=299 => (AttemptResult::Done { outputs: 0 }, Health::Up),
@@ -66,6 +71,8 @@ impl Outcome {
     }
 }
 
+/// Describes a response by its status and the beginning of its body, or by its target if it is a
+/// redirect.
 fn describe(HttpResponse { status, headers, body, .. }: &HttpResponse) -> String {
     if let 300..=399 = status {
         let to = headers.get(http::header::LOCATION).and_then(|location| location.to_str().ok());
@@ -74,6 +81,7 @@ fn describe(HttpResponse { status, headers, body, .. }: &HttpResponse) -> String
             "the receiver responded with {status}, a redirect to {to}; redirects are not followed"
         );
     }
+
     let body = String::from_utf8_lossy(&body[..body.len().min(4 * QUOTED_MAX)]);
     let words = body.split(|c: char| c.is_whitespace() || c.is_control());
     let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
@@ -82,7 +90,8 @@ fn describe(HttpResponse { status, headers, body, .. }: &HttpResponse) -> String
     format!("the receiver responded with {status}{colon}{quoted}")
 }
 
-/// Parses `retry-after`, given in seconds or as a date.
+/// Returns the wait that a `retry-after` header requests, in milliseconds, up to the maximum
+/// backoff. The header may give seconds or a date. Returns `None` if it is missing or invalid.
 fn retry_after_ms(headers: &HeaderMap, now: Timestamp) -> Option<u64> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let ms = match text.parse::<u64>() {
@@ -97,7 +106,8 @@ fn retry_after_ms(headers: &HeaderMap, now: Timestamp) -> Option<u64> {
     Some(ms.min(Backoff::MS_MAX))
 }
 
-/// Whether a result proves that its try has had no effect: there was no connection, or the receiver rejected it.
+/// Whether a result proves that its request has had no effect: there was no connection, or the
+/// receiver rejected the request.
 pub(super) fn had_no_effect(result: &Result<HttpResponse, HttpError>) -> bool {
     match result {
         Ok(response) => CallResponse::is_rejection(response.status),

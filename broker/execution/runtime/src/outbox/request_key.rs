@@ -1,4 +1,5 @@
-//! Derives the idempotency key of an HTTP request from its [`Origin`]. Pure.
+//! Derives the idempotency key of an HTTP request from its [`Origin`], which is the record that
+//! caused it. Performs no IO.
 
 use logmill_model::{DeadLetter, DeploymentId, LaneId, Timestamp};
 use ring::hmac;
@@ -6,7 +7,7 @@ use ring::hmac;
 use crate::queues::QueuedRecord;
 use crate::requests::origin::{ORIGIN_HEADER, Origin};
 
-/// Derives the idempotency keys of one deployment.
+/// Derives the idempotency keys of one deployment's HTTP requests, under its secret.
 #[derive(Clone)]
 pub(super) struct RequestKeys {
     deployment: DeploymentId,
@@ -19,35 +20,41 @@ impl RequestKeys {
         Self { deployment, secret }
     }
 
-    /// The key of the request with this identity, as 32 hexadecimal digits.
+    /// Returns the idempotency key of the request with this `identity`, as 32 hexadecimal digits.
     pub(super) fn derive(&self, identity: &[u8]) -> String {
         let message = [&self.deployment.0.to_be_bytes()[..], identity].concat();
         hex::encode(&hmac::sign(&self.secret, &message).as_ref()[..16])
     }
 }
 
-/// Inputs shared by all keys of one sending lane.
+/// The values that go into the idempotency keys of all HTTP requests of one lane.
 #[derive(Clone, Copy)]
 pub(crate) struct KeyScope {
     pub(crate) lane: LaneId,
+    /// When an operator last reset the lane's cursor, if ever. Records that are reprocessed after a
+    /// reset get new keys.
     pub(crate) reset_ts: Option<Timestamp>,
 }
 
 impl KeyScope {
-    /// The key of a record's request, as 32 hexadecimal digits.
+    /// Returns the idempotency key of a record's HTTP request, as 32 hexadecimal digits.
     pub(super) fn key(self, keys: &RequestKeys, queued: &QueuedRecord) -> String {
         let Self { lane: LaneId { source, .. }, reset_ts } = self;
         let QueuedRecord { offset, append_ts, edited_ts, ref record, .. } = *queued;
         // A redriven record keeps the key of its first delivery.
         let first = queued.redriven_from.as_deref().and_then(DeadLetter::from_record);
         let reset_ts = first.map_or(reset_ts, |first| first.reset_ts);
-        // A webhook on a dead-letter topic also sees this header, on records of other deployments.
-        let attached = record.control(ORIGIN_HEADER).filter(|_| source.topic.is_internal());
-        let identity = match attached {
-            Some(origin) => [&origin[..], &edited_ts.unwrap_or_default().0.to_be_bytes()].concat(),
-            None => Origin { source, offset, append_ts: Some(append_ts), reset_ts, edited_ts }
-                .encode(0)
-                .into_bytes(),
+
+        // A webhook on a dead-letter topic also sees the origin header, on records of other
+        // deployments, and must ignore it.
+        let identity = match record.control(ORIGIN_HEADER) {
+            Some(origin) if source.topic.is_internal() => {
+                [&origin[..], &edited_ts.unwrap_or_default().0.to_be_bytes()].concat()
+            }
+            _ => {
+                let append_ts = Some(append_ts);
+                Origin { source, offset, append_ts, reset_ts, edited_ts }.encode(0).into_bytes()
+            }
         };
         keys.derive(&identity)
     }

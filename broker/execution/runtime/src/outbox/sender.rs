@@ -1,7 +1,12 @@
-//! Sends the records of one lane, as its only worker.
+//! Sends the records of one lane as HTTP requests, acting as that lane's only worker.
 //!
-//! It leases as many records as it may send concurrently, and reports each result to the lane.
-//! Records in flight at exit are resent after a restart, without counting an attempt.
+//! The sender leases as many records as it may send concurrently, and reports each result to the
+//! lane. Records that are in flight at exit are resent after a restart, without counting an
+//! attempt.
+//!
+//! Each host has a [*gate*](super::gate) that limits the requests to it. While the host fails, the
+//! gate's circuit *breaker* is open, and only a single record at a time is sent, as a *probe*. A
+//! record that cannot be sent yet is *postponed*, which costs no attempt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,14 +42,17 @@ use crate::requests::origin::ORIGIN_HEADER;
 use crate::requests::tries::RequestTries;
 use crate::requests::withheld::Withheld;
 
-/// Retry delay when a slow host has no free slot, in milliseconds.
+/// How long a record is postponed if its host already has its maximum of records in flight, in
+/// milliseconds.
 const NO_SLOT_MS: u64 = 100;
-/// Minimum delay for a record whose host is down, in milliseconds. Each delay costs a commit.
+/// The minimum time for which a record is postponed if its host is down, in milliseconds. Each
+/// postponement costs a commit.
 const NOT_ADMITTED_MS_MIN: u64 = 500;
-/// Retry delay for a record that the broker has failed to sign, in milliseconds.
+/// How long a record is postponed if the webhook's format has failed to render it, in milliseconds.
 const NOT_RENDERED_MS: u64 = 10_000;
 
-/// Sends the records of a deployment.
+/// Sends the records of a webhook, or the HTTP requests that a module outputs. All lanes of the
+/// deployment share it.
 pub(crate) struct Sender {
     outbox: Arc<Outbox>,
     client: Arc<dyn HttpClient>,
@@ -57,15 +65,19 @@ pub(crate) struct Sender {
 
 /// How a sender converts records to requests.
 pub(crate) enum Requests {
+    /// Each record is the body of a request to the webhook's URL.
     Webhook(Box<Webhook>),
+    /// Each record is a request that a module has output. The second field tracks which of them may
+    /// have arrived.
     Module(Arc<ModuleRequests>, Arc<RequestTries>),
 }
 
 impl Requests {
-    /// The gate of the only host, unless a module may send to several.
+    /// Returns the gate of the only host; `None` if a module may send to several.
     ///
-    /// With one host, the sender waits for the gate before it leases a record, so a backlog stays unread in the log. With
-    /// several, it must read a record to learn its host, and postpones it if that host is not ready.
+    /// With one host, the sender waits for the gate before it leases a record, so a backlog stays
+    /// unread in the log. With several, it must read a record to learn its host, and postpones it
+    /// if that host is not ready.
     fn sole_gate(&self) -> Option<&Gate> {
         match self {
             Self::Webhook(webhook) => Some(&webhook.gate),
@@ -81,23 +93,26 @@ impl Requests {
 pub(crate) struct SenderLane {
     pub(crate) keys: KeyScope,
     pub(crate) requests: mpsc::Sender<QueueRequest>,
-    /// Notified when a drained lane has records again.
+    /// Notified when a lane that had no records for the sender has some again.
     pub(crate) available: watch::Sender<()>,
     pub(crate) status: SharedStatus,
 }
 
-/// The permits held by an in-flight record.
+/// The permits that a record holds from its lease until its result is stored.
 struct Slot {
+    /// Counts the record toward its lane's maximum of records in flight.
     _number: OwnedSemaphorePermit,
+    /// Counts the record's size toward the memory of all senders.
     _memory: OwnedSemaphorePermit,
-    /// Counts against this sender's memory quota.
+    /// Counts the record's size toward the memory quota of its lane.
     _quota: OwnedSemaphorePermit,
 }
 
-/// Shows in a lane's status that its host is down, until it is dropped.
+/// A guard for the time in which a lane waits for a host that is down. Dropping it clears that
+/// reason from the lane's status.
 struct HostDown<'a> {
     status: &'a SharedStatus,
-    /// The breaker's number of probes when the lane began to wait.
+    /// The number of probes that the breaker had sent when the lane began to wait.
     probes: u64,
 }
 
@@ -108,8 +123,11 @@ impl Drop for HostDown<'_> {
 }
 
 impl Sender {
+    /// Creates the sender of a deployment. The idempotency keys of its requests are derived from
+    /// `secret`.
+    ///
     /// # Errors
-    /// If this broker cannot send HTTP requests.
+    /// Fails if outbound HTTP is disabled on this broker.
     pub(crate) fn new(
         outbox: Arc<Outbox>,
         db: Arc<Database>,
@@ -125,7 +143,8 @@ impl Sender {
         Ok(Self { client: outbox.client()?, outbox, db, clock, keys, requests, flow })
     }
 
-    /// Creates the sender of a module's calls, which shares this one's limits. Returns `None` for a webhook.
+    /// Creates the sender of a module's HTTP calls, which shares this sender's limits. Returns
+    /// `None` for a webhook.
     pub(crate) fn for_calls(
         &self,
         calls: Arc<PendingCalls>,
@@ -161,7 +180,8 @@ impl Sender {
         }
     }
 
-    /// Waits while a restart has left the swap of a repair unfinished, since that may have requests to withdraw.
+    /// Waits while a restart has left a repair of the deployment partly applied, since that repair
+    /// may have requests to withdraw.
     async fn wait_for_swap(&self, lane: LaneId) {
         let is_swapping = || {
             let replays = self.db.views.replays();
@@ -175,7 +195,8 @@ impl Sender {
         while is_swapping() && changes.changed().await.is_ok() {}
     }
 
-    /// Leases records and sends them.
+    /// Leases records and spawns a task to send each, which passes its result to `report`. Returns
+    /// when the lane has stopped.
     async fn take(
         self: &Arc<Self>,
         lane: &SenderLane,
@@ -184,23 +205,27 @@ impl Sender {
         let slots = Arc::new(Semaphore::new(SENDS_MAX));
         let quota = Arc::new(Semaphore::new(SENDER_KIB_MAX as usize));
         let mut available = lane.available.subscribe();
-        // Dropping the set cancels the sends.
+        // Dropping these sets cancels the requests in flight.
         let mut sends = JoinSet::new();
         let mut probe = JoinSet::new();
         let mut still_down = None;
+
         loop {
             let Ok(mut numbers) = Arc::clone(&slots).acquire_owned().await else { return };
             let (mode, host_down) = self.wait_for_host(lane, still_down.take()).await;
             let is_probe = host_down.is_some();
             if !is_probe {
                 let free = u32::try_from(slots.available_permits()).unwrap_or(0);
-                let more = Arc::clone(&slots).try_acquire_many_owned(free);
-                more.into_iter().for_each(|more| numbers.merge(more));
+                if let Ok(more) = Arc::clone(&slots).try_acquire_many_owned(free) {
+                    numbers.merge(more);
+                }
             }
+
             let gate = self.requests.sole_gate();
             let mut permits = self.flow.acquire(numbers.num_permits(), gate, &lane.status).await;
             let kib = u32::try_from(SENDING_BYTES_MAX / 1024).unwrap_or(u32::MAX);
             let Some((mut own, mut memory)) = self.reserve(&quota, kib).await else { return };
+
             available.mark_unchanged();
             let received = receive(&lane.requests, permits.count(), mode).await;
             let Some(mut leased) = received else { return };
@@ -217,6 +242,7 @@ impl Sender {
                 }
                 continue;
             }
+
             let needed: usize = leased.records.iter().map(value_kib).sum();
             if needed > memory.num_permits() {
                 // Senders that each kept a part of the memory could wait for each other forever.
@@ -225,14 +251,19 @@ impl Sender {
                 let Some(reserved) = self.reserve(&quota, kib).await else { return };
                 (own, memory) = reserved;
             }
+
             // Untried records start first, before failing retries can open the breaker.
             leased.records.sort_by_key(|record| record.tried_ts.is_some());
             for record in leased.records {
                 let kib = value_kib(&record).min(memory.num_permits());
                 let own_kib = kib.min(own.num_permits());
-                let slot = numbers.split(1).zip(memory.split(kib)).zip(own.split(own_kib));
-                let Some(((_number, _memory), _quota)) = slot else { return };
-                let slot = Slot { _number, _memory, _quota };
+                let (Some(number), Some(memory), Some(quota)) =
+                    (numbers.split(1), memory.split(kib), own.split(own_kib))
+                else {
+                    return;
+                };
+                let slot = Slot { _number: number, _memory: memory, _quota: quota };
+
                 let lease = leased.id;
                 let work = Arc::clone(self).handle(lane.keys, lease, record, permits.split_one());
                 let report = report.clone();
@@ -246,14 +277,16 @@ impl Sender {
                     }
                 });
             }
+
             while sends.try_join_next().is_some() {}
             drop((numbers, permits, memory, own));
-            // Otherwise the next best record would race with it.
+            // The sender waits for a probe's result, or the next best record would race with it.
             probe.join_next().await;
         }
     }
 
-    /// Waits for this many KiB of a sender's quota, or all of it, and of the memory of all senders.
+    /// Waits for `kib` KiB of a lane's memory `quota`, or for all of it if that is less, and for
+    /// `kib` KiB of the memory of all senders. Returns the two permits in that order.
     async fn reserve(
         &self,
         quota: &Arc<Semaphore>,
@@ -264,8 +297,9 @@ impl Sender {
         Some((own, memory))
     }
 
-    /// Waits while the breaker of the only host is open, and returns which records the lane may offer. Unless the
-    /// breaker is closed, that is a single probe. `host_down` continues a wait that found no untried record.
+    /// Waits while the breaker of the only host is open, and returns which records to lease. Unless
+    /// the breaker is closed, that is a single probe, and a guard is returned with it. `host_down`
+    /// continues an earlier wait that found no untried record.
     async fn wait_for_host<'a>(
         &self,
         lane: &'a SenderLane,
@@ -281,6 +315,7 @@ impl Sender {
             if is_closed {
                 return (ReceiveMode::Default, None);
             }
+
             lane.status.set_waiting(Some(gate.describe_breaker().into()));
             let probes_before =
                 host_down.get_or_insert_with(|| HostDown { status: &lane.status, probes }).probes;
@@ -291,6 +326,7 @@ impl Sender {
             if untried_ms == 0 && may_have_untried {
                 return (ReceiveMode::UntriedProbe, host_down);
             }
+
             let wait_ms = if untried_ms == 0 { retry_ms } else { untried_ms };
             tokio::time::sleep(Duration::from_millis(wait_ms).min(WAIT_MAX)).await;
             may_have_untried = true;
@@ -312,6 +348,7 @@ impl Sender {
             Some(settled) => Ok(settled),
             None => self.send(keys.lane, delivery, permit).await,
         };
+
         let mut settled = sent.unwrap_or_else(|(reason, detail)| {
             // A retry would fail the same way.
             let detail = format!("{reason}: {detail}");
@@ -319,15 +356,22 @@ impl Sender {
             let result = AttemptResult::Failed { reason, at: self.clock.now(), after_ms: None };
             SettledRecord::new(result, detail)
         });
-        (settled.lease, settled.offset) = (lease, offset);
+
+        settled.lease = lease;
+        settled.offset = offset;
         if let Requests::Module(_, tries) = &self.requests {
-            let is_withheld = matches!(settled.result, AttemptResult::Failed { reason, .. } if reason.is_undelivered());
+            let is_withheld = match settled.result {
+                AttemptResult::Failed { reason, .. } => reason.is_undelivered(),
+                _ => false,
+            };
             settled.may_have_arrived = !is_withheld && tries.may_have_arrived(offset);
         }
         settled
     }
 
-    /// The result for a module's request that a repair has withdrawn or withheld; `None` if it is to be sent.
+    /// Returns the result for a module's request that is not sent because of a repair: a withdrawn
+    /// request is dropped, and a withheld one becomes a dead letter. Returns `None` if the request
+    /// is to be sent.
     fn decided_by_repair(
         &self,
         lane: LaneId,
@@ -337,7 +381,8 @@ impl Sender {
         if !matches!(self.requests, Requests::Module(..)) {
             return None;
         }
-        // The discarded offsets include all that retention has removed, whose dead letters may still be redriven.
+        // The discarded offsets include all that retention has removed, whose dead letters may
+        // still be redriven.
         if self.db.views.discards().of(lane.source).contains(queued.offset)
             && queued.offset >= self.db.log.start_offset(lane.source)
         {
@@ -357,7 +402,7 @@ impl Sender {
         Some(SettledRecord::new(result, detail))
     }
 
-    /// Makes one try, and keeps track of whether a module's request may have arrived.
+    /// Transmits a request once, and keeps track of whether a module's request may have arrived.
     async fn try_request(
         &self,
         lane: LaneId,
@@ -376,6 +421,8 @@ impl Sender {
         result
     }
 
+    /// Sends a record's request and classifies the response, or postpones the record if its host is
+    /// not ready for it. Fails if the record is not a valid and granted request.
     async fn send(
         &self,
         lane: LaneId,
@@ -391,14 +438,13 @@ impl Sender {
             Requests::Webhook(webhook) => &webhook.gate,
             Requests::Module(requests, _) => requests.request(&record.record)?.1,
         };
-        let slot = gate.slots.try_acquire();
-        if slot.is_err() {
-            return postponed(NO_SLOT_MS);
-        }
+
+        let Ok(_slot) = gate.slots.try_acquire() else { return postponed(NO_SLOT_MS) };
         let _entered = gate.enter().await;
         if let Err(after_ms) = permit.add_host_token(gate) {
             return postponed(after_ms);
         }
+
         let mut rendered = None;
         if let Requests::Webhook(webhook) = &self.requests {
             match webhook.formatted_request(delivery).await {
@@ -409,11 +455,13 @@ impl Sender {
                 }
             }
         }
+
         let now = self.clock.now();
         let admitted = gate.breaker().admit(now, record.tried_ts);
         if let Err(after_ms) = admitted {
             return postponed(after_ms.max(NOT_ADMITTED_MS_MIN));
         }
+
         let mut request: HttpRequest = match &self.requests {
             Requests::Webhook(webhook) => {
                 rendered.unwrap_or_else(|| webhook.request(id, &record.record, now))
@@ -423,6 +471,7 @@ impl Sender {
         request.prepare_try(id);
         permit.spend_tokens();
         let sent_in = gate.begin();
+
         let mut result = self.try_request(lane, record, request).await;
         if let Ok(response) = &mut result {
             match &self.requests {
@@ -432,6 +481,7 @@ impl Sender {
                 }
             }
         }
+
         let now = self.clock.now();
         let mut outcome = Outcome::from_response(&result, now);
         if let AttemptResult::Failed { reason: reason @ FailureReason::Rejected, .. } =
@@ -445,6 +495,7 @@ impl Sender {
     }
 }
 
+/// Returns the size of a record's value in KiB, rounded down.
 fn value_kib(queued: &QueuedRecord) -> usize {
     queued.record.value.as_ref().map_or(0, |value| value.len() / 1024)
 }
@@ -468,7 +519,8 @@ async fn receive(
     replied.await.ok()
 }
 
-/// Reports results to the lane, retrying until they are stored.
+/// Settles the results in `reports` with the lane, and retries each until it is stored. A record's
+/// slot is released only then.
 async fn settle(
     requests: &mpsc::Sender<QueueRequest>,
     mut reports: mpsc::Receiver<(SettledRecord, Slot)>,
@@ -485,6 +537,7 @@ async fn settle(
                 pending.push(more);
             }
         }
+
         let (reply, replied) = oneshot::channel();
         let settled = pending.iter().map(|(settled, _)| settled.clone()).collect();
         if requests.send(QueueRequest::Settle(settled, reply)).await.is_err() {

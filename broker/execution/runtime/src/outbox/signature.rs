@@ -5,17 +5,18 @@ use base64::prelude::BASE64_STANDARD;
 use logmill_model::Secret;
 use ring::hmac;
 
-/// Prefix of a secret's text form. The base64-encoded key follows.
+/// The prefix of a signing secret's text form. The base64-encoded key follows it.
 const PREFIX: &str = "whsec_";
 
-/// Parses a secret's key. Returns `None` if it is malformed.
+/// Parses the key of a signing secret. Returns `None` if the secret is malformed.
 pub(super) fn key_of(secret: &Secret) -> Option<hmac::Key> {
     let text = std::str::from_utf8(secret.expose()).ok()?;
     let key = BASE64_STANDARD.decode(text.strip_prefix(PREFIX)?).ok()?;
     Some(hmac::Key::new(hmac::HMAC_SHA256, &key))
 }
 
-/// Signs a message with each of the keys.
+/// Returns the value of the signature header for a message with this `id`, Unix time in `seconds`
+/// and `body`. It has one signature for each of the `keys`.
 pub(super) fn sign<'k>(
     keys: impl Iterator<Item = &'k hmac::Key>,
     id: &str,

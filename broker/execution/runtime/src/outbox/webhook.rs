@@ -1,4 +1,7 @@
-//! Webhooks: each record is the body of a signed request to one URL.
+//! Webhooks: each record is the body of a signed HTTP request to one URL.
+//!
+//! By default, requests follow [Standard Webhooks](https://www.standardwebhooks.com). A webhook can
+//! instead name another [*format*](super::format).
 
 use std::time::Duration;
 
@@ -22,21 +25,25 @@ use super::{BoxError, HttpRequest, Outbox, SetupError, cloud_events, signature};
 use crate::limits::RESPONSE_QUOTED_BYTES_MAX;
 use crate::spans::trace_headers;
 
-/// A running webhook.
+/// The URL, keys and headers from which a running webhook builds its requests.
 pub struct Webhook {
     url: ::url::Url,
-    /// Signing keys, each with its expiry time.
+    /// The keys that sign requests, each with the time at which it expires, if it does.
     keys: Vec<(hmac::Key, Option<Timestamp>)>,
+    /// Whether the URL may lead to a private, loopback or link-local address.
     allow_private: bool,
-    /// The configured headers. Secret values are marked as sensitive.
+    /// The configured headers. The values of secret ones are flagged as sensitive.
     headers: HeaderMap,
-    /// Replaces the format of Standard Webhooks.
+    /// The format that replaces Standard Webhooks, if the webhook names one.
     format: Option<Box<dyn WebhookFormat>>,
     timeout: Duration,
     pub(super) gate: Gate,
 }
 
-/// Decrypts the value of a secret header.
+/// Decrypts the value of a secret header of the webhook `name`, which is bound to its `url`.
+///
+/// # Errors
+/// Fails if the value is missing, or cannot be decrypted with the broker's key.
 pub fn unseal_header(
     secrets: &Secrets,
     name: &DeploymentName,
@@ -48,8 +55,10 @@ pub fn unseal_header(
 }
 
 impl Webhook {
+    /// Creates a running webhook from its settings, and decrypts its secrets.
+    ///
     /// # Errors
-    /// The reason the webhook cannot run, and how to fix it.
+    /// Returns the reason why the webhook cannot run, and how to fix that.
     pub fn new(
         name: &DeploymentName,
         spec: &DeploymentSpec,
@@ -58,6 +67,7 @@ impl Webhook {
     ) -> Result<Self, SetupError> {
         let WebhookSettings { url, keys, allow_private, .. } = settings;
         let url = url::parse(url)?;
+
         let unreadable = |why| SetupError::Decrypt(name.clone(), why);
         let keys = keys.iter().map(|key| {
             let secret = outbox.secrets.unseal(&purpose(name), &key.secret).map_err(unreadable)?;
@@ -65,6 +75,7 @@ impl Webhook {
             Ok((signature::key_of(&secret).ok_or_else(bad)?, key.until))
         });
         let keys = keys.collect::<Result<_, SetupError>>()?;
+
         let mut headers = HeaderMap::new();
         for (header, value) in &settings.headers {
             let header = parse_name(header)?;
@@ -78,6 +89,7 @@ impl Webhook {
             value.set_sensitive(true);
             headers.insert(header, value);
         }
+
         let gate = outbox.hosts.gate(&url::host_of(&url));
         let format = match settings.format_name() {
             None => None,
@@ -91,7 +103,8 @@ impl Webhook {
         Ok(Self { url, keys, allow_private: *allow_private, headers, format, timeout, gate })
     }
 
-    /// The request for a record if the webhook has a format, which may take time to sign it.
+    /// Builds the request for a record in the webhook's own format, which may take time to sign it.
+    /// Returns `None` if the webhook has no such format.
     pub(super) async fn formatted_request(
         &self,
         delivery: WebhookDelivery<'_>,
@@ -99,7 +112,8 @@ impl Webhook {
         let Some(format) = &self.format else { return Ok(None) };
         let mut headers = self.headers.clone();
         let body = format.render(delivery, &mut headers).await?;
-        // They may come from the record.
+        // The format may have taken headers from the record, so those that the broker reserves are
+        // removed.
         let allowed = headers.iter().filter(|(name, _)| parse_name(name.as_str()).is_ok());
         let allowed = allowed.map(|(name, value)| (name.clone(), value.clone()));
         Ok(Some(self.post(allowed.collect(), body)))
@@ -109,8 +123,8 @@ impl Webhook {
         self.format.as_ref().is_some_and(|format| format.retries_client_errors())
     }
 
-    /// The secrets that no response may reveal: each secret value, with and without its first word,
-    /// such as `Bearer`.
+    /// Returns the secrets that must be masked in each response: the value of each secret header,
+    /// with and without its first word, such as `Bearer`.
     pub(super) fn secrets(&self) -> impl Iterator<Item = &[u8]> {
         let values = self.headers.values().filter(|value| value.is_sensitive());
         values.map(HeaderValue::as_bytes).flat_map(|value| {
@@ -119,6 +133,8 @@ impl Webhook {
         })
     }
 
+    /// Builds the request for a record as Standard Webhooks defines it, signed at the time `now`.
+    /// `id` is its idempotency key.
     pub(super) fn request(&self, id: &str, record: &Record, now: Timestamp) -> HttpRequest {
         let body = record.value.clone().unwrap_or_default();
         let seconds = now.0 / 1000;
@@ -130,8 +146,9 @@ impl Webhook {
             let name = HeaderName::try_from(header.name).expect("it is a constant");
             headers.insert(name, HeaderValue::from_bytes(&header.value).expect("it is plain text"));
         }
-        // Replaces the headers with the same names.
+        // The configured headers replace those with the same names.
         headers.extend(self.headers.clone());
+
         let valid = self.keys.iter().filter(|(_, until)| until.is_none_or(|until| now < until));
         let signature = signature::sign(valid.map(|(key, _)| key), id, seconds, &body);
         for (name, value) in [(ID, id), (TIMESTAMP, &seconds.to_string()), (SIGNATURE, &signature)]
@@ -157,17 +174,25 @@ impl Webhook {
     }
 }
 
-/// A record's content type: its `content-type` header, or else sniffed from its value.
+/// Returns a record's content type: its `content-type` header, or else a guess from its value.
+/// Returns `None` if it has neither.
 fn content_type(Record { value, headers, .. }: &Record) -> Option<HeaderValue> {
     let declared =
         headers.iter().rev().find(|header| header.name.eq_ignore_ascii_case("content-type"));
-    let declared = declared.and_then(|header| HeaderValue::from_bytes(&header.value).ok());
-    let guessed = |value: &Bytes| match serde_json::from_slice::<IgnoredAny>(value) {
-        Ok(_) => "application/json",
-        Err(_) if std::str::from_utf8(value).is_ok() => "text/plain; charset=utf-8",
-        Err(_) => "application/octet-stream",
+    if let Some(declared) = declared.and_then(|header| HeaderValue::from_bytes(&header.value).ok())
+    {
+        return Some(declared);
+    }
+
+    let value = value.as_ref()?;
+    let guessed = if serde_json::from_slice::<IgnoredAny>(value).is_ok() {
+        "application/json"
+    } else if std::str::from_utf8(value).is_ok() {
+        "text/plain; charset=utf-8"
+    } else {
+        "application/octet-stream"
     };
-    declared.or_else(|| value.as_ref().map(guessed).map(HeaderValue::from_static))
+    Some(HeaderValue::from_static(guessed))
 }
 
 #[cfg(test)]

@@ -1,38 +1,41 @@
-//! The idempotency keys of HTTP requests. Pure.
+//! Identifies an HTTP request by its *origin*, which is the record that caused it. Performs no IO.
 //!
-//! A key is the first 128 bits of an HMAC-SHA256, under the deployment's key, of the request's origin. A
-//! retry has the same origin, even if a restored broker calls the module again. Another record at the
-//! same offset has another append time.
+//! A request's idempotency key is the first 128 bits of an HMAC-SHA256 of its origin, under the
+//! deployment's key. A retry has the same origin, even if a restored broker invokes the module
+//! again. Another record at the same offset has another append time, and so another origin.
 
 use bytes::Bytes;
 use logmill_model::{Header, Offset, PartitionId, Record, Timestamp, TopicId};
 use logmill_state::internal::RecordWrite;
 
-/// The header with the origin of a record of `_requests`, whose own position can change in a restore.
+/// The header that stores the origin of a request in `_requests`. The request's own position there
+/// cannot identify it, since that can change in a restore.
 pub const ORIGIN_HEADER: &str = "logmill-origin";
 
-/// The record that caused a request.
+/// The record that caused an HTTP request, with the times that distinguish each intended delivery
+/// of it.
 pub struct Origin {
     pub source: PartitionId,
     pub offset: Offset,
+    /// When the record was appended, if that is known. For a timer, a hash of the timer.
     pub append_ts: Option<Timestamp>,
-    /// When an operator requested reprocessing.
+    /// When an operator last reset the lane's cursor to reprocess records, if ever.
     pub reset_ts: Option<Timestamp>,
-    /// When it was edited as a dead letter.
+    /// When the record was edited as a dead letter, if it was.
     pub edited_ts: Option<Timestamp>,
 }
 
-/// The source record of a request, and which of that record's requests it is.
+/// The record that caused an HTTP request, and which of that record's requests it is.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RequestSource {
     pub partition: PartitionId,
     pub offset: Offset,
-    /// From 0.
+    /// The number of the request among those of its record, from 0.
     pub index: usize,
 }
 
 impl RequestSource {
-    /// Reads the [attached](Origin::attach) origin. `None` if the record has none.
+    /// Reads the origin that was [attached](Origin::attach) to a request; `None` if it has none.
     pub fn from_request(request: &Record) -> Option<Self> {
         let text = std::str::from_utf8(request.control(ORIGIN_HEADER)?).ok()?;
         let mut parts = text.split('/');
@@ -44,7 +47,7 @@ impl RequestSource {
 }
 
 impl Origin {
-    /// Identifies the record's request with this index.
+    /// Returns the text that identifies the record's request with this `index`.
     pub fn encode(&self, index: usize) -> String {
         let Self { source, offset, .. } = self;
         let [appended, reset, edited] =
@@ -55,7 +58,7 @@ impl Origin {
         )
     }
 
-    /// Adds the origin to the requests among the outputs of its record.
+    /// Adds an origin header to each HTTP request among the `outputs` of the record.
     pub fn attach(&self, outputs: &mut [RecordWrite]) {
         for (index, request) in outputs.iter_mut().filter(|write| write.is_request()).enumerate() {
             request.record.headers.push(Header::new(ORIGIN_HEADER, self.encode(index)));
@@ -63,8 +66,8 @@ impl Origin {
     }
 }
 
-/// Builds a request's ordering key from its host and source key, so that requests for the same key
-/// are sent in order. `None` for a record without a key.
+/// Builds a request's ordering key from its `host` and the key of its `source` record, so that
+/// requests for the same key are sent in order. Returns `None` if that record has no key.
 pub(crate) fn key_of(host: Option<Bytes>, source: Option<&[u8]>) -> Option<Bytes> {
     Some([&host?[..], b" ", source?].concat().into())
 }

@@ -1,8 +1,9 @@
 //! Remembers which of a module's unfinished HTTP requests may have reached their receiver.
 //!
-//! A repair withdraws wrong requests, and must tell the user whether one may have arrived anyway. Logging each try before
-//! it is sent would add a sync to every request, so this is only in memory. **It errs on one side:** a request that was
-//! unfinished when this broker took over the shard may have arrived, since its earlier tries are unknown.
+//! A *try* is one transmission of a request. A repair withdraws wrong requests, and must tell the
+//! user whether one may have arrived anyway. Logging each try before it is sent would add a sync to
+//! every request, so this is only in memory. **It errs on one side:** a request that was unfinished
+//! when this broker took over the shard may have arrived, since its earlier tries are unknown.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,19 +12,22 @@ use logmill_model::Offset;
 use logmill_state::views::cursors::LaneCursor;
 use parking_lot::Mutex;
 
-/// The number of offsets from which finished requests are forgotten.
+/// The number of remembered requests from which on the finished ones are pruned.
 const FORGET_FROM: usize = 4096;
 
-/// The tries of one deployment's requests, by their offsets in `_requests`. It outlives the restarts of the lanes.
+/// Tracks which of one deployment's HTTP requests may have arrived, by their offsets in
+/// `_requests`. It outlives the restarts of the lanes.
 #[derive(Debug, Default)]
 pub struct RequestTries {
-    /// `None` until the first sender starts.
+    /// The requests that may have arrived; `None` until the first sender starts, when all count as
+    /// such.
     known: Mutex<Option<Known>>,
 }
 
 #[derive(Debug)]
 struct Known {
-    /// The requests that the lane had not fetched when the first sender started.
+    /// The requests that the lane had not fetched, according to its cursor, when the first sender
+    /// started. An earlier process may have sent them.
     inherited: Range<Offset>,
     /// The other requests that may have arrived.
     uncertain: BTreeSet<Offset>,
@@ -32,7 +36,8 @@ struct Known {
 }
 
 impl RequestTries {
-    /// Accounts for a sender that starts with this durable cursor, while `_requests` ends at `end`.
+    /// Notes that a sender starts with this durable `cursor`, while `_requests` ends at `end`. For
+    /// the first sender, all unfinished requests count as possibly arrived.
     pub(crate) fn start_sender(&self, cursor: &LaneCursor, end: Offset) {
         self.known.lock().get_or_insert_with(|| {
             let parked = cursor.parked_records.range(..).map(|(offset, _)| offset);
@@ -42,7 +47,7 @@ impl RequestTries {
         });
     }
 
-    /// Whether an unfinished request may have arrived.
+    /// Whether the unfinished request at `offset` may have reached its receiver.
     pub fn may_have_arrived(&self, offset: Offset) -> bool {
         match &*self.known.lock() {
             Some(known) => known.inherited.contains(&offset) || known.uncertain.contains(&offset),
@@ -50,8 +55,9 @@ impl RequestTries {
         }
     }
 
-    /// Accounts for a try that begins. Unless [`undo`](Self::undo) follows, the request may have arrived. `cursor`
-    /// returns the lane's durable cursor.
+    /// Notes that a try of the request at `offset` begins. Unless [`undo`](Self::undo) follows, the
+    /// request may have arrived. `cursor` returns the lane's durable cursor, and is called only to
+    /// prune finished requests.
     pub(crate) fn begin(&self, offset: Offset, cursor: impl FnOnce() -> Option<LaneCursor>) {
         let Some(known) = &mut *self.known.lock() else { return };
         if known.uncertain.len() >= known.forget_at
@@ -63,7 +69,8 @@ impl RequestTries {
         known.uncertain.insert(offset);
     }
 
-    /// Accounts for a try that has had no effect, if no earlier one may have had any.
+    /// Notes that the request at `offset` has not arrived. Call this only if its try has had no
+    /// effect, and no earlier try may have had any.
     pub(crate) fn undo(&self, offset: Offset) {
         if let Some(known) = &mut *self.known.lock() {
             known.uncertain.remove(&offset);

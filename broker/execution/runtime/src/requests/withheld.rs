@@ -1,45 +1,47 @@
-//! The marks on HTTP requests that a repair has left to the user. Does no IO.
+//! The headers of HTTP requests that a repair has left to the user. Performs no IO.
 //!
-//! A repair sends no request. It appends each one that needs a decision to `_requests` with a mark, and the sender turns
-//! that into a dead letter. So these requests are listed, edited, redriven and purged like any failed one.
+//! A repair sends no request. It appends each one that needs a decision to `_requests` with a
+//! header that flags it as *withheld*, and the sender turns it into a dead letter. So these
+//! requests are listed, edited, redriven and purged like any failed one.
 
 use logmill_model::{FailureReason, Header, Record};
 
 /// The header of a withheld request. Its value is `REASON: DETAIL`.
 const WITHHELD: &str = "logmill-withheld";
-/// The header of a request's dead letter if one of its tries may have arrived.
+/// The header that a request's dead letter has if one of its tries may have reached the receiver.
 const MAY_HAVE_ARRIVED: &str = "logmill-may-have-arrived";
 
 /// Why a request becomes a dead letter without being sent.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Withheld {
-    /// `Unsent`, `Conflicting` or `Retracted`.
+    /// The reason of the dead letter: `Unsent`, `Conflicting` or `Retracted`.
     pub reason: FailureReason,
-    /// The details of its dead letter.
+    /// The explanation in the dead letter.
     pub detail: String,
 }
 
 impl Withheld {
-    /// Reads the mark of a request or of its dead letter.
+    /// Reads why a request, or the request of a dead letter, was withheld; `None` if it was not.
     pub fn from_request(request: &Record) -> Option<Self> {
         let text = std::str::from_utf8(request.control(WITHHELD)?).ok()?;
         let (reason, detail) = text.split_once(": ")?;
         Some(Self { reason: reason.parse().ok()?, detail: detail.to_owned() })
     }
 
-    /// Adds the mark to a request, in place of any earlier one.
+    /// Flags a request as withheld, replacing any earlier such header.
     pub fn attach(&self, request: &mut Record) {
         request.headers.retain(|header| !header.is_control(WITHHELD));
         request.headers.push(Header::new(WITHHELD, format!("{}: {}", self.reason, self.detail)));
     }
 }
 
-/// Whether the request of this dead letter may have arrived in any of its tries.
+/// Whether the request of this dead letter may have reached its receiver in any of its tries.
 pub fn may_have_arrived(dead_letter: &Record) -> bool {
     dead_letter.control(MAY_HAVE_ARRIVED).is_some()
 }
 
-/// Notes in a request that is about to become a dead letter that it may have arrived.
+/// Adds a header to a request that is about to become a dead letter, which says that it may have
+/// reached its receiver.
 pub(crate) fn note_may_have_arrived(request: &mut Record) {
     if !may_have_arrived(request) {
         request.headers.push(Header::new(MAY_HAVE_ARRIVED, "true"));

@@ -1,4 +1,9 @@
 //! Builds the copies that bindings make of the records of a commit.
+//!
+//! A copy can have *sources*: records of the same commit that lead to it. The sequencer stores the
+//! copy only if it stores one of them, so the copies of a duplicate are dropped with it. A record
+//! is *unrouted* if no topic stores it or a copy of it. A router's outputs are *merged* with the
+//! copies if both go to the same topic, to keep their order.
 
 use std::collections::HashSet;
 
@@ -27,38 +32,41 @@ use crate::limits::{ATOMIC_APPENDS_MAX, ATOMIC_BYTES_MAX, COPIES_MAX};
 use crate::modules::outputs::place;
 use crate::modules::pool::yield_if_preempted;
 
-/// Copies the records of one commit.
+/// Makes the copies for the records of one commit.
 pub(super) struct Copier<'a> {
     table: &'a RoutingTable,
     on_failure: OnFailure,
     /// Whether the records join a Kafka transaction, whose copies must be in their commit.
     is_transactional: bool,
     copies: PlannedCopies,
-    /// One entry for each copy of a record that may be unrouted.
+    /// The position of each copy of a record that may be unrouted.
     copied: Vec<Copied>,
     deadline: RouteDeadline,
-    /// Whether a skipped copy was logged. Once per commit is enough.
+    /// Whether a skipped copy has been logged. Once per commit is enough.
     has_logged: bool,
 }
 
-/// An append to a topic with bindings, or one that is merged.
+/// An append whose records the copier handles: its topic has bindings, or it is merged with the
+/// copies.
 struct Source<'a> {
-    /// Its index in the commit.
+    /// The append's index in its commit.
     number: usize,
     append: &'a Append,
     records: PlainBatch,
     topic: &'a TopicName,
-    /// The first binding of the topic, which errors name if they concern all of them.
+    /// The first binding of the topic, which an error names if it concerns all of them. `None` if
+    /// no binding applies in this shard.
     binding: Option<&'a DeploymentName>,
-    /// Whether its records are stored among the copies: see [`move_merged_last`].
+    /// Whether the append's own records are stored among the copies; see [`move_merged_last`].
     is_merged: bool,
 }
 
-/// Moves the outputs of routers to the end if bindings may copy to their topic as well, and returns the number of
-/// the other appends. These outputs are *merged* with the copies, so that the topic gets both in the order of the list.
+/// Moves the outputs of routers to the end of `appends` if bindings may copy to their topic as
+/// well, and returns the number of the other appends. The moved outputs are merged with the copies,
+/// so that the topic gets both in the order in which the producer listed its records.
 ///
-/// A producer's own batches are exempt: each change of hops starts an append, so they could exceed the limit of a
-/// commit, and clients resend a batch unchanged.
+/// A producer's own batches are exempt: each change of hops starts an append, so they could exceed
+/// the limit of a commit, and clients resend a batch unchanged.
 pub(super) fn move_merged_last(
     table: &RoutingTable,
     appends: &mut [Append],
@@ -67,6 +75,7 @@ pub(super) fn move_merged_last(
     if !order.is_list() || appends.iter().all(|append| append.sources.is_none()) {
         return appends.len();
     }
+
     let catalog = &table.catalog;
     let topics = appends.iter().filter_map(|append| catalog.topic_name(append.partition.topic));
     let sources: HashSet<&TopicName> = topics.collect();
@@ -77,13 +86,15 @@ pub(super) fn move_merged_last(
         let topic = catalog.topic_name(append.partition.topic);
         append.sources.is_some() && topic.is_some_and(gets_copies)
     };
+
     appends.sort_by_cached_key(is_merged);
     appends.partition_point(|append| !is_merged(append))
 }
 
 impl<'a> Copier<'a> {
-    /// The copies of all records, to follow the first `kept` appends in their commit, and where those of the
-    /// records that may be unrouted are. The other appends are merged with the copies.
+    /// Makes the copies of all records in `appends`, which will follow the first `kept` appends in
+    /// their commit. The other appends are merged with the copies. Also returns where the copies of
+    /// the records that may be unrouted are.
     pub(super) fn copy_all(
         table: &'a RoutingTable,
         appends: &[Append],
@@ -100,26 +111,25 @@ impl<'a> Copier<'a> {
             deadline: RouteDeadline::start(),
             has_logged: false,
         };
+
         let sources = appends.iter().enumerate().filter_map(|(number, append)| {
             let topic = table.catalog.topic_name(append.partition.topic)?;
-            let binding = table
-                .first_of(topic)
-                .filter(|_| !table.catalog.is_routed_on_arrival(append.partition))
-                .map(|(name, _)| name);
+            let binding = match table.first_of(topic) {
+                Some((name, _)) if !table.catalog.is_routed_on_arrival(append.partition) => {
+                    Some(name)
+                }
+                _ => None,
+            };
             let is_merged = number >= kept;
             if binding.is_none() && !is_merged {
                 return None;
             }
-            let records = append.batch.decompressed().map_err(Error::from);
-            Some(records.map(|records| Source {
-                number,
-                append,
-                records,
-                topic,
-                binding,
-                is_merged,
-            }))
+            Some(match append.batch.decompressed() {
+                Ok(records) => Ok(Source { number, append, records, topic, binding, is_merged }),
+                Err(error) => Err(Error::from(error)),
+            })
         });
+
         order.visit(sources, |source, record| {
             // Only the loops of expressions yield by themselves, so also yield between records.
             yield_if_preempted(&|| false);
@@ -128,10 +138,13 @@ impl<'a> Copier<'a> {
         Ok((copier.copies, copier.copied))
     }
 
+    /// Evaluates the bindings for one record, and adds its copies. If a binding fails or a limit is
+    /// reached, either rejects the commit or stores the record without some copies.
     fn copy(&mut self, source: &Source<'_>, record: RecordRef<'_>) -> Result<(), Error> {
-        let own = match source.is_merged {
-            true => self.merge(source, record),
-            false => RecordIndex { append: source.number, index: record.offset_delta },
+        let own = if source.is_merged {
+            self.merge(source, record)
+        } else {
+            RecordIndex { append: source.number, index: record.offset_delta }
         };
         let Some(binding) = source.binding else { return Ok(()) };
         let failure = |reason: &'static str, detail: String| NoRoute {
@@ -144,6 +157,7 @@ impl<'a> Copier<'a> {
             return Ok(());
         }
         let too_slow = self.deadline.check().err().map(|detail| failure("deadline", detail));
+
         let table = self.table;
         let is_routed_on_arrival = |name: &TopicName| {
             let topic = table.catalog.topic(name).filter(|topic| topic.policy.dedupes_per_key());
@@ -158,13 +172,15 @@ impl<'a> Copier<'a> {
         if let Some(skipped) = &destinations.failures.subscriber {
             self.report_skipped(source.topic, skipped);
         }
-        // The alternate exchange cannot be reached, and a `basic.nack` has no reason.
+        // The alternate exchange cannot be reached. This is logged because the `basic.nack` that an
+        // AMQP publisher gets has no reason.
         if let Some(NoRoute { binding, reason: NoRoute::UNROUTED, detail }) =
             &destinations.failures.missing_copy
             && !std::mem::replace(&mut self.has_logged, true)
         {
             tracing::warn!(exchange = %binding, %detail, "cannot route a record");
         }
+
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
         let has_failed = deaths.is_some() || record.control(DeadLetter::MARKER).is_some();
         let rejected = |NoRoute { binding, reason, detail }| {
@@ -180,13 +196,12 @@ impl<'a> Copier<'a> {
             if too_large.is_some() {
                 return Ok(());
             }
-        } else {
-            if let Some(failure) =
-                missing_copy.take().or_else(|| rejection.take()).or(too_large).or(too_slow)
-            {
-                return Err(rejected(failure));
-            }
+        } else if let Some(failure) =
+            missing_copy.take().or_else(|| rejection.take()).or(too_large).or(too_slow)
+        {
+            return Err(rejected(failure));
         }
+
         report_undelivered(table, &destinations.failures.undelivered);
         self.add(source, binding, record, own, &destinations, deaths.as_ref())?;
         if self.is_transactional && !self.copies.are_atomic() {
@@ -198,27 +213,30 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    /// The limit that the commit has reached, so that it takes the copies of no more records.
+    /// Describes the limit that the commit has reached, if it can take the copies of no more
+    /// records.
     fn excess(&self) -> Option<String> {
         if self.copies.count >= COPIES_MAX {
             return Some(format!(
                 "more than {COPIES_MAX} copies for one batch; send smaller batches"
             ));
         }
-        (self.copies.original_bytes >= COMMIT_BYTES_MAX).then(|| {
-            format!(
+        if self.copies.original_bytes >= COMMIT_BYTES_MAX {
+            return Some(format!(
                 "more than {COMMIT_BYTES_MAX} bytes to copy for one batch; send smaller batches"
-            )
-        })
+            ));
+        }
+        None
     }
 
-    /// The index of the partition for a copy.
+    /// Returns the index of the partition of `topic` that gets a copy of a record. Without a key,
+    /// `keyless` chooses it.
     fn place(&self, topic: &TopicRecord, record: RecordRef<'_>, keyless: u64) -> u32 {
         let is_dead_letter = || record.control(DeadLetter::MARKER).is_some();
         place(topic, record.key, is_dead_letter, self.is_transactional, keyless)
     }
 
-    /// Adds an output of a router, and returns its new place in the commit.
+    /// Adds an output of a router among the copies, and returns its new position in the commit.
     fn merge(&mut self, source: &Source<'_>, record: RecordRef<'_>) -> RecordIndex {
         let partition = source.append.partition;
         let produced = source.produced(record.offset_delta);
@@ -233,7 +251,8 @@ impl<'a> Copier<'a> {
         place
     }
 
-    /// Adds the copies of a record. Each is stored only if the record is stored in a topic that leads to it.
+    /// Adds the copies of the record at position `own` for its `destinations`. Each copy is stored
+    /// only if the record is stored in a topic that leads to it.
     fn add(
         &mut self,
         source: &Source<'_>,
@@ -243,18 +262,23 @@ impl<'a> Copier<'a> {
         destinations: &Destinations<'_>,
         deaths: Option<&DeathHistory>,
     ) -> Result<(), Error> {
+        // The first destination is the record's own topic.
         if destinations.found.len() == 1 {
             return Ok(());
         }
+
         let catalog = &self.table.catalog;
         let append = source.append;
         let has_key = record.control(Idempotency::HEADER).is_some();
         let may_be_dropped = append.sources.is_some() || (has_key && append.keys.is_some());
         let needs_copy = may_be_unrouted(catalog, append);
-        // For each destination so far: it stores the record if any of these is stored; empty for always.
+
+        // For each destination handled so far, the records of which one must be stored for a record
+        // to reach it. An empty list means that it is always reached.
         let mut conditions: Vec<Option<Vec<RecordIndex>>> = vec![None; destinations.found.len()];
         conditions[0] = Some(may_be_dropped.then_some(own).into_iter().collect());
         let mut has_begun = source.is_merged;
+
         for at in destinations.in_flow_order() {
             let destination = &destinations.found[at];
             let sources =
@@ -263,6 +287,7 @@ impl<'a> Copier<'a> {
                 conditions[at] = Some(sources);
                 continue;
             }
+
             let topic = catalog.topic(destination.topic).ok_or_else(|| Error::RouterNotReady {
                 deployment: destination.binding.unwrap_or(binding).clone(),
                 state: format!("waiting for topic {}, which does not exist", destination.topic),
@@ -279,6 +304,7 @@ impl<'a> Copier<'a> {
                 &destination.headers,
                 &sources,
             );
+
             if needs_copy {
                 self.copied.push((own, copy.append));
             }
@@ -315,7 +341,8 @@ fn count_skipped(reason: &'static str) {
     metrics::counter!("logmill_skipped_copies_total", "reason" => reason).increment(1);
 }
 
-/// Reports the queues that miss a record. It is not logged, since every later record may miss them too.
+/// Counts a record that bindings could not deliver to their queues, in their failures and in the
+/// metrics. This is not logged, since every later record may miss those queues too.
 pub(crate) fn report_undelivered(table: &RoutingTable, undelivered: &[(DeploymentName, NoQueue)]) {
     for (binding, why) in undelivered {
         table.record_undelivered(binding, why.detail());
@@ -327,8 +354,8 @@ pub(crate) fn report_undelivered(table: &RoutingTable, undelivered: &[(Deploymen
     }
 }
 
-/// The failure of a record with too many hops to be copied. This ends cycles that pass a lane. Queues and webhooks
-/// have no other limit.
+/// Returns the failure of a record that has too many hops to be copied. This ends cycles that pass
+/// through a lane, since queues and webhooks have no other hop limit.
 fn too_many_hops(binding: &DeploymentName, hops: u8) -> Option<NoRoute> {
     (hops > HOPS_MAX).then(|| NoRoute {
         binding: binding.clone(),
@@ -337,7 +364,8 @@ fn too_many_hops(binding: &DeploymentName, hops: u8) -> Option<NoRoute> {
     })
 }
 
-/// The failure of a binding that cannot make its copy of a record.
+/// Returns the failure of the first binding that cannot make its copy of a record; `None` if all
+/// can.
 pub(super) fn missing(table: &RoutingTable, write: &RecordWrite) -> Result<Option<NoRoute>, Error> {
     let records = RecordBatch::from_records([&write.record])?.decompressed()?;
     let Some(record) = records.iter().next() else { return Ok(None) };
@@ -345,12 +373,14 @@ pub(super) fn missing(table: &RoutingTable, write: &RecordWrite) -> Result<Optio
     Ok(failure.or_else(|| too_many_hops(table.first_of(&write.topic)?.0, write.hops)))
 }
 
-/// Whether a topic stores its copy of a record with this history.
+/// Whether a topic stores its copy of a record: the topic is not route-only, and the record's
+/// history of `deaths` in queues does not show a cycle through it.
 fn stores(table: &RoutingTable, topic: &TopicName, deaths: Option<&DeathHistory>) -> bool {
     !table.catalog.is_route_only(topic) && !deaths.is_some_and(|deaths| deaths.is_cycle(topic))
 }
 
-/// Combines conditions of which one must hold. An empty one always holds.
+/// Combines conditions with "or". Each condition lists records of which one must be stored, and an
+/// empty one always holds.
 fn any_of<'a>(conditions: impl Iterator<Item = &'a Vec<RecordIndex>>) -> Vec<RecordIndex> {
     let mut all = Vec::new();
     for condition in conditions {

@@ -1,4 +1,4 @@
-//! Bounds the work that routers and bindings spend on one produced batch.
+//! Bounds the CPU time that routers and bindings spend on one produced batch.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,8 @@ use logmill_platform::thread_cpu_time;
 
 use crate::limits::ROUTE_TIME_MAX;
 
-/// Reading the CPU time is a system call, so a batch that ends within this time never reads it.
+/// The time within which a batch is not metered. Reading the CPU time is a system call, so a batch
+/// that ends this quickly never reads it.
 const UNMETERED: Duration = Duration::from_millis(1);
 
 /// The deadline for routing one batch on the current thread.
@@ -21,7 +22,7 @@ pub struct RouteDeadline {
 }
 
 impl RouteDeadline {
-    /// Starts the deadline.
+    /// Starts the deadline of a batch on the current thread.
     pub fn start() -> Self {
         Self { started: Instant::now(), metered_from: None }
     }
@@ -29,7 +30,7 @@ impl RouteDeadline {
     /// Checks whether another record may be routed.
     ///
     /// # Errors
-    /// The text for the producer, if the batch has used up its time.
+    /// Returns the message for the producer if the batch has used up its time.
     pub fn check(&mut self) -> Result<(), String> {
         let elapsed = self.started.elapsed();
         if elapsed < UNMETERED {

@@ -1,4 +1,8 @@
-//! The order in which routers and bindings handle the records of a commit. Pure.
+//! The order in which routers and bindings handle the records of a commit. Performs no IO.
+//!
+//! A producer sends either ready-made batches, or a *list* of records that the broker splits into
+//! one batch per partition. The records of a list are handled in the producer's order, across those
+//! batches.
 
 use logmill_model::{PlainBatch, RecordIndex, RecordRef};
 
@@ -8,12 +12,13 @@ use crate::Error;
 pub trait InputBatch {
     fn records(&self) -> &PlainBatch;
 
-    /// The produced record that the one at this index is, or stems from.
+    /// Returns the position of the produced record from which the record at `index` stems. A
+    /// produced record stems from itself.
     fn produced(&self, index: u32) -> RecordIndex;
 }
 
-/// For each produced batch of a commit, the indexes of its records in the list that their producer gave. Empty if
-/// the producer gave batches.
+/// For each produced batch of a commit, the positions of its records in the list that their
+/// producer sent. Empty if the producer sent batches.
 #[derive(Debug, Clone, Default)]
 pub struct InputOrder(pub Vec<Vec<usize>>);
 
@@ -22,14 +27,20 @@ impl InputOrder {
         !self.0.is_empty()
     }
 
+    /// Returns the position of a produced record in the producer's list; `usize::MAX` if it is not
+    /// in the list.
     fn position(&self, record: RecordIndex) -> usize {
         let indexes = self.0.get(record.append);
         let position = indexes.and_then(|indexes| indexes.get(record.index as usize));
         position.copied().unwrap_or(usize::MAX)
     }
 
-    /// Visits all records in the order of the list, with outputs after their source. Without a list, visits one
-    /// batch after the other, so that only one is decompressed at a time.
+    /// Visits all records in the order of the producer's list, with a router's outputs after the
+    /// record from which they stem. Without a list, visits one batch after the other, so that only
+    /// one is decompressed at a time.
+    ///
+    /// # Errors
+    /// Returns the first error of `batches` or of `visit`.
     pub fn visit<B: InputBatch>(
         &self,
         batches: impl Iterator<Item = Result<B, Error>>,
@@ -44,6 +55,7 @@ impl InputOrder {
             }
             return Ok(());
         }
+
         let batches = batches.collect::<Result<Vec<B>, Error>>()?;
         let mut records = Vec::new();
         for batch in &batches {
@@ -51,6 +63,7 @@ impl InputOrder {
                 records.push((self.position(batch.produced(record.offset_delta)), batch, record));
             }
         }
+
         records.sort_by_key(|(position, ..)| *position);
         for (_, batch, record) in records {
             visit(batch, record)?;

@@ -1,7 +1,13 @@
-//! The copies of one commit, as references to their originals. Pure.
+//! Plans the copies that bindings add to one commit, as references to their *originals*. Performs
+//! no IO.
 //!
-//! A copy takes no memory for its contents until it is built: in the same commit if all fit, and otherwise
-//! [by later ones](logmill_state::commit::deferred).
+//! A copy takes no memory for its contents until it is built. If all copies fit in their commit,
+//! they are *atomic* and are built there. Otherwise they are
+//! [deferred](logmill_state::commit::deferred): the commit stores the originals once, and later
+//! commits build the copies.
+//!
+//! A copy can have *sources*: records of the same commit, of which the sequencer must store at
+//! least one for it to store the copy.
 
 use std::collections::HashMap;
 
@@ -14,37 +20,43 @@ use logmill_state::internal::{CopyRun, Originals};
 
 use crate::limits::{ATOMIC_APPENDS_MAX, ATOMIC_BYTES_MAX};
 
-/// Batches of copies, one or more for each destination partition.
+/// The planned batches of copies of one commit, one or more for each destination partition.
 pub(super) struct PlannedCopies {
     originals: Originals,
-    /// The size of the newest original.
+    /// The encoded size of the newest original, in bytes.
     newest_bytes: usize,
     batches: Vec<PlannedBatch>,
-    /// The newest batch of each partition. Only that one grows, to preserve order.
+    /// The index in `batches` of each partition's newest batch. Only that one grows, to preserve
+    /// order.
     open: HashMap<PartitionId, usize>,
-    /// The number and the size of the appends that precede these batches in their commit.
+    /// The number of appends that precede the copies in their commit.
     first_append: usize,
+    /// The size of those preceding appends, in bytes.
     preceding_bytes: usize,
-    /// The number and the size of the copies.
+    /// The number of copies.
     pub(super) count: usize,
+    /// The size that the copies have once they are built, in bytes.
     bytes: usize,
-    /// The size of the originals and of their sets of headers.
+    /// The size of the originals and of the sets of headers that bindings add, in bytes.
     pub(super) original_bytes: usize,
 }
 
+/// The copies for one append: they share a partition and a hop count.
 struct PlannedBatch {
     partition: PartitionId,
     hops: u8,
+    /// Which originals are copied, and with which headers.
     runs: Vec<CopyRun>,
     count: u32,
-    /// At least its encoded size.
+    /// An upper bound for the batch's encoded size, in bytes.
     bytes: usize,
-    /// The sources of the copies, if they may turn out to be duplicates.
+    /// Pairs of a copy's index in this batch and one of its sources. Empty unless the sources may
+    /// turn out to be duplicates.
     sources: Vec<(u32, RecordIndex)>,
 }
 
 impl PlannedCopies {
-    /// For batches that follow these appends in their commit.
+    /// Creates an empty plan for copies that will follow these `appends` in their commit.
     pub(super) fn after(appends: &[Append]) -> Self {
         Self {
             originals: Originals::default(),
@@ -66,8 +78,8 @@ impl PlannedCopies {
         self.originals.records.push(original);
     }
 
-    /// Adds a copy, and returns its place in the commit. Unless `sources` is empty, it is stored only if one of
-    /// those is.
+    /// Adds a copy of the newest original with these additional `headers`, and returns its position
+    /// in the commit. Unless `sources` is empty, the copy is stored only if one of them is.
     pub(super) fn add(
         &mut self,
         partition: PartitionId,
@@ -78,6 +90,7 @@ impl PlannedCopies {
         let bytes = self.newest_bytes + headers.bytes();
         self.count += 1;
         self.bytes += bytes;
+
         let newest = self.open.get(&partition).copied();
         let open = newest.filter(|at| {
             let batch = &self.batches[*at];
@@ -87,15 +100,11 @@ impl PlannedCopies {
                 // The sequencer decides appends in order, so a record must follow its sources.
                 && sources.iter().all(|source| source.append < self.first_append + at)
         });
+
         let known = newest.and_then(|at| self.batches[at].runs.last()?.headers);
         let headers = (!headers.is_empty()).then(|| self.index_of(headers, known));
-        let at = open.unwrap_or_else(|| {
-            let (runs, count, sources) = Default::default();
-            let bytes = BatchBuilder::default().encoded_len();
-            self.batches.push(PlannedBatch { partition, hops, runs, count, bytes, sources });
-            self.open.insert(partition, self.batches.len() - 1);
-            self.batches.len() - 1
-        });
+        let at = open.unwrap_or_else(|| self.open_batch(partition, hops));
+
         let batch = &mut self.batches[at];
         let index = batch.count;
         CopyRun::push(&mut batch.runs, self.originals.records.len() as u32 - 1, headers);
@@ -105,35 +114,62 @@ impl PlannedCopies {
         RecordIndex { append: self.first_append + at, index }
     }
 
-    /// The index of a set of headers. It is usually that of the partition's previous copy.
-    fn index_of(&mut self, headers: &ConstantHeaders, previous: Option<u32>) -> u32 {
-        let all = &mut self.originals.headers;
-        previous.filter(|at| all[*at as usize] == *headers).unwrap_or_else(|| {
-            self.original_bytes += headers.bytes();
-            all.push(headers.clone());
-            all.len() as u32 - 1
-        })
+    /// Begins a new batch for a partition, and returns its index.
+    fn open_batch(&mut self, partition: PartitionId, hops: u8) -> usize {
+        let at = self.batches.len();
+        self.batches.push(PlannedBatch {
+            partition,
+            hops,
+            runs: Vec::new(),
+            count: 0,
+            bytes: BatchBuilder::default().encoded_len(),
+            sources: Vec::new(),
+        });
+        self.open.insert(partition, at);
+        at
     }
 
-    /// Whether the copies fit their commit. Single copies do whatever their size: a plan would be no smaller.
+    /// Returns the index of a set of headers among the originals. Reuses `previous`, the set of the
+    /// partition's previous copy, if that is equal, which it usually is. Otherwise adds the set.
+    fn index_of(&mut self, headers: &ConstantHeaders, previous: Option<u32>) -> u32 {
+        let all = &mut self.originals.headers;
+        if let Some(previous) = previous
+            && all[previous as usize] == *headers
+        {
+            return previous;
+        }
+        self.original_bytes += headers.bytes();
+        all.push(headers.clone());
+        all.len() as u32 - 1
+    }
+
+    /// Whether the copies fit in their commit. If each original has only one copy, their size does
+    /// not matter, since deferring them would be no smaller.
     pub(super) fn are_atomic(&self) -> bool {
         self.first_append + self.batches.len() <= ATOMIC_APPENDS_MAX
             && (self.preceding_bytes + self.bytes <= ATOMIC_BYTES_MAX
                 || self.count == self.originals.records.len())
     }
 
-    /// Returns an append for each batch, ordered by first copy. Unless they are atomic, they are deferred, and the
-    /// originals follow.
+    /// Returns an append for each batch, in the order of their first copies. If the copies are not
+    /// atomic, these appends are deferred, and are followed by the appends that store the
+    /// originals.
     pub(super) fn into_appends(self, catalog: &Catalog) -> Vec<Append> {
         let is_atomic = self.are_atomic();
         let Self { originals, batches, .. } = self;
         let mut appends = Vec::with_capacity(batches.len());
-        for PlannedBatch { partition, hops, runs, count, sources, .. } in batches {
+        for PlannedBatch { partition, hops, runs, count, sources: pairs, .. } in batches {
             let batch =
                 if is_atomic { originals.batch(&runs) } else { RecordBatch::empty(count - 1) };
-            let records = batch.plain().filter(|_| !sources.is_empty());
-            let sources = records.map(|records| OutputSources { records, sources });
-            // The table may still have a binding that the sequencer has deleted with its destination.
+            let mut sources = None;
+            if !pairs.is_empty()
+                && let Some(records) = batch.plain()
+            {
+                sources = Some(OutputSources { records, sources: pairs });
+            }
+
+            // The routing table may still have a binding that the sequencer has deleted with its
+            // destination.
             let mut append =
                 Append { hops, sources, ends_with_topic: true, ..Append::new(partition, batch) };
             if !is_atomic {
@@ -143,6 +179,7 @@ impl PlannedCopies {
             }
             appends.push(append);
         }
+
         if !is_atomic {
             let plan = RecordBatch::pack(originals.encode()).expect("each record was in a batch");
             appends.extend(plan.into_iter().map(|batch| Append::new(PartitionId::COPIES, batch)));

@@ -1,4 +1,5 @@
-//! The policies and size limits of queues, which decide which SNS messages they get. Pure.
+//! The access policies and size limits of queues, which decide which messages of a *fan-out topic*,
+//! such as an SNS topic, the queues accept. Performs no IO.
 
 use std::sync::Arc;
 
@@ -15,15 +16,18 @@ use crate::Error;
 /// The policies and size limits of the queues that have any, by topic. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct QueuePolicies {
-    /// `None` denies every topic, although a deploy stores no invalid policy.
+    /// The access policy of each queue that has one, by the queue's topic and name. `None` stands
+    /// for a policy that cannot be parsed, and denies every fan-out topic. A deploy stores no such
+    /// policy.
     policies: NestedMap<TopicName, DeploymentName, Option<Arc<QueuePolicy>>>,
-    /// `MaximumMessageSize`, in bytes.
+    /// The size of the largest message that each queue with a limit accepts, in bytes, by the
+    /// queue's topic and name. SQS calls this `MaximumMessageSize`.
     size_limits: NestedMap<TopicName, DeploymentName, u64>,
 }
 
 impl QueuePolicies {
-    /// Adds the policy and the size limit of a deployment, if it is a queue that has any. Without a `parser`, a policy
-    /// denies every topic.
+    /// Adds the policy and the size limit of a deployment, if it is a queue that has any. Without a
+    /// `parser`, a policy denies every topic.
     pub(super) fn insert(
         &mut self,
         name: &DeploymentName,
@@ -49,7 +53,8 @@ impl QueuePolicies {
         }
     }
 
-    /// The messages of an SNS topic that a queue of this topic does not accept.
+    /// Returns which messages of `fan_out_topic` are not accepted by `queue`, which reads `topic`;
+    /// `None` if all are.
     pub(super) fn restriction(
         &self,
         topic: &TopicName,
@@ -62,8 +67,9 @@ impl QueuePolicies {
         self.message_bytes_max(topic, queue?).map(Restriction::LargerThan)
     }
 
-    /// Why the queues of a topic do not accept the failed message of an HTTP subscriber. Its webhook names only
-    /// the topic, so the smallest size limit applies.
+    /// Returns why the queues of `topic` do not accept the failed message of an HTTP `subscriber`
+    /// as a dead letter; `None` if they accept it. The subscriber's webhook names only the topic,
+    /// so the smallest size limit among its queues applies.
     pub(crate) fn check_dead_letter(
         &self,
         topic: &TopicName,
@@ -80,12 +86,14 @@ impl QueuePolicies {
         Ok(restriction.check(|| subscriber_message_bytes(record, subscriber.protocol)))
     }
 
-    /// The size of the largest SNS message that a queue of this topic accepts, if it has a limit.
+    /// Returns the size of the largest message that a `queue` on this `topic` accepts, in bytes, if
+    /// it has a limit.
     fn message_bytes_max(&self, topic: &TopicName, queue: &DeploymentName) -> Option<u64> {
         self.size_limits.get(topic)?.get(queue).copied()
     }
 
-    /// Whether any queue of a topic denies an SNS topic. Each queue of a topic gets all its copies.
+    /// Whether the policy of any queue on `topic` denies `fan_out_topic`. One denial suffices,
+    /// since each queue of a topic gets all its copies.
     fn denies(&self, topic: &TopicName, fan_out_topic: &str) -> bool {
         let mut all = self.policies.iter_in(topic);
         all.any(|(_, policy)| policy.as_ref().is_none_or(|policy| !policy.allows(fan_out_topic)))

@@ -1,7 +1,12 @@
 //! The routing table: the compiled bindings and queue policies of one version of the catalog.
 //!
-//! **An entry depends only on the records of its own resource**, so a change replaces only those of the
-//! resources that it touches. Everything else is looked up in the catalog when a record needs it.
+//! A *binding* copies the matching records of a source topic to another topic. An *exchange* is a
+//! topic that AMQP uses for routing, and its *alternate* exchange gets the records that none of its
+//! bindings matches.
+//!
+//! **An entry depends only on the definition of its own topic or deployment**, so a change of the
+//! catalog replaces only the entries of the resources that it touches. Everything else is looked up
+//! in the catalog when a record needs it.
 
 mod paths;
 
@@ -30,18 +35,23 @@ use super::queue_policies::QueuePolicies;
 use crate::Error;
 use crate::modules::active_version::NotReady;
 
-/// The bindings of each topic. Immutable, and shares its unchanged entries with earlier tables.
+/// The bindings of each topic in one version of the catalog. A table is immutable, and shares its
+/// unchanged entries with earlier tables.
 #[derive(Default)]
 pub struct RoutingTable {
     pub catalog: Arc<CatalogCopy>,
-    /// Why no binding may run, if the catalog has lost records.
+    /// Why no binding may run, if the catalog has lost records; `None` normally.
     quarantine: Option<String>,
+    /// The active version of each binding, by name.
     compiled: SharedMap<DeploymentName, Compiled>,
-    /// Each topic with bindings or an alternate exchange, and the bindings that are valid, whatever their state.
+    /// The valid bindings of each source topic, whether they are running or not. A topic that has
+    /// only an alternate exchange or invalid bindings has an empty entry.
     by_source: SharedMap<TopicName, TopicBindings>,
-    /// The bindings of each topic that would miss its records, with their states.
+    /// The bindings of each source topic that cannot copy records now, each with a description of
+    /// its state, such as "paused".
     blocked: NestedMap<TopicName, DeploymentName, String>,
-    /// The exchanges with an alternate. Each routes to it like a binding of its own name, with these permits.
+    /// The exchanges that have an alternate. Each routes to its alternate like a binding with the
+    /// exchange's own name, and has these permits for it.
     alternating: SharedMap<TopicName, (DeploymentName, Arc<Semaphore>)>,
     pub policies: QueuePolicies,
     /// Parses the access policies of queues. If `None`, each policy denies every topic.
@@ -49,20 +59,29 @@ pub struct RoutingTable {
     paths: paths::Cache,
 }
 
-/// The name of the binding that a batch is charged to, and its permits.
+/// The name of the binding to which the routing of a batch is charged, and the permits that limit
+/// its concurrent batches.
 type FirstBinding<'a> = (&'a DeploymentName, &'a Arc<Semaphore>);
 
-/// A version of a binding.
+/// One version of a binding, with its conditions compiled.
 #[derive(Clone)]
 struct Compiled {
     version: Arc<VersionRecord>,
     /// The binding, or why it is invalid.
     binding: Result<Arc<Binding>, Arc<InvalidBinding>>,
+    /// Counts the records on which the binding has failed.
     failures: Arc<FailureCounter>,
 }
 
+/// A change of a binding's entries in a routing table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    Add,
+    Remove,
+}
+
 impl Compiled {
-    /// None unless the version is that of a binding.
+    /// Compiles a version of a deployment. Returns `None` unless it is a binding.
     fn new(catalog: &Catalog, name: &DeploymentName, version: &Arc<VersionRecord>) -> Option<Self> {
         let DeploymentKind::Binding { conditions, .. } = &version.settings.kind else {
             return None;
@@ -78,7 +97,7 @@ impl Compiled {
     }
 }
 
-/// Whether a topic is deleted with a temporary queue.
+/// Whether a topic is deleted together with a temporary queue.
 fn is_temporary(catalog: &Catalog, name: &TopicName) -> bool {
     catalog.users_in(name, &[Role::Reader, Role::DeadLetters]).any(|(queue, settings)| {
         settings.queue_lifetime().is_temporary() && owns(catalog, queue, name)
@@ -86,12 +105,13 @@ fn is_temporary(catalog: &Catalog, name: &TopicName) -> bool {
 }
 
 impl RoutingTable {
-    /// The table of an empty catalog.
+    /// Creates the table of an empty catalog.
     pub(super) fn new(quarantine: Option<&str>, policy_parser: Option<QueuePolicyParser>) -> Self {
         Self { quarantine: quarantine.map(str::to_owned), policy_parser, ..Self::default() }
     }
 
-    /// The table of a later version of its catalog.
+    /// Returns the table for a later version of the catalog. Compiles only the bindings that have
+    /// changed.
     pub(super) fn updated(&self, catalog: Arc<CatalogCopy>) -> Self {
         let changed = catalog.changed_since(&self.catalog);
         let mut table = Self {
@@ -105,6 +125,7 @@ impl RoutingTable {
             policy_parser: self.policy_parser,
             paths: paths::Cache::default(),
         };
+
         for name in &changed {
             let name = match name {
                 ResourceName::Deployment(name) => name,
@@ -113,19 +134,21 @@ impl RoutingTable {
                     continue;
                 }
             };
+
             if let Some(old) = self.catalog.active_version(name) {
                 table.policies.remove(name, &old.settings);
             }
             let known = self.compiled.get(name);
             if let Some(known) = known {
-                table.set_binding(name, known, false);
+                table.set_binding(name, known, Change::Remove);
             }
+
             let Some(version) = table.catalog.active_version(name) else { continue };
             table.policies.insert(name, &version.settings, self.policy_parser);
-            // A pause keeps the failures of the version.
+            // Pausing or resuming a binding keeps its version, and thus its count of failures.
             let known = known.filter(|known| Arc::ptr_eq(&known.version, version)).cloned();
             if let Some(compiled) = known.or_else(|| Compiled::new(&table.catalog, name, version)) {
-                table.set_binding(name, &compiled, true);
+                table.set_binding(name, &compiled, Change::Add);
             }
         }
         table
@@ -137,7 +160,8 @@ impl RoutingTable {
         if has_one == self.alternating.contains_key(topic) {
             return;
         }
-        let name = topic.as_str().parse().ok().filter(|_| has_one);
+
+        let name = if has_one { topic.as_str().parse().ok() } else { None };
         self.alternating.set(topic, name.map(|name| (name, Arc::new(Semaphore::new(BATCHES_MAX)))));
         self.by_source.update(topic, |bindings| {
             has_one || !bindings.is_empty() || self.blocked.contains_key(topic)
@@ -145,8 +169,9 @@ impl RoutingTable {
     }
 
     /// Adds or removes the entries of a binding.
-    fn set_binding(&mut self, name: &DeploymentName, compiled: &Compiled, is_added: bool) {
-        let record = self.catalog.deployment(name).filter(|_| is_added);
+    fn set_binding(&mut self, name: &DeploymentName, compiled: &Compiled, change: Change) {
+        let is_added = change == Change::Add;
+        let record = if is_added { self.catalog.deployment(name) } else { None };
         let obstacle = record.and_then(|record| match (&self.quarantine, &record.state) {
             (Some(why), _) => Some(NotReady::Quarantined(why.clone())),
             (None, DesiredState::Paused { .. } | DesiredState::Resetting) => Some(NotReady::Paused),
@@ -154,6 +179,7 @@ impl RoutingTable {
                 compiled.binding.clone().err().map(NotReady::InvalidBinding)
             }
         });
+
         for topic in &compiled.version.settings.on {
             self.blocked.set_in(topic, name, obstacle.as_ref().map(ToString::to_string));
             self.by_source.update(topic, |bindings| {
@@ -168,7 +194,8 @@ impl RoutingTable {
         self.compiled.set(name, is_added.then(|| compiled.clone()));
     }
 
-    /// The topics that receive a copy of a record that is written to `source`.
+    /// Evaluates the bindings for a record that is written to `source`, and returns the topics that
+    /// it reaches.
     pub fn destinations<'a>(
         &'a self,
         source: &'a TopicName,
@@ -177,13 +204,14 @@ impl RoutingTable {
         destinations(self, source, input)
     }
 
-    /// The first binding of a topic.
+    /// Returns the first binding of a topic, or its route to an alternate exchange if it has no
+    /// binding; `None` if it has neither.
     pub(super) fn first_of(&self, topic: &TopicName) -> Option<FirstBinding<'_>> {
-        let first = self.bindings(topic)?.iter().next();
-        first.map(|(name, binding)| (name, &binding.permits)).or_else(|| {
-            let (name, permits) = self.alternating.get(topic)?;
-            self.alternate_exchange(topic).map(|_| (name, permits))
-        })
+        if let Some((name, binding)) = self.bindings(topic)?.iter().next() {
+            return Some((name, &binding.permits));
+        }
+        let (name, permits) = self.alternating.get(topic)?;
+        self.alternate_exchange(topic).map(|_| (name, permits))
     }
 
     /// Whether a topic has a router or a binding, even one that only rejects records.
@@ -193,7 +221,8 @@ impl RoutingTable {
             || self.catalog.has_user(topic, Role::Router)
     }
 
-    /// The failures of a binding's expression since its version became active.
+    /// Returns the failures of a binding's expression since its version became active; `None` if
+    /// there were none, or if there is no such binding.
     pub fn expression_failures(&self, name: &DeploymentName) -> Option<ExpressionFailures> {
         self.compiled.get(name)?.failures.get()
     }
@@ -208,7 +237,7 @@ impl RoutingTable {
     /// Checks that all bindings that the records of a topic may pass are running.
     ///
     /// # Errors
-    /// [`Error::RouterNotReady`].
+    /// Fails with [`Error::RouterNotReady`] for the first binding that is not.
     pub fn check_ready(&self, topic: &TopicName) -> Result<(), Error> {
         if self.blocked.is_empty() {
             return Ok(());
@@ -223,10 +252,10 @@ impl RoutingTable {
         }
     }
 
-    /// The first binding that applies to any of these appends.
+    /// Returns the first binding that applies to any of these appends, if one does.
     ///
     /// # Errors
-    /// As [`check_ready`](Self::check_ready).
+    /// Fails as [`check_ready`](Self::check_ready) does for the topic of any append.
     pub(super) fn first_binding(
         &self,
         appends: &[Append],

@@ -1,5 +1,7 @@
-//! The reason why a writer waits. Bindings lead records to topics that their writer may not see, so the
-//! reason states which of those it names.
+//! The reason why a writer, such as a lane or a replay, waits.
+//!
+//! Bindings lead records to topics that the reader of a reason may have no right to see. So a
+//! reason records which binding, topic or deployment its text names, and the service can hide it.
 
 use logmill_model::{DeploymentName, TopicName};
 use logmill_state::Rejection;
@@ -11,13 +13,15 @@ use crate::{Error, StateError};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct WaitReason {
+    /// The full text, for the broker's own log.
     text: String,
-    /// The text without paths and URLs.
+    /// The text without the paths of files and the URLs of buckets, for clients.
     redacted: String,
     blocked_by: Option<BlockedBy>,
 }
 
-/// The binding or topic that accepts no records now, or the deployment that holds a watermark.
+/// The resource that a [`WaitReason`] names: a binding or topic that accepts no records now, or a
+/// deployment that holds back a watermark.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BlockedBy {
     /// The reason names this binding, and possibly its topics.
@@ -28,8 +32,8 @@ pub enum BlockedBy {
     Writer(DeploymentName),
 }
 
-/// Whether the outputs themselves caused a rejection, so that a retry cannot succeed. After any other
-/// rejection, a lane or a replay waits.
+/// Whether the outputs themselves caused a rejection, so that a retry cannot succeed. After any
+/// other rejection, a lane or a replay waits.
 pub fn is_permanent(rejection: &Rejection) -> bool {
     matches!(
         rejection,
@@ -37,16 +41,17 @@ pub fn is_permanent(rejection: &Rejection) -> bool {
     )
 }
 
-/// Formats a wait reason for a caller.
+/// Formats a wait reason for a client, and hides the names that this client may not see.
 pub type FormatReason<'a> = &'a (dyn Fn(&WaitReason) -> String + Sync);
 
 impl WaitReason {
-    /// A reason that names a topic.
+    /// Creates a reason whose `text` names this `topic`.
     pub(crate) fn for_topic(topic: &TopicName, text: String) -> Self {
         Self { blocked_by: Some(BlockedBy::Topic(topic.clone())), ..Self::from(text) }
     }
 
-    /// A reason that names a deployment that writes a source.
+    /// Creates a reason whose `text` names `writer`, a deployment that writes a source of the
+    /// waiting one.
     pub fn for_writer(writer: DeploymentName, text: String) -> Self {
         Self { blocked_by: Some(BlockedBy::Writer(writer)), ..Self::from(text) }
     }
@@ -57,20 +62,22 @@ impl WaitReason {
         Self { text: format!("{action}: {}", self.text), redacted, ..self }
     }
 
-    /// The text without the paths of files and the URLs of buckets.
+    /// Returns the text without the paths of files and the URLs of buckets.
     #[must_use]
     pub fn redacted(&self) -> String {
         self.redacted.clone()
     }
 
-    /// The binding or topic that it names. `None` if it names only the deployment's own settings.
+    /// Returns the binding, topic or deployment that the text names; `None` if it names only the
+    /// waiting deployment's own settings.
     #[must_use]
     pub fn blocked_by(&self) -> Option<&BlockedBy> {
         self.blocked_by.as_ref()
     }
 }
 
-/// For a text that names only the deployment's own settings. Convert an [`Error`] itself, not its message.
+/// Creates a reason from a text that names only the waiting deployment's own settings. Convert an
+/// [`Error`] itself rather than its message, which may name other resources.
 impl From<String> for WaitReason {
     fn from(text: String) -> Self {
         Self { redacted: without_location(&text), text, blocked_by: None }

@@ -1,4 +1,7 @@
-//! The handles with which temporary queues end. They exist only in memory, so a start ends them all.
+//! Tracks the client connections that own temporary queues.
+//!
+//! A queue with an *owner connection* is deleted when that connection closes. Connections exist
+//! only in memory, so a restart of the broker ends them all.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,9 +13,10 @@ use tokio::sync::Notify;
 
 use crate::Error;
 
-/// The connections of a shard.
+/// The open connections of a shard that may own temporary queues.
 #[derive(Default)]
 pub struct OwnerConnections {
+    /// The IDs of the open connections.
     live: Mutex<BTreeSet<u64>>,
     /// Notified when the lifetime of a queue may have ended.
     pub released: Notify,
@@ -20,6 +24,11 @@ pub struct OwnerConnections {
 }
 
 impl OwnerConnections {
+    /// Registers a new connection under a random ID. It stays open until the returned value is
+    /// dropped.
+    ///
+    /// # Errors
+    /// Fails if the operating system supplies no random bytes.
     pub fn add(self: &Arc<Self>) -> Result<OwnerConnection, Error> {
         let id = u64::from_be_bytes(random_bytes()?);
         self.live.lock().insert(id);
@@ -30,7 +39,8 @@ impl OwnerConnections {
         self.live.lock().contains(&id)
     }
 
-    /// Keeps the queues whose lifetime ends from now on.
+    /// Stops deleting queues whose lifetime ends from now on, so that closing the connections for a
+    /// shutdown deletes none.
     pub fn suspend(&self) {
         self.is_suspended.store(true, Ordering::SeqCst);
     }
@@ -40,14 +50,16 @@ impl OwnerConnections {
     }
 }
 
-/// Keeps alive the queues that were created with its [ID](Self::id), and is required to consume them.
+/// An open connection. It keeps alive the queues that were created with its [ID](Self::id), and is
+/// required to consume them.
 pub struct OwnerConnection {
     id: u64,
     connections: Arc<OwnerConnections>,
 }
 
 impl OwnerConnection {
-    /// The value for [`owner_connection`](logmill_model::QueueLifetime::owner_connection).
+    /// Returns the ID to store in a queue's
+    /// [`owner_connection`](logmill_model::QueueLifetime::owner_connection).
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id

@@ -1,4 +1,5 @@
-//! Per-deployment locks that serialize changes without blocking other deployments.
+//! Per-deployment locks that serialize the changes of one deployment, such as deploys, pauses and
+//! resets, without blocking other deployments.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -9,16 +10,17 @@ use tokio::sync::{OwnedMutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 type DeploymentLock = tokio::sync::Mutex<()>;
 
+/// The locks that serialize the changes of each deployment.
 #[derive(Default)]
 pub struct Control {
-    /// Read-locked during each change.
+    /// Read-locked during each change, and write-locked to exclude all changes.
     changes: RwLock<()>,
-    /// The locks that are held or waited for.
+    /// The lock of each deployment that a change currently holds or waits for.
     locks: Mutex<HashMap<DeploymentName, Weak<DeploymentLock>>>,
 }
 
 impl Control {
-    /// Begins a change and locks its deployment.
+    /// Begins a change and locks its deployment. The change lasts until both guards are dropped.
     pub async fn lock(
         &self,
         name: &DeploymentName,
@@ -26,12 +28,13 @@ impl Control {
         (self.begin().await, self.lock_begun(name).await)
     }
 
-    /// Begins a change that prepares before it locks its deployment. No module is removed meanwhile.
+    /// Begins a change that does some preparation before it [locks](Self::lock_begun) its
+    /// deployment. No unused module is removed until the guard is dropped.
     pub async fn begin(&self) -> RwLockReadGuard<'_, ()> {
         self.changes.read().await
     }
 
-    /// Locks the deployment of a change that has begun.
+    /// Locks the deployment of a change that has already [begun](Self::begin).
     pub async fn lock_begun(&self, name: &DeploymentName) -> OwnedMutexGuard<()> {
         self.lock_of(name).lock_owned().await
     }
@@ -47,12 +50,13 @@ impl Control {
         lock
     }
 
-    /// Waits until no change is in progress, and prevents new ones.
+    /// Waits until no change is in progress, and prevents new ones until the guard is dropped.
     pub async fn lock_all(&self) -> RwLockWriteGuard<'_, ()> {
         self.changes.write().await
     }
 
-    /// Like [`lock_all`](Self::lock_all), but returns `None` while a change is in progress.
+    /// Prevents changes until the guard is dropped, without waiting. Returns `None` while a change
+    /// is in progress.
     pub fn try_lock_all(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         self.changes.try_write().ok()
     }

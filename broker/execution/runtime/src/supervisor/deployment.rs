@@ -26,51 +26,56 @@ use crate::queues::sessions::Sessions;
 /// The status of a deployment's module.
 #[derive(Clone)]
 pub enum ModuleStatus {
+    /// The module is not loaded yet.
     Compiling,
     Ready(Arc<ActiveVersion>),
     /// The deployment has no module, or runs only in other shards.
     NotNeeded,
+    /// The deployment cannot run for this reason.
     Failed(String),
 }
 
-/// One running deployment.
+/// The in-memory state of one deployment in this shard, which outlives its versions and its lanes.
 pub struct Deployment {
     pub name: DeploymentName,
     pub log: Arc<ModuleLog>,
+    /// Counts the records on which the expression of a queue or webhook has failed.
     pub expression_failures: Arc<FailureCounter>,
-    /// Only a queue has any.
+    /// The open sessions of workers, which only a queue has.
     pub sessions: Sessions,
     module_status: Mutex<ModuleStatus>,
     lanes: Mutex<Lanes>,
-    /// The state of its lanes; None before its first use.
+    /// The module state and claims of the deployment's lanes; `None` before their first use.
     deployment_store: Mutex<Option<Arc<DeploymentStore>>>,
-    /// Limits the deployment's workers, so that a slow deployment cannot starve others.
+    /// The permits that limit the deployment's concurrent runs, so that a slow deployment cannot
+    /// starve others.
     pub(super) slots: Arc<Semaphore>,
-    /// Limits the requests that wait for it to process a record.
+    /// The permits that limit how many queries wait for the deployment to process a record.
     pub waiters: Semaphore,
-    /// Held by the task that recovers its state for queries, so that there is only one.
+    /// A single permit, held by the task that recovers the deployment's state for queries, so that
+    /// there is only one such task.
     pub state_recovery: Arc<Semaphore>,
 }
 
-/// The task of a lane, or of its sender.
+/// The task of a lane, or of an HTTP sender.
 pub(super) type LaneTask = JoinHandle<Result<(), Panicked>>;
 
-/// The lanes of a running deployment.
+/// The running lanes of a deployment, and the handles to them.
 #[derive(Default)]
 pub(super) struct Lanes {
     /// Stops the lanes when it is dropped.
     pub(super) stop: Option<DropGuard>,
-    /// Cancels the calls of their instances.
+    /// Cancels the running invocations of the lanes' module.
     pub(super) cancel: CancelFlag,
     pub(super) tasks: Vec<LaneTask>,
     pub(super) statuses: BTreeMap<LaneId, SharedStatus>,
     /// Shows why the HTTP calls of a consumer are held back.
     pub(super) calls_status: SharedStatus,
-    /// Sends redrive requests to the running lanes.
+    /// The channel for the redrive requests of each running lane.
     pub(super) redrives: BTreeMap<LaneId, mpsc::Sender<Redrive>>,
-    /// Set if the deployment is a queue.
+    /// The handle of the queue; `None` unless the deployment is a queue.
     pub(super) queue: Option<Arc<Queue>>,
-    /// Set if the deployment is a consumer.
+    /// The state that the lanes share; `None` unless the deployment is a consumer module.
     pub(super) shared: Option<SharedByLanes>,
 }
 
@@ -106,15 +111,19 @@ impl Deployment {
         self.lanes.lock().statuses.get(&lane).map(SharedStatus::get)
     }
 
-    /// The HTTP calls that its records wait for, and the status of their sender.
+    /// Returns a summary of the HTTP calls that the records of the deployment with this `id` wait
+    /// for, and the status of their sender.
     pub fn calls_status(&self, id: DeploymentId) -> (CallsStatus, LaneStatus) {
         let store = self.deployment_store.lock().clone();
-        let calls =
-            store.filter(|store| store.deployment() == id).map(|store| store.calls.status());
-        (calls.unwrap_or_default(), self.lanes.lock().calls_status.get())
+        let calls = match store {
+            Some(store) if store.deployment() == id => store.calls.status(),
+            _ => CallsStatus::default(),
+        };
+        (calls, self.lanes.lock().calls_status.get())
     }
 
-    /// The state of its lanes. A later deployment of the same name has another id, and gets a new store.
+    /// Returns the store with the module state of the deployment's lanes, and creates it if
+    /// necessary. A later deployment of the same name has another `id`, and gets a new store.
     pub fn deployment_store(&self, id: DeploymentId) -> Arc<DeploymentStore> {
         let mut deployment_store = self.deployment_store.lock();
         match &*deployment_store {
@@ -123,14 +132,15 @@ impl Deployment {
         }
     }
 
-    /// The state of its lanes, if that is loaded and intact.
+    /// Returns the store with the module state of the deployment's lanes, if that state is loaded
+    /// and intact.
     pub fn ready_store(&self, id: DeploymentId) -> Option<Arc<DeploymentStore>> {
         let store = self.deployment_store.lock().clone();
         store.filter(|store| store.deployment() == id && store.is_ready())
     }
 
-    /// Returns a lane's redrive sender, or `None` if the lane is not running. Stable while the
-    /// caller holds the deployment's lock.
+    /// Returns the channel for a lane's redrive requests, or `None` if the lane is not running. The
+    /// result stays valid while the caller holds the deployment's lock.
     pub fn redrives(&self, lane: LaneId) -> Option<mpsc::Sender<Redrive>> {
         self.lanes.lock().redrives.get(&lane).cloned()
     }
@@ -140,18 +150,20 @@ impl Deployment {
         self.lanes.lock().queue.clone()
     }
 
-    /// Returns what its lanes share, if the deployment is a running consumer.
+    /// Returns the state that the deployment's lanes share, if it is a running consumer module.
     pub fn shared(&self) -> Option<SharedByLanes> {
         self.lanes.lock().shared.clone()
     }
 
-    /// Whether this is a queue that no worker has polled recently.
+    /// Whether the deployment is a queue that has no session, and that no worker has polled
+    /// recently.
     pub fn is_abandoned(&self, now: Timestamp) -> bool {
         self.queue().is_some_and(|queue| queue.is_abandoned(now))
     }
 
-    /// Stops the lanes after each commits the records it has handled. A running call is canceled;
-    /// it does not count as an attempt, and its record is reprocessed.
+    /// Stops the lanes, and waits until each has committed the records that it has handled. A
+    /// running module invocation is canceled. It does not count as an attempt, and its record is
+    /// reprocessed.
     pub async fn stop_lanes(&self) {
         for task in self.begin_stop() {
             // A panic was reported when it happened.
@@ -167,7 +179,8 @@ impl Deployment {
             // Wake waiting workers so that they notice the stop.
             queue.available.send_replace(());
         }
-        // Cancel last: a lane that has not been stopped would repeat the call.
+        // The module is canceled last, since a lane that has not been stopped would invoke it
+        // again.
         stopped.cancel.cancel();
         stopped.tasks
     }

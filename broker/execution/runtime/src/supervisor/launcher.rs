@@ -1,4 +1,8 @@
-//! Starts the lanes of a deployment: those of a module, a queue or a webhook.
+//! Starts the lanes of a deployment: those of a consumer module, a queue or a webhook.
+//!
+//! A lane is first *planned* for each partition that has a cursor, which registers its status. It
+//! is then started, unless its cursor is lost. A webhook, and the HTTP requests of a module, use
+//! the lane of a queue whose only worker is a *sender*.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -35,7 +39,8 @@ use crate::lanes::stream::shared::SharedByLanes;
 use crate::lanes::stream::transit::Transit;
 use crate::lanes::stream::watermarks::LaneActivities;
 use crate::limits::{
-    QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_BACKOFF_MS, RUN_RECORDS_MAX, SEND_LEASE_MARGIN_MS,
+    QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_BACKOFF_MS_FIRST, REQUEST_BACKOFF_MS_MAX,
+    RUN_RECORDS_MAX, SEND_LEASE_MARGIN_MS,
 };
 use crate::modules::handler::Guest;
 use crate::outbox::SetupError;
@@ -50,17 +55,19 @@ use crate::queues::selection::{FilterHost, Selection};
 use crate::queues::{Leasing, LesseeKind, Queue, QueueRequest};
 use crate::throttle::Throttle;
 
-/// Starts the lanes of one deployment version. If it is dropped early, they stop.
+/// Starts the lanes of one deployment version. If the launcher is dropped before it has handed them
+/// to the deployment, they stop.
 pub(super) struct Launcher<'a> {
     supervisor: &'a Supervisor,
     deployment: &'a Deployment,
     record: &'a DeploymentRecord,
     version: &'a VersionRecord,
+    /// Stops all tasks of this launch when it is canceled.
     stop: CancellationToken,
     lanes: Lanes,
 }
 
-/// A lane to start.
+/// The cursor, settings and status of a partition for which a lane is to be started.
 struct PlannedLane {
     id: LaneId,
     cursor: LaneCursor,
@@ -87,22 +94,28 @@ impl<'a> Launcher<'a> {
         let name = self.deployment.name.to_string();
         let pauses = lane_services.pauses.clone();
         let breaker = Arc::new(CircuitBreaker::new(name, self.record.active_version, pauses));
+
         let planned = self.plan_sources();
         let stream = consumer.stream.as_deref();
         let stream_context = stream.map(|stream| self.stream_context(stream, &planned));
-        let activities = stream.filter(|stream| stream.idle_ms > 0);
-        let activities = activities.map(|stream| Arc::new(LaneActivities::new(stream.lanes)));
+        let activities = match stream {
+            Some(stream) if stream.idle_ms > 0 => Some(Arc::new(LaneActivities::new(stream.lanes))),
+            _ => None,
+        };
         let partitioners = stream_context.as_ref().and_then(|context| context.partitioners.clone());
         self.share(SharedByLanes { activities: activities.clone(), partitioners });
         let transit = stream.and_then(|stream| self.start_transit(stream));
+
         let lanes = group_inputs(planned, stream);
         let partitions =
             lanes.iter().map(|inputs| inputs.iter().map(|input| input.id.source).collect());
         let calls_loader = Arc::new(HttpCallsLoader::new(partitions.collect()));
         self.start_sweep(consumer, &lanes, &calls_loader);
+
         let instances = Arc::default();
         for inputs in lanes {
-            // Created for all inputs, so that each reports why it is halted.
+            // A driver is created for every input before any is checked, so that each reports why
+            // it is halted.
             let drivers: Vec<_> = inputs.iter().map(|input| self.driver(input)).collect();
             let Some(drivers) = drivers.into_iter().collect::<Option<Vec<_>>>() else { continue };
             let specs = inputs.iter().map(|input| input.spec.clone()).collect();
@@ -126,11 +139,12 @@ impl<'a> Launcher<'a> {
             let store = Some(Arc::clone(&context.deployment_store));
             self.spawn(&inputs[0], store, Lane::new(drivers, Arc::clone(rules), context).run());
         }
+
         self.start_requests(consumer, calls_loader);
         self.deployment.set_lanes(Lanes { cancel: guest.cancel.clone(), ..self.lanes });
     }
 
-    /// Starts the task that finds the obsolete call histories of these lanes.
+    /// Starts the task that finds the obsolete HTTP call histories of these lanes.
     fn start_sweep(
         &self,
         consumer: &ConsumerSpec,
@@ -155,7 +169,8 @@ impl<'a> Launcher<'a> {
         logmill_log::spawn_logged("search for obsolete call histories", sweeping.map(drop));
     }
 
-    /// Connects the lanes of a stream module to those in its other shards.
+    /// Registers the state that the lanes of a consumer share. If the first lane of a stream module
+    /// is in another shard, starts the task that synchronizes this state with that shard.
     fn share(&mut self, shared: SharedByLanes) {
         let db = &self.supervisor.db;
         let name = &self.deployment.name;
@@ -172,26 +187,26 @@ impl<'a> Launcher<'a> {
         self.lanes.shared = Some(shared);
     }
 
-    /// Lets the lanes of a stream module ask other shards for their records in transit, if there
-    /// are any shards.
+    /// Starts the task that asks other shards for their records in transit to a stream module.
+    /// Returns `None` if there is only one shard.
     fn start_transit(&self, stream: &StreamSpec) -> Option<Arc<Transit>> {
         let db = &self.supervisor.db;
-        (db.directory.shard_count() > 1).then(|| {
-            let transit = Arc::new(Transit::new(db, &self.version.settings.on, stream.lanes));
-            let asking = self.stop.clone().run_until_cancelled_owned(Arc::clone(&transit).run());
-            logmill_log::spawn_logged("requests for records in transit", asking.map(drop));
-            transit
-        })
+        if db.directory.shard_count() <= 1 {
+            return None;
+        }
+        let transit = Arc::new(Transit::new(db, &self.version.settings.on, stream.lanes));
+        let asking = self.stop.clone().run_until_cancelled_owned(Arc::clone(&transit).run());
+        logmill_log::spawn_logged("requests for records in transit", asking.map(drop));
+        Some(transit)
     }
 
-    /// Creates the context of a stream module, with what its lanes have learned about its
-    /// producers.
+    /// Creates the context of a stream module. Restores from the lanes' cursors which partitioners
+    /// its keys have ruled out.
     fn stream_context(&self, spec: &StreamSpec, inputs: &[PlannedLane]) -> StreamContext {
-        let progress = inputs.iter().filter_map(|input| input.cursor.record.stream.as_deref());
         let partitioners = Partitioners::new(spec.lanes, 0);
-        progress.for_each(|progress| {
-            partitioners.merge(progress.excluded_partitioners, Precedence::Own)
-        });
+        for progress in inputs.iter().filter_map(|input| input.cursor.record.stream.as_deref()) {
+            partitioners.merge(progress.excluded_partitioners, Precedence::Own);
+        }
         let checks_keys = spec.lanes > 1 && spec.misplaced_keys != MisplacedKeys::Allow;
         StreamContext {
             partitioners: checks_keys.then(|| Arc::new(partitioners)),
@@ -199,10 +214,11 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    /// Starts a deployment that has no module.
+    /// Starts the lanes of a queue or a webhook. Does nothing for other deployments without a
+    /// module.
     ///
     /// # Errors
-    /// The reason it cannot run.
+    /// Returns the reason why the deployment cannot run.
     pub(super) fn start_built_in(mut self) -> Result<(), SetupError> {
         match &self.version.settings.kind {
             DeploymentKind::Queue(queue) => self.start_queue(queue)?,
@@ -242,22 +258,26 @@ impl<'a> Launcher<'a> {
         Ok(())
     }
 
-    /// Starts the lane that sends the HTTP requests of a consumer's module, and the sender of its
-    /// calls.
+    /// Starts the lane that sends the HTTP requests which a consumer module outputs, and the sender
+    /// of its HTTP calls.
     fn start_requests(&mut self, consumer: &ConsumerSpec, calls_loader: Arc<HttpCallsLoader>) {
         let Supervisor { db, lane_services, .. } = self.supervisor;
         let Some((id, cursor)) = db.views.requests_lane(self.record.id) else { return };
         let Some(mut lane) = self.plan(id, cursor, &TopicName::requests()) else { return };
-        let (first_ms, max_ms) = REQUEST_BACKOFF_MS;
+
         lane.spec.digest = None;
         lane.spec.policy = DeliveryPolicy {
             max_attempts: consumer.http_max_attempts.unwrap_or(HttpLimits::ATTEMPTS_DEFAULT),
             on_failure: lane.spec.policy.on_failure,
-            backoff: Backoff::Exponential { first_ms, max_ms },
+            backoff: Backoff::Exponential {
+                first_ms: REQUEST_BACKOFF_MS_FIRST,
+                max_ms: REQUEST_BACKOFF_MS_MAX,
+            },
             seed: lane.spec.policy.seed,
             order: Order::Key,
             max_parked: DeliverySpec::UNLIMITED,
         };
+
         let requests = match db.quarantine.require_discards() {
             Ok(()) => {
                 ModuleRequests::new(&consumer.http, consumer.http_limits, &lane_services.outbox)
@@ -266,6 +286,7 @@ impl<'a> Launcher<'a> {
         };
         let tries = Arc::clone(&self.deployment.deployment_store(self.record.id).request_tries);
         tries.start_sender(&lane.cursor, db.log.end_offset(id.source));
+
         match requests.and_then(|requests| self.sender(Requests::Module(requests.into(), tries))) {
             Ok(sender) => {
                 self.start_sending(&lane, &sender, None);
@@ -279,8 +300,8 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    /// Starts the sender of a module's calls. It retries them as `lane` does the module's other
-    /// requests.
+    /// Starts the sender of a module's HTTP calls. It retries them with the same limits as `lane`
+    /// uses for the module's other requests.
     fn start_calls(&mut self, lane: &PlannedLane, sender: &Sender, loader: Arc<HttpCallsLoader>) {
         let store = self.deployment.deployment_store(self.record.id);
         let calls = Arc::clone(&store.calls);
@@ -289,6 +310,7 @@ impl<'a> Launcher<'a> {
         let status = self.lanes.calls_status.clone();
         let Some(sender) = sender.for_calls(calls, retries, status) else { return };
         *store.call_sender.lock() = Some(sender.to_send_alone());
+
         let sending = self.stop.clone().run_until_cancelled_owned(async move {
             loader.wait().await;
             Arc::new(sender).run().await;
@@ -296,7 +318,7 @@ impl<'a> Launcher<'a> {
         self.spawn(lane, None, sending.map(drop));
     }
 
-    /// Starts a lane and its sender.
+    /// Starts a lane that leases records, and the task in which `sender` sends them over HTTP.
     fn start_sending(
         &mut self,
         lane: &PlannedLane,
@@ -309,13 +331,15 @@ impl<'a> Launcher<'a> {
         let leasing = self.leasing(LesseeKind::Sender, settings);
         let available = leasing.available.clone();
         let Some(requests) = self.start_leased(lane, leasing, selection) else { return };
+
         let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts };
         let status = lane.status.clone();
         let connection = SenderLane { keys, requests, available, status };
         self.spawn(lane, None, Arc::clone(sender).run(connection, self.stop.child_token()));
     }
 
-    /// Starts a lane that leases records. Returns `None` if it is halted.
+    /// Starts a lane that leases records, and returns the channel for its requests. Returns `None`
+    /// if the lane must stay halted.
     fn start_leased(
         &mut self,
         lane: &PlannedLane,
@@ -339,24 +363,17 @@ impl<'a> Launcher<'a> {
             .collect()
     }
 
-    /// Plans a lane and registers its status.
+    /// Plans the lane on one partition of `topic`, and registers its status. Returns `None` for a
+    /// kind of deployment without lanes.
     fn plan(&mut self, id: LaneId, cursor: LaneCursor, topic: &TopicName) -> Option<PlannedLane> {
         let Deployment { name, log, .. } = self.deployment;
         let partition = id.source.index;
         let catalog = self.supervisor.db.views.catalog();
         let topic_id = catalog.topic(topic).map(|record| record.identity());
-        let spec = LaneSpec {
-            tracer: self.supervisor.lane_services.tracer.clone(),
-            ..LaneSpec::new(
-                name,
-                self.record.active_version,
-                self.version,
-                topic,
-                topic_id,
-                id.source,
-                log,
-            )?
-        };
+        let number = self.record.active_version;
+        let mut spec = LaneSpec::new(name, number, self.version, topic, topic_id, id.source, log)?;
+        spec.tracer = self.supervisor.lane_services.tracer.clone();
+
         let status = self.lanes.statuses.entry(id).or_default().clone();
         let span = tracing::info_span!("lane", deployment = %name, %topic, partition);
         Some(PlannedLane { id, cursor, spec, status, span })
@@ -367,14 +384,15 @@ impl<'a> Launcher<'a> {
     fn driver(&mut self, lane: &PlannedLane) -> Option<LaneDriver> {
         let PlannedLane { id, cursor, spec, status, span } = lane;
         let db = &self.supervisor.db;
-        let suspect = db.quarantine.lane(*id).map(str::to_owned);
-        let is_stream = self.version.settings.stream().is_some();
-        if let Some(why) =
-            suspect.or_else(|| cursor.is_unknown().then(|| lost_cursor_message(spec, is_stream)))
-        {
+        let mut corruption = db.quarantine.lane(*id).map(str::to_owned);
+        if corruption.is_none() && cursor.is_unknown() {
+            corruption = Some(lost_cursor_message(spec, self.version));
+        }
+        if let Some(why) = corruption {
             span.in_scope(|| status.report_corrupt(why, None));
             return None;
         }
+
         let (redrive, redrives) = mpsc::channel(REDRIVES_MAX);
         self.lanes.redrives.insert(*id, redrive);
         let stop = self.stop.child_token();
@@ -382,8 +400,8 @@ impl<'a> Launcher<'a> {
         Some(LaneDriver::new(Arc::clone(db), *id, spec.clone(), cursor, channels))
     }
 
-    /// Spawns a task of a lane. If it panics, the state in `store` is discarded and the deployment
-    /// restarts.
+    /// Spawns a task that belongs to a lane. If the task panics, the module state in `store` is
+    /// discarded and the deployment restarts.
     fn spawn(
         &mut self,
         lane: &PlannedLane,
@@ -396,10 +414,11 @@ impl<'a> Launcher<'a> {
         let source = lane.id.source;
         let stop = self.stop.clone();
         let before_poll = self.supervisor.lane_services.before_lane_poll.clone();
+
         let task = Box::pin(task);
         let task = async move {
-            // A local, so that a panic of the fail point drops it while unwinding, as its own
-            // would.
+            // The task is moved into a local, so that a panic of the test hook drops it while
+            // unwinding, as a panic of the task itself would.
             let mut task = task;
             let polled = poll_fn(|context| {
                 if let Some(before_poll) = &before_poll {
@@ -409,6 +428,7 @@ impl<'a> Launcher<'a> {
             });
             polled.await;
         };
+
         let supervised = async move {
             let Err(panicked) = db.tasks.catch_panic("lane", Some(&name), task).await else {
                 return Ok(());
@@ -425,7 +445,8 @@ impl<'a> Launcher<'a> {
         self.lanes.tasks.push(tokio::spawn(supervised.instrument(lane.span.clone())));
     }
 
-    /// Returns what a lane needs to lease records to `lessee` under these queue settings.
+    /// Returns the settings and channels with which a lane leases records to `lessee` under these
+    /// queue `settings`.
     fn leasing(&self, lessee: LesseeKind, settings: QueueSpec) -> Leasing {
         let throttle = |rate| Throttle::new(self.shard_share().part_of_rate(rate));
         Leasing {
@@ -452,6 +473,8 @@ impl<'a> Launcher<'a> {
         ShardShare::new(self.supervisor.db.directory.shard, &self.record.shards)
     }
 
+    /// Creates the expression and filter that select a lane's records; `None` if the lane delivers
+    /// all.
     fn selection(&self, lane: &PlannedLane) -> Result<Option<Selection>, SetupError> {
         let settings = self.version.settings.selection();
         let failures = &self.deployment.expression_failures;
@@ -472,8 +495,8 @@ impl<'a> Launcher<'a> {
     }
 }
 
-/// Groups partitions into lanes. A stream module's lane has its timers partition, and then its
-/// share of the sources. Any other lane has one partition.
+/// Groups partitions into lanes. A stream module's lane has its timers partition, followed by its
+/// share of the source partitions. Any other lane has one partition.
 fn group_inputs(planned: Vec<PlannedLane>, stream: Option<&StreamSpec>) -> Vec<Vec<PlannedLane>> {
     let Some(stream) = stream else {
         return planned.into_iter().map(|input| vec![input]).collect();
@@ -494,17 +517,19 @@ fn group_inputs(planned: Vec<PlannedLane>, stream: Option<&StreamSpec>) -> Vec<V
     lanes.into_values().collect()
 }
 
-/// The halt reason for a lane whose cursor was lost, after the loss was accepted.
+/// Returns the reason why a lane is halted whose cursor was lost, after an operator has accepted
+/// that loss.
 fn lost_cursor_message(
     LaneSpec { deployment, topic, source, .. }: &LaneSpec,
-    is_stream: bool,
+    version: &VersionRecord,
 ) -> String {
     let partition = source.index;
-    let reset = match is_stream {
-        true => format!("`logmill module reset {deployment} --forget-state --to POSITION`"),
-        false => format!(
+    let reset = if version.settings.stream().is_some() {
+        format!("`logmill module reset {deployment} --forget-state --to POSITION`")
+    } else {
+        format!(
             "`logmill module reset {deployment} --topic {topic} --partition {partition} --to POSITION`"
-        ),
+        )
     };
     format!("corrupt: its cursor is lost, and no older one is known; set a position with {reset}")
 }

@@ -1,6 +1,7 @@
-//! Restarts a deployment after a panic.
+//! Restarts a deployment after one of its tasks has panicked.
 //!
-//! Its lanes share their state and their claims, so all are stopped, and start again from the log.
+//! The lanes of a deployment share their state and their claims, so all of them are stopped, and
+//! start again from the log.
 
 use logmill_model::{DeploymentName, as_ms, format_duration};
 use logmill_state::database::panics::Panicked;
@@ -12,11 +13,12 @@ use super::deployment::{Lanes, ModuleStatus};
 use crate::{Error, StateError};
 
 impl Supervisor {
-    /// Runs a change that locks a deployment. After a panic it may have left the lanes stopped, or running with
-    /// replaced settings, so the deployment restarts from the catalog.
+    /// Runs a `change` that locks the deployment `name`. A panic may leave the lanes stopped, or
+    /// running with replaced settings, so the deployment then restarts from the catalog. `task`
+    /// names the change in the report of the panic.
     ///
     /// # Errors
-    /// [`StateError::Panicked`]; the change may then be partly committed.
+    /// Fails with [`StateError::Panicked`] after a panic. The change may then be partly committed.
     pub async fn catch_panic<T>(
         &self,
         task: &'static str,
@@ -26,6 +28,7 @@ impl Supervisor {
         if let Ok(result) = self.db.tasks.catch_panic(task, Some(name), change).await {
             return Ok(result);
         }
+
         let _control = self.control.lock(name).await;
         if let Some(deployment) = self.get(name) {
             deployment.stop_lanes().await;
@@ -38,8 +41,8 @@ impl Supervisor {
         Err(StateError::Panicked("a change of a deployment panicked").into())
     }
 
-    /// Stops the lanes in the background and [restarts them later](Self::restart_later), unless a change of
-    /// the deployment cancels their token `stop` first.
+    /// Stops a deployment's lanes in the background and [restarts them later](Self::restart_later),
+    /// unless a change of the deployment cancels their token `stop` first.
     pub(super) fn restart_lanes(
         &self,
         name: DeploymentName,
@@ -58,14 +61,15 @@ impl Supervisor {
         });
     }
 
-    /// Marks a deployment as failed, and activates it after the backoff, unless it is changed first. The caller
-    /// holds its lock, and its lanes are stopped.
+    /// Sets a deployment's status to failed, and activates it again after the backoff, unless it is
+    /// changed first. The caller must hold the deployment's lock, and its lanes must be stopped.
     pub(super) fn restart_later(&self, name: DeploymentName, Panicked { backoff }: Panicked) {
         let Some(deployment) = self.get(&name) else { return };
         deployment.set_module_status(ModuleStatus::Failed(format!(
             "one of its tasks panicked, which is a bug in Logmill; it restarts from its last commit within {}",
             format_duration(as_ms(backoff))
         )));
+
         // Whatever stops the lanes of a deployment also cancels their restart.
         let stop = CancellationToken::new();
         deployment.set_lanes(Lanes { stop: Some(stop.clone().drop_guard()), ..Lanes::default() });

@@ -1,5 +1,9 @@
-//! What follows from the paths that bindings form between topics. A table computes each result on first use,
-//! since most tables are soon replaced.
+//! Answers questions about the paths that bindings form between topics: which topics a record can
+//! reach, and how much it can grow on the way.
+//!
+//! A routing table computes each answer on first use, since most tables are soon replaced. A
+//! topic's *alternates* are the topics that get the records which none of its bindings matches. Its
+//! *fan-out* is the most that one of its records can grow to when bindings copy it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
@@ -18,7 +22,8 @@ use crate::rules::FanOut;
 
 type Topics = Arc<[TopicName]>;
 
-/// The results for one table: at most one of each kind for a source or destination of its bindings.
+/// The cached answers of one routing table. Each map has at most one entry for each source or
+/// destination of a binding, and is named after the method that it serves.
 #[derive(Default)]
 pub(super) struct Cache {
     passed: ByTopic<Topics>,
@@ -31,6 +36,7 @@ pub(super) struct Cache {
 
 type ByTopic<T> = RwLock<HashMap<TopicName, T>>;
 
+/// Returns the cached value for a topic, and computes it if there is none.
 fn cached<T: Clone>(cache: &ByTopic<T>, topic: &TopicName, compute: impl FnOnce() -> T) -> T {
     if let Some(known) = cache.read().get(topic) {
         return known.clone();
@@ -41,16 +47,19 @@ fn cached<T: Clone>(cache: &ByTopic<T>, topic: &TopicName, compute: impl FnOnce(
 }
 
 impl RoutingTable {
-    /// The topics that now get the unrouted records of a topic.
+    /// Returns the topics that currently get those records of a topic which none of its bindings
+    /// matches.
     fn alternates(&self, topic: &TopicName) -> BTreeSet<&TopicName> {
         let all = self.bindings(topic).into_iter().flat_map(|bindings| bindings.alternates());
         all.chain(self.alternate_exchange(topic).and_then(|(_, to)| to.ok())).collect()
     }
 
-    /// The topics whose bindings the records of a topic may pass, nearest first.
+    /// Returns the topics whose bindings the records of `source` may pass, nearest first. The list
+    /// begins with `source`, and is empty if that has no bindings.
     pub(super) fn passed(&self, source: &TopicName) -> Topics {
         let Some(first) = self.bindings(source) else { return Topics::default() };
         cached(&self.paths.passed, source, || {
+            // A breadth-first search.
             let mut known = HashSet::from([source]);
             let mut found = vec![(source, first, 0_u8)];
             let mut next = 0_usize;
@@ -67,6 +76,7 @@ impl RoutingTable {
                 } else {
                     outputs.extend(bindings.outputs.keys());
                 }
+
                 let new = outputs.into_iter().filter(|to| known.insert(*to));
                 found.extend(new.filter_map(|to| Some((to, self.bindings(to)?, depth + 1))));
             }
@@ -74,7 +84,7 @@ impl RoutingTable {
         })
     }
 
-    /// All other topics that bindings may copy the records of a topic to.
+    /// Returns all other topics to which bindings may copy the records of `source`.
     pub fn reachable(&self, source: &TopicName) -> BTreeSet<&TopicName> {
         let mut all = BTreeSet::new();
         for topic in self.passed(source).iter() {
@@ -92,7 +102,8 @@ impl RoutingTable {
         source != to && self.passed(source).iter().any(has_edge)
     }
 
-    /// A topic, and the reachable ones that may lack room: they can be full, are forwarded to, or are missing.
+    /// Returns the topics whose lack of room can block a write to `source`: that topic itself, and
+    /// the reachable ones that can be full, are in another shard, or do not exist.
     pub(crate) fn limiting_topics(&self, source: &TopicName) -> Topics {
         if self.bindings(source).is_none() {
             return Arc::new([source.clone()]);
@@ -106,14 +117,16 @@ impl RoutingTable {
         })
     }
 
-    /// The sources of the bindings to a topic that outlast its queue. None unless some other binding copies to it
-    /// only until that queue is deleted.
+    /// Returns the source topics whose bindings keep copying to `topic` after its queue is deleted.
+    /// Returns `None` if no binding to `topic` ends with that queue, so that there is nothing to
+    /// distinguish.
     fn lasting_sources(&self, topic: &TopicName) -> Option<Topics> {
         let catalog = &self.catalog;
         let has_one_queue = catalog.queues_on(topic).exactly_one().is_ok();
         let queue = topic.as_str().parse::<DeploymentName>().ok();
         let mut is_tied = false;
         let mut lasting = BTreeSet::from_iter(catalog.alternating_to(topic));
+
         let writers = catalog.users(topic, Role::Output);
         for (name, settings) in writers.filter(|(_, writer)| writer.world() == World::Binding) {
             let ends = (settings.needs_queue() && has_one_queue)
@@ -126,8 +139,9 @@ impl RoutingTable {
         is_tied.then(|| lasting.into_iter().cloned().collect())
     }
 
-    /// Sets [`Append::ends_with_queue`] in those copies of `sources` that exist only because of one queue. The
-    /// sequencer may already have deleted that queue, and a later queue of its name must not get them.
+    /// Sets [`Append::ends_with_queue`] in those `copies` of the appends `sources` that exist only
+    /// because of one queue. The sequencer may already have deleted that queue, and a later queue
+    /// of its name must not get them.
     pub(crate) fn tie_to_queues(&self, sources: &[Append], copies: &mut [Append]) {
         let name_of = |append: &Append| self.catalog.topic_name(append.partition.topic);
         let mut passed: Option<HashSet<TopicName>> = None;
@@ -135,6 +149,7 @@ impl RoutingTable {
             let Some(topic) = name_of(copy) else { continue };
             let others = cached(&self.paths.lasting_sources, topic, || self.lasting_sources(topic));
             let Some(others) = others else { continue };
+
             let may_have_other_path = others.iter().any(|from| {
                 let passed = passed.get_or_insert_with(|| {
                     let sources = sources.iter().filter_map(name_of).unique();
@@ -142,6 +157,7 @@ impl RoutingTable {
                 });
                 passed.contains(from)
             });
+
             if !may_have_other_path {
                 let record = self.catalog.topic(topic);
                 copy.ends_with_queue =
@@ -150,7 +166,8 @@ impl RoutingTable {
         }
     }
 
-    /// The most that one output or dead letter of a deployment can become.
+    /// Returns the most that one output or dead letter of a deployment's active version can grow to
+    /// when bindings copy it.
     pub(crate) fn fan_out(&self, name: &DeploymentName) -> FanOut {
         if self.by_source.is_empty() {
             return FanOut::NONE;
@@ -159,22 +176,23 @@ impl RoutingTable {
         active.map_or(FanOut::NONE, |version| self.fan_out_of(&version.settings))
     }
 
-    /// Like `fan_out`, for a version that may not be active.
+    /// Returns the most that one output or dead letter of a deployment with these `settings` can
+    /// grow to when bindings copy it.
     pub fn fan_out_of(&self, settings: &DeploymentSpec) -> FanOut {
         let written = self.largest_fan_out(written_topics(settings));
         let Some(route) = settings.dead_letter_route() else { return written };
-        written.or(match route.topic(None) {
+        let routed = match route.topic(None) {
             Some(_) => self.largest_fan_out(route.topics().iter()),
             // A key may name the topic of any queue.
             None => *self.paths.queue_fan_out.get_or_init(|| {
-                self.largest_fan_out(
-                    self.by_source.keys().filter(|topic| !self.is_route_only(topic)),
-                )
+                let stored = self.by_source.keys().filter(|topic| !self.is_route_only(topic));
+                self.largest_fan_out(stored)
             }),
-        })
+        };
+        written.or(routed)
     }
 
-    /// The most that one record of a topic can become.
+    /// Returns the most that one record of a topic can grow to when bindings copy it.
     pub fn topic_fan_out(&self, source: &TopicName) -> FanOut {
         if self.bindings(source).is_none() {
             return FanOut::NONE;
