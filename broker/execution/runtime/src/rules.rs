@@ -8,8 +8,11 @@
 //! Each commit that appends to a user's topic passes [`Rules::apply_in_order`]: the commits of
 //! producers, delayed records, cron entries, lanes, replays and edits of dead letters. That adds
 //! the copies to the same commit, if need be as a [plan](logmill_state::commit::deferred) for later
-//! commits, and gives the sequencer the idempotency keys. The only exception is a lane's append to
-//! its own timers topic, to which no other writer may append.
+//! commits, and gives the sequencer the idempotency keys. There are two exceptions:
+//!
+//! - A lane's append to its own timers topic, to which no other writer may append.
+//! - A *direct* produce request, whose topic [only stored](Rules::only_stores) records when they
+//!   were received. It gets only its idempotency keys.
 //!
 //! A time to live needs no step here: it counts from the append, and readers check it.
 

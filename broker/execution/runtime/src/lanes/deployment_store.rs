@@ -86,7 +86,7 @@ impl DeploymentStore {
     /// interrupted swap. Does nothing if the state is ready.
     ///
     /// # Errors
-    /// See [`DeploymentState::recover`].
+    /// Fails as [`DeploymentState::recover`] does.
     pub async fn recover(self: &Arc<Self>, db: &Arc<Database>) -> Result<(), Error> {
         self.state.recover(db).await?;
         self.settle(db).await
@@ -113,7 +113,7 @@ impl DeploymentStore {
     /// deletes its key.
     ///
     /// # Errors
-    /// See [`DeploymentState::write`].
+    /// Fails as [`DeploymentState::write`] does.
     pub async fn write(
         &self,
         db: &Database,

@@ -1,9 +1,9 @@
 //! Redrives dead letters. Each record is parked again at its source offset, so it precedes all
 //! later unsettled records with the same key.
 //!
-//! Changing a dead letter's status and parking its record are one commit, conditional on the lane's cursor
-//! and the end of `_letters`. A dead letter is thus redriven once, and never counts as redriven without being
-//! handled. The same commit purges the dead letters that are superseded.
+//! Changing a dead letter's status and parking its record are one commit, conditional on the lane's
+//! cursor and the end of `_letters`. A dead letter is thus redriven once, and never counts as
+//! redriven without being handled. The same commit purges the dead letters that are superseded.
 
 use logmill_model::{CommitClass, LaneId};
 use logmill_state::Commit;

@@ -22,7 +22,7 @@ pub struct ActiveVersion {
     pub on: Vec<TopicName>,
     /// The topics to which a router may write.
     pub grants: Grants,
-    /// What a router does with a record for which it returns no output.
+    /// A router's policy for a record for which it returns no output.
     pub unrouted: Unrouted,
     /// Limits how many batches a router handles at once, or how many disk reads the subscriptions
     /// of a filter make at once.

@@ -92,8 +92,8 @@ impl Flow {
         }
     }
 
-    /// Waits until at least one request may start, and allows up to `max`. `gate` is that of the
-    /// host, if all requests go to one. A wait for a token is shown in the lane's `status`.
+    /// Waits until at least one request may start, and allows up to `max`. `gate` is the host's
+    /// gate, if all requests go to one host. A wait for a token is shown in the lane's `status`.
     pub(super) async fn acquire(
         &self,
         max: usize,
