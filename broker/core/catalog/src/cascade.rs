@@ -1,7 +1,12 @@
-//! Derives everything that a deletion entails from the references of deployments and the lifetimes of topics. Pure.
+//! Derives everything that a deletion entails, like `ON DELETE CASCADE` in SQL.
 //!
-//! A [strong](Reference::Strong) reference prevents a deletion, and one to an [owner](Reference::Owner) extends it. A
-//! topic that the deleted deployments referred to then follows if its [lifetime](TopicLifetime) has ended.
+//! A [strong](Reference::Strong) reference to a resource prevents its deletion. A deployment that
+//! refers to the resource as its [owner](Reference::Owner) is deleted with it. A topic that the
+//! deleted deployments referred to is then deleted too if its [lifetime](TopicLifetime) has ended.
+//!
+//! A *client's queue* was declared through a protocol such as SQS or AMQP, and reads the topic of
+//! its own name. A topic is [vacant](TopicLifetime::Vacant) while the client's queue of its name
+//! does not exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,54 +15,64 @@ use logmill_model::{DeploymentName, DeploymentSpec, Reference, TopicLifetime, To
 
 use crate::{Catalog, Error, Facts};
 
-/// What to delete.
+/// The resource that a deletion starts from.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Deletion<'a> {
+    /// A deployment, with the reason for its deletion.
     Deployment(&'a DeploymentName, Ending),
+    /// A topic, with the bindings that may be deleted along with it.
     Topic(&'a TopicName, Unbind),
-    /// A topic, but only if it is vacant, unused and empty.
+    /// A topic that a deployment has stopped using. It is deleted only if it is vacant, unused and
+    /// empty.
     Abandoned(&'a TopicName),
 }
 
-/// Why a deployment is deleted, which decides what remains of a queue.
+/// The reason why a deployment is deleted, which decides whether the records of a queue remain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// An operator or a project deletes it, and keeps its records unless it is temporary or a client's.
+    /// An operator or a project deletes the deployment. The records of a queue remain, unless the
+    /// queue is temporary or a client's.
     Deleted,
-    /// A client deletes it or its lifetime ends, so that a client's next queue of its name starts empty.
+    /// A client deletes the queue or its lifetime ends. A client's next queue of the same name
+    /// starts empty.
     Discarded {
-        /// Whether the client has `admin` on the topic of its name. Only then is that deleted although it keeps
-        /// processed records.
+        /// Whether the client has `admin` on the topic of the queue's name. A topic that keeps
+        /// processed records is deleted with its queue only in that case.
         is_admin: bool,
     },
 }
 
-/// Which of the bindings that a topic owns may be deleted with it. Any other keeps it.
+/// The bindings of a topic that may be deleted with it. Any other binding prevents the deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unbind {
+    /// No binding may be deleted.
     None,
+    /// The bindings that copy records to the topic may be deleted.
     Incoming,
+    /// The bindings to and from the topic may be deleted.
     All,
 }
 
-/// What one commit deletes.
+/// The resources that one commit deletes, and the topics that it updates as a result.
 #[derive(Debug, Clone, Default)]
 pub struct Removal {
-    /// The deployments. Apart from one that a request has named, these are bindings and the webhooks of subscriptions.
+    /// The deleted deployments. Apart from one that the request has named, these are bindings and
+    /// the webhooks of SNS subscriptions.
     pub deployments: BTreeSet<DeploymentName>,
-    /// The topics.
+    /// The deleted topics.
     pub topics: BTreeSet<TopicName>,
-    /// Those of them that must still be empty at the commit.
+    /// The deleted topics that must still be empty at the commit.
     pub empty: Vec<TopicName>,
-    /// The new records of the topics that outlive their owner.
+    /// The new definitions of the topics that outlive a deleted deployment and change as a result.
     pub kept: BTreeMap<TopicName, TopicRecord>,
 }
 
-/// Plans a deletion.
+/// Determines everything that `deletion` deletes or changes, without modifying the catalog.
 ///
 /// # Errors
-/// [`Error::UnknownDeployment`], [`Error::UnknownTopic`]; [`Error::TopicInUse`]; [`Error::DeploymentRejected`] for a
-/// filter that is in use.
+/// - [`Error::UnknownDeployment`] or [`Error::UnknownTopic`] if the resource does not exist.
+/// - [`Error::TopicInUse`] if a remaining deployment needs the topic.
+/// - [`Error::DeploymentRejected`] if the deployment is a filter that is in use.
 pub(crate) fn plan(
     catalog: &Catalog,
     facts: &dyn Facts,
@@ -73,8 +88,9 @@ pub(crate) fn plan(
             cascade.ending =
                 if is_discarded { Ending::Discarded { is_admin: false } } else { ending };
             cascade.add_deployment(name)?;
-            let own = settings.timers().into_iter().chain(catalog.request_corrections_of(name));
-            for topic in own.filter(|topic| catalog.topic(topic).is_some()) {
+
+            let managed = settings.timers().into_iter().chain(catalog.request_corrections_of(name));
+            for topic in managed.filter(|topic| catalog.topic(topic).is_some()) {
                 cascade.add_topic(topic, Unbind::None)?;
             }
         }
@@ -85,27 +101,32 @@ pub(crate) fn plan(
             }
         }
     }
+
+    // Deleting a topic deletes its bindings, which can end the lifetimes of further topics.
     while cascade.add_ended_topics()? {}
+
     for name in cascade.removal.deployments.clone() {
         cascade.release_topics(&name)?;
     }
     Ok(cascade.removal)
 }
 
-/// The existing topics that a deployment refers to or may own.
+/// Returns the existing topics that a deployment refers to or may own.
 fn related_topics<'a>(
     catalog: &'a Catalog,
     name: &DeploymentName,
     settings: &DeploymentSpec,
 ) -> BTreeMap<TopicName, &'a TopicRecord> {
-    // Later versions may have replaced these two.
+    // The deployment may still own the topic of its name and its default dead-letter topic,
+    // although its active version uses other topics.
     let backlog = settings.queue().and_then(|_| name.as_str().parse().ok());
     let dead_letters = settings.webhook_subscriber().map(|_| name.dead_letter_topic());
     let all = settings.topics().cloned().chain(backlog).chain(dead_letters);
     all.filter_map(|name| catalog.topic(&name).map(|topic| (name, &**topic))).collect()
 }
 
-/// Whether a deployment owns a topic.
+/// Returns whether the deployment `name` owns `topic`, which means that the topic's lifetime is
+/// tied to it.
 pub fn owns(catalog: &Catalog, name: &DeploymentName, topic: &TopicName) -> bool {
     match catalog.topic(topic).map(|record| record.lifetime) {
         Some(TopicLifetime::OwnedBy(id)) => {
@@ -116,7 +137,7 @@ pub fn owns(catalog: &Catalog, name: &DeploymentName, topic: &TopicName) -> bool
     }
 }
 
-/// The topics that a deployment owns.
+/// Returns the topics that a deployment [owns], or none if there is no such deployment.
 pub fn own_topics(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     let Some(version) = catalog.active_version(name) else { return Vec::new() };
     related_topics(catalog, name, &version.settings)
@@ -125,21 +146,26 @@ pub fn own_topics(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
         .collect()
 }
 
-/// The condition for deleting a topic whose lifetime has ended, from the strictest.
+/// The condition for deleting a topic whose lifetime has ended. The variants are ordered from the
+/// strictest to the weakest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum DeleteIf {
-    /// Nothing uses it, and it is empty.
+    /// No deployment uses the topic, and it is empty.
     Empty,
-    /// Nothing uses it.
+    /// No deployment uses the topic.
     Unused,
-    /// Only the bindings to it use it.
+    /// No deployment uses the topic, except for bindings that copy records to it.
     Unread,
 }
 
+/// The state of one deletion while its dependents are being collected.
 struct Cascade<'a> {
     catalog: &'a Catalog,
     facts: &'a dyn Facts,
+    /// The reason why the first deployment is deleted; `Deleted` if the deletion starts from a
+    /// topic.
     ending: Ending,
+    /// The resources that were found so far.
     removal: Removal,
 }
 
@@ -148,7 +174,7 @@ impl<'a> Cascade<'a> {
         self.catalog.settings(name).ok_or_else(|| Error::UnknownDeployment(name.clone()))
     }
 
-    /// The deployments that need a topic, and are not deleted.
+    /// Iterates over the deployments that use a topic and are not being deleted.
     fn users<'b>(
         &'b self,
         topic: &'b TopicName,
@@ -158,19 +184,21 @@ impl<'a> Cascade<'a> {
         remaining.filter_map(|user| Some((user, self.catalog.settings(user)?)))
     }
 
-    /// Adds a deployment with those that it owns, unless they belong to a project.
+    /// Adds a deployment to the removal, and recursively the deployments that it owns, unless they
+    /// belong to a project. Fails if a remaining deployment has a strong reference to it.
     fn add_deployment(&mut self, name: &DeploymentName) -> Result<(), Error> {
         if !self.removal.deployments.insert(name.clone()) {
             return Ok(());
         }
+
         let settings = self.settings(name)?;
-        // Whatever refers to a deployment also uses one of these topics.
+        // Any deployment that refers to this one also uses one of these topics.
         let shared: Vec<&TopicName> = match settings.world() {
-            World::Binding => {
-                settings.subscription().into_iter().flat_map(|_| settings.outputs()).collect()
-            }
+            World::Binding if settings.subscription().is_some() => settings.outputs().collect(),
+            World::Binding => Vec::new(),
             _ => settings.on.iter().collect(),
         };
+
         let resource = ResourceName::Deployment(name.clone());
         let mut owned = Vec::new();
         for topic in shared {
@@ -187,12 +215,15 @@ impl<'a> Cascade<'a> {
                 }
             }
         }
+
         owned.iter().try_for_each(|name| self.add_deployment(name))
     }
 
-    /// Adds a topic with its bindings. Changes nothing if it is in use.
+    /// Adds a topic to the removal, with its corrections and the bindings that `unbind` allows. If
+    /// another deployment uses the topic, fails with [`Error::TopicInUse`] and changes nothing.
     fn add_topic(&mut self, name: &TopicName, unbind: Unbind) -> Result<(), Error> {
         self.catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
+
         let resource = ResourceName::Topic(name.clone());
         let mut owned = Vec::new();
         for (user, settings) in self.users(name) {
@@ -203,6 +234,7 @@ impl<'a> Cascade<'a> {
             }
             owned.push(user.clone());
         }
+
         if let Some((corrections, _)) = self.catalog.corrections_of(name) {
             self.add_topic(&corrections, Unbind::None)?;
         }
@@ -210,7 +242,8 @@ impl<'a> Cascade<'a> {
         owned.iter().try_for_each(|name| self.add_deployment(name))
     }
 
-    /// Adds the topics that end with the deployments so far, and returns whether there were any.
+    /// Adds the topics whose lifetimes end with the deployments that are in the removal so far.
+    /// Returns whether it added any.
     fn add_ended_topics(&mut self) -> Result<bool, Error> {
         let mut ended = BTreeMap::new();
         for name in &self.removal.deployments {
@@ -224,12 +257,14 @@ impl<'a> Cascade<'a> {
                 }
             }
         }
+
         let before = self.removal.topics.len();
         ended.iter().try_for_each(|(topic, cleanup)| self.clean_up(topic, *cleanup))?;
         Ok(self.removal.topics.len() > before)
     }
 
-    /// Whether the deletion of a deployment ends the lifetime of a related topic.
+    /// Returns the condition under which a related topic is deleted along with the deployment
+    /// `name`, or `None` if the topic's lifetime does not end with that deployment.
     fn cleanup_after(
         &self,
         name: &DeploymentName,
@@ -242,6 +277,7 @@ impl<'a> Cascade<'a> {
         let is_owner = owns(self.catalog, name, topic);
         let discards = self.ending != Ending::Deleted;
         match record.lifetime {
+            // An auto-delete exchange ends with the last binding from it.
             _ if record.is_auto_delete() => {
                 (is_source && settings.world() == World::Binding).then_some(DeleteIf::Unread)
             }
@@ -263,6 +299,7 @@ impl<'a> Cascade<'a> {
             {
                 None
             }
+            // The remaining arms apply to a queue and the topic of its name.
             _ if record.policy.remove_processed => {
                 (is_source && (is_owner || discards)).then_some(DeleteIf::Unread)
             }
@@ -271,22 +308,26 @@ impl<'a> Cascade<'a> {
         }
     }
 
-    /// Adds a topic whose lifetime has ended, if it meets the condition.
+    /// Adds a topic whose lifetime has ended to the removal, if it meets the condition `cleanup`
+    /// and no consumer group or replay uses it.
     fn clean_up(&mut self, topic: &TopicName, cleanup: DeleteIf) -> Result<(), Error> {
         let must_be_empty = cleanup == DeleteIf::Empty;
         if self.facts.is_held(topic) || (must_be_empty && !self.facts.is_empty(topic)) {
             return Ok(());
         }
+
         let unbind = if cleanup == DeleteIf::Unread { Unbind::Incoming } else { Unbind::None };
         match self.add_topic(topic, unbind) {
-            Err(Error::TopicInUse { .. }) => Ok(()),
-            added => {
-                added.map(|()| self.removal.empty.extend(must_be_empty.then(|| topic.clone())))
-            }
+            Ok(()) if must_be_empty => self.removal.empty.push(topic.clone()),
+            Ok(()) | Err(Error::TopicInUse { .. }) => {}
+            Err(error) => return Err(error),
         }
+        Ok(())
     }
 
-    /// Updates the topics that outlive a deleted deployment. That of a queue records where the next one starts.
+    /// Updates the topics that outlive the deleted deployment `name`. A topic that it owned becomes
+    /// vacant, passes to another queue or becomes independent. The topic of a queue's name notes
+    /// the deletion, so that the next queue of that name starts after it.
     fn release_topics(&mut self, name: &DeploymentName) -> Result<(), Error> {
         let settings = self.settings(name)?;
         let discards = self.ending != Ending::Deleted;
@@ -294,6 +335,7 @@ impl<'a> Cascade<'a> {
             if self.removal.topics.contains(&topic) {
                 continue;
             }
+
             let mut kept = record.clone();
             let is_owner = owns(self.catalog, name, &topic);
             if is_owner {
@@ -306,6 +348,7 @@ impl<'a> Cascade<'a> {
                     None => TopicLifetime::Independent,
                 };
             }
+
             let is_backlog = settings.queue().is_some()
                 && name.as_str() == topic.as_str()
                 && (is_owner || settings.on.contains(&topic));
@@ -313,6 +356,7 @@ impl<'a> Cascade<'a> {
             if is_backlog && (discards || had_client) && !record.is_spread() {
                 kept.queue_deleted_ts = Some(TopicRecord::QUEUE_DELETED_NOW);
             }
+
             if kept != *record {
                 self.removal.kept.insert(topic, kept);
             }
@@ -321,7 +365,8 @@ impl<'a> Cascade<'a> {
     }
 }
 
-/// The error for taking a filter from a topic on which a deployment of this world uses it.
+/// Returns the error for removing the filter `name` from a topic on which a deployment of the kind
+/// `world` uses it.
 pub(crate) fn filter_in_use(name: &DeploymentName, world: World, topic: &TopicName) -> Error {
     Error::DeploymentRejected(format!(
         "a {world} uses filter {name} on topic {topic}; delete the {world} first"

@@ -1,9 +1,10 @@
-//! The reasons to reject a change or a lookup, and their codes.
+//! The errors with which a change or lookup of the catalog is rejected, and their codes in the wire
+//! protocol.
 
 use logmill_model::{DeploymentName, Offset, Right, TopicName};
 use logmill_wire::{ErrorCode, Fault, Impact, ImpactKind, Mode};
 
-/// Why the catalog does not allow a request.
+/// The reason why the catalog does not allow a request.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The topic does not exist.
@@ -14,22 +15,22 @@ pub enum Error {
     /// A topic of this name already exists.
     #[error("topic {0} already exists")]
     TopicExists(TopicName),
-    /// A deployment reads from or writes to the topic.
+    /// The topic cannot be deleted, because a deployment reads from or writes to it.
     #[error(
         "topic {topic} is in use by deployment {deployment}; first delete or redeploy that and any other deployment that uses the topic"
     )]
     TopicInUse {
-        /// The topic.
         topic: TopicName,
-        /// The deployment.
+        /// One of the deployments that use the topic.
         deployment: DeploymentName,
     },
-    /// The topic belongs to a stream module. Nothing was changed.
+    /// The topic holds the timers of a stream module, so clients cannot write to, change or delete
+    /// it.
     #[error(
         "topic {0} holds the timers of a stream module; only the broker writes and changes it, and deletes it with the module"
     )]
     TimersTopic(TopicName),
-    /// The topic holds corrections.
+    /// The topic holds corrections, so clients cannot write to or delete it.
     #[error(
         "topic {0} holds corrections; only the broker writes it, and deletes it with the topic or module that it belongs to"
     )]
@@ -42,34 +43,34 @@ pub enum Error {
     /// The module was not uploaded.
     #[error("unknown module {0}; upload it first")]
     UnknownModule(logmill_model::ModuleDigest),
-    /// The deployment's settings are incompatible with its module, its world or the broker.
+    /// The deployment's settings are incompatible with its module, its kind or the broker.
     #[error("deployment refused: {0}")]
     DeploymentRejected(String),
     /// A request for a queue names a deployment of another kind.
     #[error("{name} is a {world}, not a queue")]
     NotAQueue {
-        /// The deployment.
+        /// The name in the request.
         name: DeploymentName,
-        /// Its kind.
+        /// The actual kind of the deployment.
         world: logmill_model::World,
     },
     /// The queue is exclusive to another connection.
     #[error("queue {0} is exclusive to the connection that created it")]
     QueueLocked(DeploymentName),
-    /// A subscription's filter is compiling, paused or failed.
+    /// The filter that should select the records is compiling, paused or failed.
     #[error("filter not ready: deployment {deployment} is {state}")]
     FilterNotReady {
-        /// The filter.
+        /// The name of the filter.
         deployment: DeploymentName,
-        /// Its state.
+        /// The state of the filter, such as `paused`.
         state: String,
     },
-    /// A subscription names a deployment that is not a filter on its topic.
+    /// The deployment that should select the records is not a filter on their topic.
     #[error("cannot use filter {deployment}: {what}")]
     FilterUnusable {
-        /// The filter.
+        /// The deployment that was named as the filter.
         deployment: DeploymentName,
-        /// The reason.
+        /// The reason why the deployment cannot be used.
         what: String,
     },
     /// The client's token lacks a right. Nothing was changed.
@@ -91,20 +92,22 @@ pub enum Error {
     QuotaExceeded {
         /// The token's name.
         token: String,
-        /// The unit of the quota.
+        /// The unit of the quota, such as `deployments`.
         quota: &'static str,
-        /// The quota.
+        /// The most that the token may use.
         max: u64,
         /// The usage after the change.
         needed: u64,
     },
-    /// The request has not accepted all of these impacts. Nothing was changed.
+    /// The request has these destructive effects, and has not accepted all of them. Nothing was
+    /// changed.
     #[error("this would {}; add {} to confirm", Impact::join(.0), confirming_flag(.0))]
     ConfirmationRequired(Vec<Impact>),
-    /// The queue may only be deleted while it is empty.
+    /// The client asked to delete the queue only if it is empty, and it is not.
     #[error("queue {0} is not empty")]
     QueueNotEmpty(DeploymentName),
-    /// A new lane would start outside its partition.
+    /// A new lane would start at the offset `asked`, which is outside the range from `start` to
+    /// `end` of its partition.
     #[error(
         "offset out of range: requested {asked}, valid range is {start} to {end}; start from earliest or from an offset in this range"
     )]
@@ -118,7 +121,8 @@ pub enum Error {
     /// A name, policy or record is invalid.
     #[error(transparent)]
     Invalid(#[from] logmill_model::Error),
-    /// A resource is no longer as the request has observed it, so the request must repeat its lookups.
+    /// A resource has changed since the lookups that the request is based on, so they must be
+    /// repeated.
     #[error("the resources of this request are being modified concurrently; try again")]
     OutdatedLookup,
     /// Concurrent changes invalidated the request's plan each time that it was made.
@@ -130,18 +134,21 @@ pub enum Error {
 }
 
 impl Error {
-    /// Checks that a request's mode accepts all of its impacts.
+    /// Checks that a request's mode accepts all of its impacts, the destructive effects of the
+    /// request.
     ///
     /// # Errors
-    /// [`Error::ConfirmationRequired`], with all of them.
+    /// [`Error::ConfirmationRequired`], which lists all impacts, including the accepted ones.
     pub fn unless_accepted(mode: &Mode, impacts: Vec<Impact>) -> Result<(), Self> {
-        match impacts.iter().all(|impact| mode.accepts(impact)) {
-            true => Ok(()),
-            false => Err(Self::ConfirmationRequired(impacts)),
+        if impacts.iter().all(|impact| mode.accepts(impact)) {
+            Ok(())
+        } else {
+            Err(Self::ConfirmationRequired(impacts))
         }
     }
 }
 
+/// Returns the CLI flag that accepts these impacts.
 fn confirming_flag(impacts: &[Impact]) -> &'static str {
     if impacts.iter().any(|impact| impact.key.kind == ImpactKind::ReplacesToken) {
         "--replace"

@@ -1,8 +1,13 @@
-//! The identity that a request runs as, and its rights.
+//! The *principal*, the identity that a request runs as, and the checks of its rights.
 //!
-//! Some requests have an effect that depends on stored state: a deploy inherits settings, a rollback
-//! activates old ones, and a group has other members. The engine authorizes those after it has
-//! resolved them.
+//! A token has *grants*, each of which gives a right on the topics, deployments or groups that
+//! match a pattern. The *operator* has all rights. An *administrator* is the operator, or an
+//! unrestricted token with `admin` on all topics. A *private* queue has a generated name that is
+//! tied to the token of its creator. An *exclusive* queue belongs to one connection.
+//!
+//! Some requests have an effect that depends on stored state: a deploy inherits settings, a
+//! rollback activates old ones, and a group has other members. The engine authorizes those after it
+//! has resolved them. A denial does not name a resource that the principal may not see.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,9 +30,9 @@ use crate::{Catalog, Error, Role};
 /// An authenticated client.
 #[derive(Debug, Clone)]
 pub enum Principal {
-    /// Has all rights.
+    /// The operator, who has all rights.
     Operator,
-    /// Has the rights of a stored token.
+    /// A client that has the rights of a token.
     Token(Token),
 }
 
@@ -44,7 +49,7 @@ impl Deref for Principal {
 }
 
 impl Principal {
-    /// The token's name, or `operator`.
+    /// Returns the name of the principal's token, or `operator`.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -53,7 +58,7 @@ impl Principal {
         }
     }
 
-    /// The name of its token; None for the operator.
+    /// Returns the name of the principal's token, or `None` for the operator.
     #[must_use]
     pub fn token_name(&self) -> Option<&TokenName> {
         match self {
@@ -62,19 +67,21 @@ impl Principal {
         }
     }
 
-    /// Whether it has a right on a topic.
+    /// Returns whether the principal has a right on a topic.
     #[must_use]
     pub fn allows(&self, right: Right, topic: &TopicName) -> bool {
         self.allows_name(right, ResourceKind::Topic, topic.as_str())
     }
 
-    /// Like [`Rights::allows_name`], but no pattern covers the topic or deployment of a private queue.
-    /// Without `admin` on all topics, only its owner has rights on it: `consume` and `deploy`.
+    /// Returns whether the principal has a right on the resource of this kind and name. This is
+    /// [`Rights::allows_name`] with three more rules:
     ///
-    /// Producing to the topic of a subscriber also needs `deploy` on it. The pattern of a publisher may cover
-    /// that topic, whose name is a secret and whose records the broker signs.
-    ///
-    /// The rights on `TOPIC.corrections` are those on `TOPIC`. A pattern that matches only the longer name grants nothing.
+    /// - No pattern covers the topic or deployment of a private queue. Without `admin` on all
+    ///   topics, only its owner has rights on it: `consume` and `deploy`.
+    /// - Producing to the topic of an SNS subscriber also needs `deploy` on it. The pattern of a
+    ///   publisher may cover that topic, whose name is a secret and whose records the broker signs.
+    /// - The rights on `TOPIC.corrections` are those on `TOPIC`. A pattern that matches only the
+    ///   longer name grants nothing.
     #[must_use]
     pub fn allows_name(&self, right: Right, kind: ResourceKind, name: &str) -> bool {
         if kind == ResourceKind::Topic
@@ -85,6 +92,7 @@ impl Principal {
             return self.allows_name(right, kind, corrected)
                 || (may_be_of_requests && Rights::allows_name(self, right, kind, name));
         }
+
         let is_granted = Rights::allows_name(self, right, kind, name);
         if matches!(kind, ResourceKind::Topic | ResourceKind::Deployment)
             && PrivateName::parse(name).is_some()
@@ -101,33 +109,38 @@ impl Principal {
         is_granted
     }
 
-    /// Whether this is the name of a private queue that was made for its token.
+    /// Returns whether `name` belongs to a private queue that was created for the principal's
+    /// token.
     #[must_use]
     pub fn is_creator(&self, name: &str) -> bool {
         let private = PrivateName::parse(name).zip(self.token_name());
         private.is_some_and(|(private, token)| private.belongs_to(token))
     }
 
-    /// Whether it is the creator of a private queue, and may have one: it can produce or consume something.
+    /// Returns whether the principal owns the private queue `name`: it is the creator, and can
+    /// still produce or consume something.
     #[must_use]
     pub fn owns(&self, name: &str) -> bool {
         self.is_creator(name) && (self.has(Right::Produce) || self.has(Right::Consume))
     }
 
-    /// The least right with which a plain binding from a topic can be created or deleted. A binding can delay
-    /// or reject the writes to its source, so `consume` is enough only where subscribers are expected.
+    /// Returns the least right on `source` with which a plain binding from it can be created or
+    /// deleted. A binding can delay or reject the writes to its source, so `consume` is enough only
+    /// for AMQP exchanges and SNS topics, where subscribers are expected.
     #[must_use]
     pub fn right_to_bind(source: &TopicName) -> Right {
         if ForeignName::is_fan_out(source) { Right::Consume } else { Right::Deploy }
     }
 
-    /// Whether it has that right on the source of a binding, or `deploy`.
+    /// Returns whether the principal may create or delete a plain binding from `source`: it has the
+    /// [required right](Self::right_to_bind) or `deploy` on that topic.
     #[must_use]
     pub fn may_bind_from(&self, source: &TopicName) -> bool {
         self.allows(Right::Deploy, source) || self.allows(Self::right_to_bind(source), source)
     }
 
-    /// The same principal with the right to deploy on one more topic, for one change.
+    /// Returns a copy of the principal that also has `deploy` on `topic`, for use in a single
+    /// change.
     pub(crate) fn deploying_on(&self, topic: &TopicName) -> Result<Self, Error> {
         let Self::Token(token) = self else { return Ok(Self::Operator) };
         let mut rights = token.rights().clone();
@@ -135,32 +148,37 @@ impl Principal {
         Ok(Self::Token(Token::transient(token.name.clone(), rights)))
     }
 
-    /// The name of its token, unless it has this right on all topics. Such a token has a quota of shared memory.
+    /// Returns the name of the principal's token, or `None` if the principal has `right` on all
+    /// topics. A token that is restricted in this way has a quota of shared memory.
     pub fn restricted_token(&self, right: Right) -> Option<&TokenName> {
-        self.token_name().filter(|_| !self.allows_everywhere(right))
+        if self.allows_everywhere(right) { None } else { self.token_name() }
     }
 
-    /// Whether it has a right on a topic other than `read-state`, and may therefore describe it.
+    /// Returns whether the principal may see and describe a topic, which takes any right on it
+    /// other than `read-state`.
     #[must_use]
     pub fn sees(&self, topic: &TopicName) -> bool {
         Right::DESCRIBING.into_iter().any(|right| self.allows(right, topic))
     }
 
-    /// Whether it may see that a record came from a topic. None is a deleted topic, which no grant names.
+    /// Returns whether the principal may see that a record came from `topic`. `None` stands for a
+    /// deleted topic, which only an administrator may see, since no grant names it.
     #[must_use]
     pub fn sees_source(&self, topic: Option<&TopicName>) -> bool {
         topic.map_or_else(|| self.is_administrator(), |topic| self.sees(topic))
     }
 
-    /// Whether it has a right other than `read-state` on a deployment's name, regardless of the
-    /// deployment's topics.
+    /// Returns whether the principal has a right other than `read-state` on a deployment's name,
+    /// regardless of the deployment's topics.
     #[must_use]
     pub fn is_granted(&self, name: &DeploymentName) -> bool {
         let allows = |right| self.allows_name(right, ResourceKind::Deployment, name.as_str());
         Right::DESCRIBING.into_iter().any(allows)
     }
 
-    /// Whether an error may name a deployment. The topics of a deleted one are unknown.
+    /// Returns whether a message for the principal may name a deployment, which takes rights on its
+    /// name, sources and outputs. Only an administrator sees a deleted deployment, since its topics
+    /// are unknown.
     #[must_use]
     pub fn sees_deployment(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
         let sees_topics = |settings: &DeploymentSpec| {
@@ -170,16 +188,16 @@ impl Principal {
             || (self.is_granted(name) && catalog.settings(name).is_some_and(sees_topics))
     }
 
-    /// Whether it may read state under a deployment's name. A name can change its owner, so a read
-    /// also needs a right on the topics that it uses.
+    /// Returns whether the principal has `read-state` on a deployment's name. A name can pass to
+    /// another tenant, so a read also needs rights on the topics that the deployment uses.
     #[must_use]
     pub fn may_read_state(&self, name: &DeploymentName) -> bool {
         self.has(Right::ReadState)
             && self.allows_name(Right::ReadState, ResourceKind::Deployment, name.as_str())
     }
 
-    /// Authorizes selecting records with a filter. Call it before the name is looked up, since the
-    /// errors of that reveal what has the name.
+    /// Authorizes selecting records with the filter `name`. Call this before looking the name up,
+    /// since the errors of the lookup reveal what has that name.
     ///
     /// # Errors
     /// [`Error::Forbidden`], which names the filter.
@@ -190,14 +208,15 @@ impl Principal {
         Err(self.denial(Right::Consume, &format!("deployment {name}")))
     }
 
-    /// Whether it may consume every topic that `other` may.
+    /// Returns whether the principal may consume every topic that `other` may consume.
     pub fn covers(&self, other: &Self) -> bool {
         let patterns = |rights| Rights::patterns(rights, Right::Consume, ResourceKind::Topic);
         // A `*` in the other pattern is only matched by a `*`.
         patterns(other).all(|theirs| patterns(self).any(|own| own.matches(theirs.as_str())))
     }
 
-    /// The error for a missing right on `resource`, such as `topic orders`.
+    /// Returns the error for a missing right on `resource`, which is a phrase such as
+    /// `topic orders`.
     #[must_use]
     pub fn denial(&self, right: Right, resource: &str) -> Error {
         let is_foreign = |word: &str| PrivateName::parse(word).is_some() && !self.is_creator(word);
@@ -209,8 +228,8 @@ impl Principal {
         Error::Forbidden { token: self.name().to_owned(), right, resource }
     }
 
-    /// The error for a principal that may not read a deployment's state. It lists the missing grants,
-    /// unless that would reveal a topic or deployment.
+    /// Returns the error for a principal that may not read a deployment's state. The error lists
+    /// the missing grants, unless that would reveal a topic or deployment.
     #[must_use]
     pub fn state_denial(&self, name: &DeploymentName, missing: &MissingGrants) -> Error {
         let resource = if missing.is_hidden || missing.is_empty() {
@@ -223,10 +242,10 @@ impl Principal {
         self.denial(Right::ReadState, &resource)
     }
 
-    /// Requires a right on each topic.
+    /// Checks that the principal has a right on each of the topics.
     ///
     /// # Errors
-    /// [`Error::Forbidden`], which names the topic.
+    /// [`Error::Forbidden`], which names the first topic on which it lacks the right.
     pub fn require<'a>(
         &self,
         right: Right,
@@ -238,7 +257,8 @@ impl Principal {
         }
     }
 
-    /// The number of deployments that it manages, other than `except`, and the sum of their memory limits.
+    /// Returns the number of deployments that the principal may manage, other than `except`, and
+    /// the sum of their memory limits in bytes. Both count against its quotas.
     pub(crate) fn deployment_usage(
         &self,
         catalog: &Catalog,
@@ -256,6 +276,7 @@ impl Principal {
             self.allows_name(Right::Deploy, ResourceKind::Deployment, name.as_str())
                 && settings.sources_and_outputs().all(may_deploy)
         };
+
         let managed =
             catalog.deployments().filter(|(name, _)| Some(*name) != except && manages(name));
         managed.fold((0, 0), |(count, bytes), (_, record)| {
@@ -263,19 +284,22 @@ impl Principal {
         })
     }
 
-    /// The highest rate of the cron entries among these that it manages, in bytes per minute.
+    /// Returns the combined peak rate of those `entries` that the principal may manage, in bytes
+    /// per minute.
     pub fn cron_usage<'a>(&self, entries: impl Iterator<Item = &'a CronEntry>) -> u64 {
         let managed = entries.filter(|entry| self.allows(Right::Deploy, &entry.topic));
         managed.map(CronEntry::bytes_per_minute).sum()
     }
 
-    /// The number of deployments that it may manage; None for an administrator.
+    /// Returns the maximum number of deployments that the principal may manage, or `None` for an
+    /// administrator, who has no limit.
     fn deployment_quota(&self) -> Option<u64> {
         let default = (!self.is_administrator()).then_some(TOKEN_DEPLOYMENTS_DEFAULT);
         self.quotas.deployments.or(default)
     }
 
-    /// Checks the quotas for a deployment that is created, or gets this memory limit.
+    /// Checks the principal's quotas for creating the deployment `name`, or for setting its memory
+    /// limit to `memory_bytes`.
     pub(crate) fn check_quotas(
         &self,
         catalog: &Catalog,
@@ -289,6 +313,7 @@ impl Principal {
         if self.is_administrator() || !may_exceed {
             return Ok(());
         }
+
         let (others, used) = self.deployment_usage(catalog, Some(name));
         let check = |quota, max: Option<u64>, needed| match max {
             Some(max) if needed > max => {
@@ -296,6 +321,7 @@ impl Principal {
             }
             _ => Ok(()),
         };
+
         // A token above its quota can still make changes that need no more.
         let before = catalog.deployment(name).map(|record| record.limits.memory_bytes);
         if before.is_none() {
@@ -307,7 +333,8 @@ impl Principal {
         Ok(())
     }
 
-    /// The grants that it lacks to read the state and timers of an existing deployment.
+    /// Returns the grants that the principal lacks to read the state and timers of an existing
+    /// deployment.
     pub fn missing_state_grants(&self, catalog: &Catalog, name: &DeploymentName) -> MissingGrants {
         let mut missing = MissingGrants::default();
         self.check_active_version(catalog, name, &mut missing);
@@ -315,7 +342,8 @@ impl Principal {
         missing
     }
 
-    /// Checks for `read-state` on a deployment's name, sources and outputs.
+    /// Checks for `read-state` on a deployment's name, sources and outputs, and adds the grants
+    /// that the principal lacks to `missing`.
     fn check_active_version(
         &self,
         catalog: &Catalog,
@@ -338,9 +366,13 @@ impl Principal {
         }
     }
 
-    /// Checks for `consume` or `right` on every topic that was ever among the sources or tables of a
-    /// stream module, since the state may hold data of each. For a timers or corrections topic among them, it must also be
-    /// allowed to read the state of its module. Modules may read each other's timers.
+    /// Checks for `consume` or `right` on every topic that was ever a source or table of a stream
+    /// module, since its state may hold data of each. Adds the grants that the principal lacks to
+    /// `missing`.
+    ///
+    /// If such a topic holds the timers or request corrections of a module, the principal must also
+    /// be allowed to read the state of that module. Modules may read each other's timers, so the
+    /// check follows these links and visits each module once.
     fn check_inputs(
         &self,
         catalog: &Catalog,
@@ -370,8 +402,9 @@ impl Principal {
         }
     }
 
-    /// Returns the module whose timers or request corrections a topic holds. For the latter, checks for `consume` on every topic
-    /// that they reveal.
+    /// Returns the module whose timers or request corrections `topic` holds, or `None` for any
+    /// other topic. For request corrections, also checks for `consume` on every topic whose data
+    /// they reveal, and adds the grants that the principal lacks to `missing`.
     fn check_state_topic(
         &self,
         catalog: &Catalog,
@@ -381,10 +414,12 @@ impl Principal {
         let Some((owner, active)) = catalog.users(topic, Role::RequestCorrections).next() else {
             return catalog.timers_owner(topic);
         };
+
         let mut revealed = catalog.deployment(owner)?.revealed.clone();
         for (_, version) in catalog.stored_versions(owner) {
             revealed.add_revealed(&version.settings, active);
         }
+
         if revealed.is_truncated && !self.allows_everywhere(Right::Consume) {
             missing.add(Right::Consume, ResourceKind::Topic, "*", true);
         }
@@ -394,7 +429,11 @@ impl Principal {
         Some(owner.clone())
     }
 
-    /// Authorizes reading the timers and corrections topics among these, which reveal the state of their modules.
+    /// Authorizes reading those `topics` that hold timers or corrections, since they reveal the
+    /// state of a module or the records of another topic. Other topics are ignored.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`] if the principal may not read what one of them reveals.
     pub fn authorize_state_topics<'a>(
         &self,
         catalog: &Catalog,
@@ -407,6 +446,7 @@ impl Principal {
                 }
                 self.authorize_exclusive(catalog, [&corrected])?;
             }
+
             let mut missing = MissingGrants::default();
             let Some(owner) = self.check_state_topic(catalog, topic, &mut missing) else {
                 continue;
@@ -420,7 +460,11 @@ impl Principal {
         Ok(())
     }
 
-    /// Requires `admin` on all topics to use the topic of an exclusive queue other than through that queue.
+    /// Authorizes using `topics` directly, if one of them belongs to an exclusive queue. That takes
+    /// `admin` on all topics.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`], which names the queue.
     pub fn authorize_exclusive<'a>(
         &self,
         catalog: &Catalog,
@@ -435,7 +479,7 @@ impl Principal {
         }
     }
 
-    /// The error for using an exclusive queue other than through its connection.
+    /// Returns the error for using an exclusive queue other than through its connection.
     #[must_use]
     pub fn exclusive_denial(&self, queue: &str) -> Error {
         let resource = format!(
@@ -444,8 +488,12 @@ impl Principal {
         self.denial(Right::Admin, &resource)
     }
 
-    /// Authorizes running a version on its tables, and on the timers, corrections and exclusive topics of other
+    /// Authorizes the reads of a deployment with these settings that `deploy` on its sources does
+    /// not cover: of its tables, and of the timers, corrections and exclusive topics of other
     /// deployments.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`] if a right is missing.
     pub fn authorize_reads(
         &self,
         catalog: &Catalog,
@@ -471,13 +519,15 @@ impl Principal {
         let mut missing = MissingGrants::default();
         // A principal that may deploy on a topic can read it through a module.
         self.check_inputs(catalog, name, Right::Deploy, &mut missing);
-        missing.is_empty().then_some(()).ok_or_else(|| {
-            self.denial(Right::Consume, &format!("a current or former source or table of {name}"))
-        })
+        if missing.is_empty() {
+            return Ok(());
+        }
+        Err(self.denial(Right::Consume, &format!("a current or former source or table of {name}")))
     }
 
-    /// Authorizes choosing the settings of a deployment directly. The binding of a subscription holds settings
-    /// that were authorized when it was declared, and that later requests apply with their own rights.
+    /// Authorizes choosing the settings of a deployment directly. For the binding of an SNS
+    /// subscription, only an administrator may: its settings were authorized when it was declared,
+    /// and later requests apply them with their own rights.
     pub(crate) fn authorize_definition(&self, name: &DeploymentName) -> Result<(), Error> {
         if ForeignName::is_subscription(name) && !self.is_administrator() {
             let resource = "all topics, which is required to define a subscription other than through the SNS API";
@@ -486,7 +536,8 @@ impl Principal {
         Ok(())
     }
 
-    /// Authorizes making these topics reachable as an alternate exchange.
+    /// Authorizes making these topics reachable as an alternate exchange, which takes `produce` and
+    /// `deploy` on each.
     pub(crate) fn authorize_alternate(
         &self,
         mut topics: impl Iterator<Item = TopicName>,
@@ -500,12 +551,18 @@ impl Principal {
     /// Authorizes lifting the [restriction](ExchangeRef::only) of an alternate exchange.
     ///
     /// # Errors
-    /// [`Error::Forbidden`].
+    /// [`Error::Forbidden`] if the principal lacks `produce` or `deploy` on a topic that can be the
+    /// exchange.
     pub fn authorize_widening(&self, alternate: &ExchangeRef) -> Result<(), Error> {
         self.authorize_alternate(alternate.candidates())
     }
 
-    /// Authorizes replacing the `active` version of a deployment with one that has these settings.
+    /// Authorizes activating a version with these `settings`. `active` is the version that it
+    /// replaces, or `None` for a new deployment.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`] if the principal lacks a right on a topic or filter of the deployment,
+    /// or if the version needs an administrator.
     pub fn authorize_version(
         &self,
         settings: &DeploymentSpec,
@@ -514,34 +571,13 @@ impl Principal {
         for version in active.into_iter().chain([settings]) {
             self.require(Right::Deploy, version.sources_and_outputs())?;
         }
-        if let Some(dlq) = settings.dlq().filter(|dlq| !self.allows(Right::Deploy, dlq)) {
-            // An administrator may have chosen another tenant's topic.
-            let resource = match active.and_then(DeploymentSpec::dlq) == Some(dlq) {
-                true => "the current dead-letter topic".to_owned(),
-                false => format!("topic {dlq}, the dead-letter topic"),
-            };
-            return Err(self.denial(Right::Deploy, &resource));
-        }
-        if let Some(route) = settings.dead_letter_route() {
-            let topics = route.topics();
-            if topics.is_empty() && !self.is_administrator() {
-                let resource = "all topics, which is required to route failed records to any queue that their keys name";
-                return Err(self.denial(Right::Admin, resource));
-            }
-            if let Some(topic) = topics.iter().find(|topic| !self.allows(Right::Deploy, topic)) {
-                // An administrator may have chosen another tenant's topic.
-                let current = active.and_then(DeploymentSpec::dead_letter_route);
-                let resource = match current.is_some_and(|current| current.topics().contains(topic))
-                {
-                    true => "the current topic for failed records".to_owned(),
-                    false => format!("topic {topic}, the topic for failed records"),
-                };
-                return Err(self.denial(Right::Deploy, &resource));
-            }
-        }
-        if let Some(timers) = settings.timers().filter(|topic| !self.allows(Right::Deploy, topic)) {
+        self.authorize_failure_topics(settings, active)?;
+        if let Some(timers) = settings.timers()
+            && !self.allows(Right::Deploy, timers)
+        {
             return Err(self.denial(Right::Deploy, &format!("topic {timers}, the timers topic")));
         }
+
         if let Some(filter) = settings.selection().filter {
             // An administrator may have chosen the filter for these sources.
             let is_kept = active.is_some_and(|active| {
@@ -551,6 +587,7 @@ impl Principal {
                 self.authorize_filter(&filter)?;
             }
         }
+
         if widens_privileges(settings, active) && !self.is_administrator() {
             let resource =
                 "all topics, which is required to grant a host secrets or private-network access";
@@ -558,10 +595,47 @@ impl Principal {
         }
         Ok(())
     }
+
+    /// Authorizes the topics to which a version with these `settings` sends its failed records. A
+    /// denial does not name a topic that the `active` version already has, since an administrator
+    /// may have chosen another tenant's topic.
+    fn authorize_failure_topics(
+        &self,
+        settings: &DeploymentSpec,
+        active: Option<&DeploymentSpec>,
+    ) -> Result<(), Error> {
+        if let Some(dlq) = settings.dlq()
+            && !self.allows(Right::Deploy, dlq)
+        {
+            let resource = if active.and_then(DeploymentSpec::dlq) == Some(dlq) {
+                "the current dead-letter topic".to_owned()
+            } else {
+                format!("topic {dlq}, the dead-letter topic")
+            };
+            return Err(self.denial(Right::Deploy, &resource));
+        }
+
+        let Some(route) = settings.dead_letter_route() else { return Ok(()) };
+        let topics = route.topics();
+        if topics.is_empty() && !self.is_administrator() {
+            let resource = "all topics, which is required to route failed records to any queue that their keys name";
+            return Err(self.denial(Right::Admin, resource));
+        }
+        if let Some(topic) = topics.iter().find(|topic| !self.allows(Right::Deploy, topic)) {
+            let current = active.and_then(DeploymentSpec::dead_letter_route);
+            let resource = if current.is_some_and(|current| current.topics().contains(topic)) {
+                "the current topic for failed records".to_owned()
+            } else {
+                format!("topic {topic}, the topic for failed records")
+            };
+            return Err(self.denial(Right::Deploy, &resource));
+        }
+        Ok(())
+    }
 }
 
-/// Whether a topic belongs to an exclusive queue of its name. Declaring such a queue on an existing topic
-/// does not lock that topic's readers out.
+/// Returns whether a topic is owned by the exclusive queue of the same name. A topic that existed
+/// before the queue is not, so declaring such a queue does not lock that topic's readers out.
 pub fn is_exclusive(catalog: &Catalog, topic: &TopicName) -> bool {
     let Ok(name) = topic.as_str().parse::<DeploymentName>() else { return false };
     owns(catalog, &name, topic)
@@ -570,14 +644,15 @@ pub fn is_exclusive(catalog: &Catalog, topic: &TopicName) -> bool {
             .is_some_and(|version| version.settings.queue_lifetime().owner_connection.is_some())
 }
 
-/// Whether a host gets a secret or private-network access that the active version does not give it.
-/// Both reach beyond topics: a secret can be any file that the broker can read, and private services
-/// trust the broker's machine.
+/// Returns whether `settings` give a host a secret or private-network access that the `active`
+/// version does not give it. Both reach beyond topics: a secret can be any file that the broker can
+/// read, and private services trust the broker's machine.
 fn widens_privileges(settings: &DeploymentSpec, active: Option<&DeploymentSpec>) -> bool {
     let url = private_webhook_url(settings);
     if url.is_some() && url != active.and_then(private_webhook_url) {
         return true;
     }
+
     if let Some(webhook) = settings.webhook() {
         let current = active.and_then(DeploymentSpec::webhook);
         return webhook.secret_headers.iter().any(|header| {
@@ -588,6 +663,7 @@ fn widens_privileges(settings: &DeploymentSpec, active: Option<&DeploymentSpec>)
             }
         });
     }
+
     let grants = settings.http();
     grants.is_privileged()
         && active.map(DeploymentSpec::http).is_none_or(|active| {
@@ -597,27 +673,30 @@ fn widens_privileges(settings: &DeploymentSpec, active: Option<&DeploymentSpec>)
         })
 }
 
+/// Returns the URL of a webhook that may reach private networks, or `None` for any other
+/// deployment.
 fn private_webhook_url(settings: &DeploymentSpec) -> Option<&str> {
     settings.webhook().filter(|webhook| webhook.allow_private).map(|webhook| webhook.url.as_str())
 }
 
-/// The grants that a principal lacks. Its text may name other tenants' topics, so only
-/// [`Principal::state_denial`] shows it to that principal.
+/// The grants that a principal lacks. The list may name other tenants' topics, so show it to that
+/// principal only through [`Principal::state_denial`].
 #[derive(Debug, Default)]
 pub struct MissingGrants {
-    /// Each as `RIGHT:KIND:NAME`.
+    /// The missing grants, each as `RIGHT:KIND:NAME`.
     grants: BTreeSet<String>,
-    /// Whether they reveal a topic or deployment that the principal may not see.
+    /// Whether the list would reveal a topic or deployment that the principal may not see.
     is_hidden: bool,
 }
 
 impl MissingGrants {
-    /// Whether no grant is missing.
+    /// Returns whether no grant is missing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.grants.is_empty()
     }
 
+    /// Adds a missing grant. `is_visible` tells whether the principal may see the resource `name`.
     fn add(&mut self, right: Right, kind: ResourceKind, name: &str, is_visible: bool) {
         self.grants.insert(format!("{right}:{kind}:{name}"));
         self.is_hidden |= !is_visible;
@@ -630,10 +709,13 @@ impl fmt::Display for MissingGrants {
     }
 }
 
-/// Adds the `read-state` grants that reading the state of these modules requires now, each on one name.
+/// Returns `rights` plus the `read-state` grants that are currently required to read the state of
+/// these modules. Each added grant names a single resource.
 ///
 /// # Errors
-/// [`Error::UnknownDeployment`]; [`Error::InvalidChange`] if one is not a consumer, or needs a wider grant.
+/// - [`Error::UnknownDeployment`] if a module does not exist.
+/// - [`Error::InvalidChange`] if a module is not a consumer or needs a wider grant, or if `rights`
+///   already allow reading the state of modules with any name.
 pub(crate) fn with_state_grants(
     catalog: &Catalog,
     rights: &Rights,
@@ -643,6 +725,7 @@ pub(crate) fn with_state_grants(
         let token = Token::transient(TokenName::anonymous(), rights.clone());
         Principal::Token(token).missing_state_grants(catalog, name)
     };
+
     let mut rights = rights.clone();
     // The first grant on a deployment restricts the deployments of all other rights too.
     if !modules.is_empty() && !rights.restricts(ResourceKind::Deployment) {
@@ -655,6 +738,7 @@ pub(crate) fn with_state_grants(
             rights.grants.push(Grant::on_deployments(Right::Consume, TopicPattern::all()));
         }
     }
+
     for name in modules {
         catalog.existing(name)?;
         if catalog.settings(name).is_none_or(|settings| settings.consumer().is_none()) {
@@ -662,17 +746,21 @@ pub(crate) fn with_state_grants(
                 "{name} is not a consumer, so it has no state"
             )));
         }
-        // Without it, the names of deployments may be unrestricted, and none of them missing.
+
+        // Add the grant on the module first. Without one, the names of deployments may be
+        // unrestricted, and none of them would be reported as missing.
         let own = Grant::on_deployments(Right::ReadState, name.as_str().parse()?);
         if !rights.grants.contains(&own) {
             rights.grants.push(own);
         }
+
         let grants = missing(&rights, name).grants;
         let is_narrow =
             |grant: &&String| grant.starts_with(Right::ReadState.as_str()) && !grant.ends_with('*');
         for grant in grants.iter().filter(is_narrow) {
             rights.grants.push(grant.parse()?);
         }
+
         let missing = missing(&rights, name);
         if !missing.is_empty() {
             return Err(Error::InvalidChange(format!(
@@ -687,11 +775,13 @@ pub(crate) fn with_state_grants(
 #[derive(Debug, Clone)]
 pub struct Token {
     pub name: TokenName,
+    /// The token's definition, which includes its rights.
     pub token: Arc<TokenRecord>,
 }
 
 impl Token {
-    /// A token that is not stored: that of anonymous access, or of a verified webhook signature.
+    /// Creates a token that is not stored, as for anonymous access or for a verified webhook
+    /// signature.
     #[must_use]
     pub fn transient(name: TokenName, rights: Rights) -> Self {
         let token = TokenRecord {
@@ -706,19 +796,20 @@ impl Token {
         Self { name, token: Arc::new(token) }
     }
 
-    /// The token's name.
+    /// Returns the token's name.
     #[must_use]
     pub fn name(&self) -> &TokenName {
         &self.name
     }
 
-    /// The SHA-256 of its secret; None for anonymous access and for a transient token.
+    /// Returns the SHA-256 hash of the token's secret, or `None` for anonymous access and for a
+    /// transient token.
     #[must_use]
     pub fn hash(&self) -> Option<[u8; 32]> {
         self.token.hash
     }
 
-    /// The token's rights.
+    /// Returns the token's rights.
     #[must_use]
     pub fn rights(&self) -> &Rights {
         &self.token.rights

@@ -1,5 +1,9 @@
-//! Resolves the settings of a deploy request: the request overrides the previous version, which overrides the
-//! defaults. Checks that the result fits the module and its world.
+//! Resolves the settings of a deploy request: the request overrides the previous version, which
+//! overrides the defaults. Then checks that the result is within the limits, and fits the module
+//! and its *world*, the kind of deployment (such as consumer or queue).
+//!
+//! A *complete* request is a whole specification, as from a project file, so a setting that it
+//! omits gets its default. An *owner* is the project and environment that a resource belongs to.
 
 pub mod placement;
 pub(crate) mod previous;
@@ -13,10 +17,10 @@ use std::fmt::Display;
 use logmill_matching::bindings::Binding;
 use logmill_model::internal::{TopicRecord, VersionRecord};
 use logmill_model::{
-    DeathHistory, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
-    DesiredState, ExchangeRef, HttpGrants, HttpLimits, Idempotency, ModuleDescription,
-    ModuleLimits, OnFailure, Order, OutputGrant, Owner, QueuePolicyParser, QueueSpec, RouteTarget,
-    StartPosition, TopicName, World, format_duration,
+    DeadLetterRoute, DeathHistory, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch,
+    DeploymentSpec, DesiredState, ExchangeRef, HttpGrants, HttpLimits, Idempotency,
+    ModuleDescription, ModuleLimits, OnFailure, Order, OutputGrant, Owner, QueuePolicyParser,
+    QueueSpec, RouteTarget, StartPosition, TopicName, World, format_duration,
 };
 use logmill_wire::DeployRequest;
 
@@ -24,36 +28,53 @@ use crate::egress::access::HttpAccess;
 use crate::egress::{url, webhook_headers};
 use crate::limits::LEASE_MS_RANGE;
 use crate::{Catalog, Error, Principal, Role};
-use previous::Previous;
+use previous::{Content, Previous};
 
 /// The pause reason of a deployment that was deployed paused, or paused by an operator.
 pub const MANUAL_PAUSE_REASON: &str = "by hand";
+/// The maximum number of source topics of a deployment.
 const SOURCES_MAX: usize = 64;
+/// The maximum number of output topics of a deployment.
 const OUTPUTS_MAX: usize = 64;
+/// The maximum size of a module's config, in bytes. The same limit applies to a deployment's
+/// annotations, queue policy and subscription endpoint together.
 const CONFIG_BYTES_MAX: usize = 64 * 1024;
+/// The shortest time after which an unused queue may expire, in milliseconds.
 const EXPIRES_MS_MIN: u64 = 1000;
+/// The valid values for a queue's maximum message size, in bytes: 1 KiB to 1 MiB.
 const MESSAGE_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 20;
 const ATTEMPTS_MAX: u32 = DeliverySpec::ATTEMPTS_MAX;
+/// The valid values for a module's memory limit, in bytes: 64 KiB to 4 GiB.
 const MEMORY_BYTES: std::ops::RangeInclusive<u64> = 1 << 16..=4 << 30;
+/// The valid values for the time limit of one call of a module, in milliseconds.
 const DEADLINE_MS: std::ops::RangeInclusive<u64> = 1..=60_000;
 
-/// The checked settings of a deployment.
+/// The result of resolving a deploy request: everything that the deployment would have afterward,
+/// validated and authorized.
 #[derive(Debug, PartialEq)]
 pub struct ResolvedSettings {
     pub settings: DeploymentSpec,
+    /// The limits of the module. Memory and deadline are 0 for a deployment without a module.
     pub limits: ModuleLimits,
+    /// Whether the deployment runs or is paused after the deploy.
     pub state: DesiredState,
-    /// The settings that belong to a project file.
+    /// The names of the settings that a project file has set, and that are reset when it no longer
+    /// does.
     pub(crate) declared: BTreeSet<String>,
-    /// The previous version; None for a new deployment.
+    /// The comparison with the active version, or `None` for a new deployment.
     pub previous: Option<Previous>,
 }
 
+/// Returns an [`Error::DeploymentRejected`] with this reason.
 pub fn rejected(why: impl Display) -> Error {
     Error::DeploymentRejected(why.to_string())
 }
 
-/// Rejects a change that could start a stream module of which a part was reset.
+/// Checks that a stream module is not in the middle of a reset, before a change that could start
+/// it.
+///
+/// # Errors
+/// [`Error::DeploymentRejected`] if only a part of the module was reset so far.
 pub fn require_complete_reset(catalog: &Catalog, name: &DeploymentName) -> Result<(), Error> {
     match catalog.deployment(name).map(|record| &record.state) {
         Some(state @ DesiredState::Resetting) if let Some(reason) = state.pause_reason() => {
@@ -63,7 +84,9 @@ pub fn require_complete_reset(catalog: &Catalog, name: &DeploymentName) -> Resul
     }
 }
 
-/// Rejects a project's change of a resource that another project or environment owns.
+/// Rejects a project's change of a resource that another project or environment owns. `owner` is
+/// the resource's owner, and `requested` is the project that makes the request. The check passes if
+/// either is `None`.
 pub(crate) fn check_owner(
     resource: impl Display,
     owner: Option<&Owner>,
@@ -77,7 +100,9 @@ pub(crate) fn check_owner(
     }
 }
 
-/// Rejects a project's deletion of a resource that it does not own.
+/// Rejects a project's deletion of a resource that it does not own. `owner` is the resource's
+/// owner, and `required` is the project that makes the request. The check passes if the request is
+/// not from a project.
 pub(crate) fn require_owner(
     resource: impl Display,
     owner: Option<&Owner>,
@@ -92,8 +117,16 @@ pub(crate) fn require_owner(
 }
 
 impl ResolvedSettings {
-    /// Resolves a request, and authorizes the result. Its module exports these worlds; None without a module. A
-    /// consumer `is_stream` if it also exports `timers`.
+    /// Resolves the settings of a request, then validates and authorizes them.
+    ///
+    /// `worlds` are the worlds that the request's module exports, or `None` if it has no module.
+    /// `is_stream` tells whether the module also exports `timers`, which makes a consumer a stream
+    /// module. `policy_parser` validates the access policy of a queue; without it, a policy is
+    /// rejected.
+    ///
+    /// # Errors
+    /// [`Error::DeploymentRejected`] for invalid settings, [`Error::Forbidden`] for a missing
+    /// right, and [`Error::InvalidChange`] if the deployment belongs to another project.
     pub fn resolve(
         principal: &Principal,
         request: &DeployRequest,
@@ -107,11 +140,12 @@ impl ResolvedSettings {
         let world = world(request, worlds, existing.map(|record| record.world))?;
         let name = &request.name;
         let active = before.map(|version| &version.settings);
+
+        // Start from the active version or from the defaults, and apply the request.
         let defaults = stream::defaults(name, world, is_stream, active)?;
-        let inherited = active.zip(existing).filter(|_| !request.complete);
-        let (mut settings, mut limits) = match inherited {
-            Some((active, record)) => (active.clone(), record.limits),
-            None => (defaults, ModuleLimits::default()),
+        let (mut settings, mut limits) = match active.zip(existing) {
+            Some((active, record)) if !request.complete => (active.clone(), record.limits),
+            _ => (defaults, ModuleLimits::default()),
         };
         let declared = existing.map(|record| record.declared.clone()).unwrap_or_default();
         if request.declared.is_some() {
@@ -126,31 +160,31 @@ impl ResolvedSettings {
             && !request.complete
             && let Some(from) = request.patch.from
         {
-            let reset = match settings.stream() {
-                Some(_) => format!("`logmill module reset {name} --to {from} --forget-state`"),
-                None => format!("`logmill module reset {name} --to {from}`"),
-            };
-            return Err(rejected(format!(
-                "{name} already exists and keeps its position; deploy it without --from, and move it with {reset}"
-            )));
+            return Err(position_is_fixed(name, &settings, from));
         }
         change_config(&mut settings.config, request)?;
         if request.queue_topic.is_some() {
             read_own_topic(name, &mut settings, catalog)?;
         }
-        if let Some(active) = active.filter(|_| request.complete) {
+        if request.complete
+            && let Some(active) = active
+        {
             settings.inherit_history(active);
         }
         stream::resolve_lanes(&mut settings, request, active, catalog)?;
+
+        // Validate the result.
         check(&settings)?;
-        settings
-            .queue()
-            .map_or(Ok(()), |queue| check_queue(name, queue, catalog, policy_parser))?;
+        if let Some(queue) = settings.queue() {
+            check_queue(name, queue, catalog, policy_parser)?;
+        }
         if settings.subscription().is_some_and(|subscription| !subscription.fits(name, &settings)) {
             return Err(rejected(
                 "the name and topics of a subscription must match its ARN and queues",
             ));
         }
+
+        // Authorize it.
         principal.authorize_version(&settings, active)?;
         principal.authorize_reads(catalog, &settings)?;
         let owner = existing.and_then(|record| record.owner.as_ref());
@@ -158,30 +192,38 @@ impl ResolvedSettings {
         if let Some(consumer) = settings.consumer_mut() {
             approve_hosts(principal, request, &mut consumer.http, active)?;
         }
+
         if !world.has_module() {
             limits = ModuleLimits { memory_bytes: 0, deadline_ms: 0, ..ModuleLimits::default() };
         }
-        let requested = match request.paused {
-            true => DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() },
-            false => DesiredState::Running,
+        let requested = if request.paused {
+            DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() }
+        } else {
+            DesiredState::Running
         };
         let Some((record, version)) = existing.zip(before) else {
             return Ok(Self { settings, limits, declared, state: requested, previous: None });
         };
+
         let keeps_pause = request.complete && record.state != DesiredState::Running;
         let requested = if keeps_pause { record.state.clone() } else { requested };
-        let now = (request.digest, &settings, limits);
-        let (previous, state) = Previous::compare(record, version, now, requested);
+        let after = Content { digest: request.digest, settings: &settings, limits };
+        let (previous, state) = Previous::compare(record, version, after, requested);
         Ok(Self { settings, limits, declared, state, previous: Some(previous) })
     }
 
-    /// Resolves the settings of a module that runs without being deployed, on a machine with this much memory.
+    /// Resolves the settings of a module that runs without being deployed, on a machine with
+    /// `machine_bytes` of memory.
+    ///
+    /// # Errors
+    /// The errors of [`Self::resolve`], [`Error::DeploymentRejected`] for invalid limits, and
+    /// [`Error::QuotaExceeded`].
     pub fn resolve_trial(
         principal: &Principal,
         request: &DeployRequest,
         module: &ModuleDescription,
         catalog: &Catalog,
-        machine: u64,
+        machine_bytes: u64,
     ) -> Result<Self, Error> {
         let resolved = Self::resolve(
             principal,
@@ -197,21 +239,40 @@ impl ResolvedSettings {
             &request.name,
             &resolved.settings.on,
             catalog,
-            machine,
+            machine_bytes,
         )?;
         principal.check_quotas(catalog, &request.name, resolved.limits.memory_bytes)?;
         Ok(resolved)
     }
 
-    /// Whether the active version has the same module and settings.
+    /// Returns whether the active version already has the same module, settings and limits, so that
+    /// the deploy creates no new version.
     pub(crate) fn keeps_version(&self) -> bool {
         self.previous.as_ref().is_some_and(|previous| previous.is_same)
     }
 }
 
-/// The settings that belong to the project file after a request, so that removing one from the file
-/// removes it from the deployment while settings from flags stay: the three-way merge of `kubectl
-/// apply`. A removed setting stays in the set, since a rollback can restore its value.
+/// Returns the error for a deploy that sets the start position `from` of an existing deployment.
+fn position_is_fixed(
+    name: &DeploymentName,
+    settings: &DeploymentSpec,
+    from: StartPosition,
+) -> Error {
+    let reset = match settings.stream() {
+        Some(_) => format!("`logmill module reset {name} --to {from} --forget-state`"),
+        None => format!("`logmill module reset {name} --to {from}`"),
+    };
+    rejected(format!(
+        "{name} already exists and keeps its position; deploy it without --from, and move it with {reset}"
+    ))
+}
+
+/// Returns the names of the settings that belong to the project file after a request, given those
+/// that did `before`.
+///
+/// Removing such a setting from the file removes it from the deployment, while settings from flags
+/// stay, as in the three-way merge of `kubectl apply`. A removed setting stays in the set, since a
+/// rollback can restore its value.
 fn declared_after(before: &BTreeSet<String>, request: &DeployRequest) -> BTreeSet<String> {
     let set = request.patch.names();
     let mut declared = before - &set;
@@ -222,8 +283,9 @@ fn declared_after(before: &BTreeSet<String>, request: &DeployRequest) -> BTreeSe
     declared
 }
 
-/// Records whether an admin chose the hosts, so that an admin's secret never goes to an inherited host
-/// that another token chose.
+/// Records in `grants` whether an administrator chose the hosts, and rejects secrets or
+/// private-network access for hosts that none did. This way, an administrator's secret never goes
+/// to an inherited host that another token chose.
 fn approve_hosts(
     principal: &Principal,
     request: &DeployRequest,
@@ -245,7 +307,9 @@ fn approve_hosts(
     Ok(())
 }
 
-/// The world of the deployment. `exported` are those of its module; None if it has no module.
+/// Chooses the world of the deployment. `exported` are the worlds that its module exports, or
+/// `None` if it has no module. `before` is the world of the existing deployment, which cannot
+/// change.
 fn world(
     request: &DeployRequest,
     exported: Option<&[World]>,
@@ -254,8 +318,9 @@ fn world(
     let Some(exported) = exported else {
         let world = request.world.filter(|world| !world.has_module());
         let world = world.ok_or_else(|| rejected("it has no module; upload one first"))?;
-        return unchanged(request, world, before);
+        return require_same_world(request, world, before);
     };
+
     let list = exported.iter().map(|world| world.as_str()).collect::<Vec<_>>().join(", ");
     let world = match (request.world.or(before), exported) {
         (Some(world), _) => world,
@@ -269,20 +334,25 @@ fn world(
     if !exported.contains(&world) {
         return Err(rejected(format!("the module exports {list}, not {world}")));
     }
-    unchanged(request, world, before)
+    require_same_world(request, world, before)
 }
 
-fn unchanged(request: &DeployRequest, world: World, before: Option<World>) -> Result<World, Error> {
-    match before.filter(|before| *before != world) {
-        None => Ok(world),
-        Some(before) => {
+/// Returns `world`, or an error if the deployment exists with the different world `before`.
+fn require_same_world(
+    request: &DeployRequest,
+    world: World,
+    before: Option<World>,
+) -> Result<World, Error> {
+    match before {
+        Some(before) if before != world => {
             let name = &request.name;
             Err(rejected(format!("{name} is a {before}, not a {world}; use another name")))
         }
+        _ => Ok(world),
     }
 }
 
-/// Sets and unsets single entries of the module's config. The others stay.
+/// Sets and unsets the entries of a module's config that the request names, and keeps the others.
 fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) -> Result<(), Error> {
     for name in &request.config_unset {
         if request.config_set.iter().any(|(set, _)| set == name) {
@@ -304,17 +374,18 @@ fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) ->
     Ok(())
 }
 
-/// Checks the limits of a deployment with the sources `on`, and that the machine has the memory for its calls.
+/// Checks the module limits of a deployment with the sources `on`, and that its calls need at most
+/// half of the machine's memory, `machine_bytes`.
 ///
-/// The limits of other deployments do not matter, since calls take turns when memory is scarce. Only the routers of
-/// one topic have to run together.
+/// The limits of other deployments do not matter, since calls wait for each other when memory is
+/// scarce. Only the routers of one topic have to run together.
 pub(crate) fn check_limits(
     limits: &ModuleLimits,
     world: World,
     name: &DeploymentName,
     on: &[TopicName],
     catalog: &Catalog,
-    machine: u64,
+    machine_bytes: u64,
 ) -> Result<(), Error> {
     if !MEMORY_BYTES.contains(&limits.memory_bytes) {
         let bytes = limits.memory_bytes;
@@ -333,23 +404,27 @@ pub(crate) fn check_limits(
     if state == 0 {
         return Err(rejected("the state limit must be at least 1 byte"));
     }
+
     let other_routers = |topic| {
         let others = catalog.users(topic, Role::Router).filter(|(other, _)| *other != name);
         others.filter_map(|(other, _)| Some(catalog.deployment(other)?.limits.memory_bytes)).sum()
     };
-    let others: u64 =
-        on.iter().filter(|_| world == World::Router).map(other_routers).max().unwrap_or(0);
-    if others + limits.memory_bytes > machine / 2 {
+    let others: u64 = match world {
+        World::Router => on.iter().map(other_routers).max().unwrap_or(0),
+        _ => 0,
+    };
+    if others + limits.memory_bytes > machine_bytes / 2 {
         let who = if others > 0 { "the routers of its topic" } else { "an instance" };
         return Err(rejected(format!(
             "{who} may use {} MiB, but the machine has {} MiB and allows half of that; lower --memory",
             (others + limits.memory_bytes) >> 20,
-            machine >> 20
+            machine_bytes >> 20
         )));
     }
     Ok(())
 }
 
+/// Validates the settings of any kind of deployment, as far as that needs no catalog.
 fn check(settings: &DeploymentSpec) -> Result<(), Error> {
     let DeploymentSpec { on, out, config, .. } = settings;
     if on.is_empty() {
@@ -360,12 +435,14 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
             "a deployment must have at most {SOURCES_MAX} sources and {OUTPUTS_MAX} outputs"
         )));
     }
+
     if let Some(delivery) = settings.delivery() {
         check_delivery(delivery, settings)?;
     }
     check_kind(settings)?;
     check_http_limits(settings)?;
     stream::check(settings)?;
+
     if !config.is_empty() && !settings.world().has_module() {
         return Err(rejected(format!("only modules have a config, unlike a {}", settings.world())));
     }
@@ -384,6 +461,7 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
             "config must be at most {CONFIG_BYTES_MAX} bytes, got {config_bytes}"
         )));
     }
+
     if let Some(name) = first_duplicate(on.iter().map(TopicName::as_str)) {
         return Err(rejected(format!("source {name} is specified twice")));
     }
@@ -393,7 +471,8 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks the settings that only a queue has. The topic of its route need not exist.
+/// Checks the settings that only a queue has. The topic that its failed records are routed to need
+/// not exist.
 fn check_queue(
     name: &DeploymentName,
     queue: &QueueSpec,
@@ -422,22 +501,36 @@ fn check_queue(
         };
         parse(policy, name.as_str()).map_err(|why| rejected(format!("invalid policy: {why}")))?;
     }
-    let OnFailure::Route { route } = &queue.delivery.on_failure else { return Ok(()) };
-    route
-        .key
-        .iter()
-        .chain(&route.queue_alias)
-        .try_for_each(|text| check_route_text(text))
-        .map_err(rejected)?;
+
+    match &queue.delivery.on_failure {
+        OnFailure::Route { route } => check_route(name, route, catalog),
+        _ => Ok(()),
+    }
+}
+
+/// Checks the route for the failed records of the queue `name`, and the topic that it leads to if
+/// that is known already.
+fn check_route(
+    name: &DeploymentName,
+    route: &DeadLetterRoute,
+    catalog: &Catalog,
+) -> Result<(), Error> {
+    for text in route.key.iter().chain(&route.queue_alias) {
+        check_route_text(text).map_err(rejected)?;
+    }
     let topic = match &route.target {
-        RouteTarget::Exchange(exchange) => check_exchange_ref(exchange)
-            .map(|()| catalog.exchange(exchange).filter(|topic| exchange.allows(topic))),
-        RouteTarget::QueueByKey { namespace } => {
-            check_route_text(namespace).map(|()| route.topic(None))
+        RouteTarget::Exchange(exchange) => {
+            check_exchange_ref(exchange).map_err(rejected)?;
+            catalog.exchange(exchange).filter(|topic| exchange.allows(topic))
         }
-        RouteTarget::Topic(topic) => Ok(Some(topic.clone())),
+        RouteTarget::QueueByKey { namespace } => {
+            check_route_text(namespace).map_err(rejected)?;
+            route.topic(None)
+        }
+        RouteTarget::Topic(topic) => Some(topic.clone()),
     };
-    let Some(topic) = topic.map_err(rejected)? else { return Ok(()) };
+
+    let Some(topic) = topic else { return Ok(()) };
     catalog.require_ordinary(&topic)?;
     if catalog.has_user(&topic, Role::Router) {
         return Err(rejected(format!(
@@ -447,30 +540,36 @@ fn check_queue(
     Ok(())
 }
 
+/// Checks that a name or key of a route is short enough for the death history of a record.
 fn check_route_text(text: &str) -> Result<(), String> {
-    match (text.len(), DeathHistory::TEXT_BYTES_MAX) {
-        (bytes, max) if bytes > max => {
-            Err(format!("a name or key must be at most {max} bytes, got {bytes}"))
-        }
-        _ => Ok(()),
+    let bytes = text.len();
+    let max = DeathHistory::TEXT_BYTES_MAX;
+    if bytes > max {
+        return Err(format!("a name or key must be at most {max} bytes, got {bytes}"));
     }
+    Ok(())
 }
 
-/// Checks an alternate or dead-letter exchange, or returns why it is invalid.
+/// Checks the reference to an alternate or dead-letter exchange. An error is the reason why it is
+/// invalid.
 pub(crate) fn check_exchange_ref(exchange: &ExchangeRef) -> Result<(), String> {
     let ExchangeRef { namespace, name, only } = exchange;
     check_route_text(namespace)?;
     check_route_text(name)?;
-    match only {
-        _ if name.is_empty() => Err("the exchange must have a name".to_owned()),
-        Some(topic) if exchange.topics().next().is_none() => {
-            Err(format!("topic {topic} cannot be the exchange {name}"))
-        }
-        _ => Ok(()),
+    if name.is_empty() {
+        return Err("the exchange must have a name".to_owned());
     }
+    if let Some(topic) = only
+        && exchange.topics().next().is_none()
+    {
+        return Err(format!("topic {topic} cannot be the exchange {name}"));
+    }
+    Ok(())
 }
 
-/// Makes a client's new queue read the topic of its name. The records of a deleted queue do not become messages again.
+/// Makes the new queue that an SQS or AMQP client declares read the topic of its name. If an
+/// earlier queue of that name was deleted, the new one starts after the deletion, so that old
+/// records do not become messages again.
 fn read_own_topic(
     name: &DeploymentName,
     settings: &mut DeploymentSpec,
@@ -479,12 +578,13 @@ fn read_own_topic(
     if catalog.deployment(name).is_some() {
         return Err(rejected(format!("{name} already exists")));
     }
+
     let topic: TopicName = name.as_str().parse()?;
     let has_sources = !settings.on.is_empty();
-    let queue = settings
-        .queue_mut()
-        .filter(|_| !has_sources)
-        .ok_or_else(|| rejected("a declared queue reads only the topic of its name"))?;
+    let queue = match settings.queue_mut() {
+        Some(queue) if !has_sources => queue,
+        _ => return Err(rejected("a declared queue reads only the topic of its name")),
+    };
     if let Some(time) = catalog.topic(&topic).and_then(|kept| kept.queue_deleted_ts) {
         if time == TopicRecord::QUEUE_DELETED_NOW {
             return Err(rejected(format!(
@@ -498,6 +598,8 @@ fn read_own_topic(
     Ok(())
 }
 
+/// Checks the attempts, the limit of parked records, the order and the dead-letter topic of a
+/// deployment.
 fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<(), Error> {
     let DeliverySpec { max_attempts, max_parked, order, .. } = delivery;
     let world = settings.world();
@@ -510,20 +612,23 @@ fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<
     if *max_parked == 0 {
         return Err(rejected("max parked must be at least 1 or `unlimited`, got 0".to_owned()));
     }
-    let (unsupported, orders) = match world == World::Queue {
-        true => (Order::Partition, "key or none"),
-        false => (Order::None, "partition or key"),
+
+    let (unsupported, orders) = match world {
+        World::Queue => (Order::Partition, "key or none"),
+        _ => (Order::None, "partition or key"),
     };
     // Other protocols promise their subscribers no order.
     if *order == unsupported && !settings.webhook().is_some_and(|target| target.is_subscription()) {
         return Err(rejected(format!("the order of a {world} must be {orders}, got {order}")));
     }
+
     if let Some(dlq) = settings.dlq().filter(|dlq| settings.on.contains(dlq)) {
         return Err(rejected(format!("{dlq} is both a source and its dead-letter topic")));
     }
     Ok(())
 }
 
+/// Checks the concurrency, the timeout and the attempts of a deployment's HTTP requests.
 fn check_http_limits(settings: &DeploymentSpec) -> Result<(), Error> {
     let HttpLimits { concurrency, timeout_ms, .. } = settings.http_limits();
     let max = HttpLimits::CONCURRENCY_MAX;
@@ -552,7 +657,7 @@ fn check_http_limits(settings: &DeploymentSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks the settings that only one kind has.
+/// Checks the settings that only a consumer, a webhook or a binding has.
 fn check_kind(settings: &DeploymentSpec) -> Result<(), Error> {
     match &settings.kind {
         DeploymentKind::Consumer(consumer) => {
@@ -576,12 +681,17 @@ fn check_kind(settings: &DeploymentSpec) -> Result<(), Error> {
     Ok(())
 }
 
+/// Returns the alphabetically first name that occurs more than once, if any.
 fn first_duplicate<'a>(names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let mut names: Vec<_> = names.collect();
     names.sort_unstable();
     names.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0])
 }
 
+/// Returns the stored version `number` of a deployment.
+///
+/// # Errors
+/// [`Error::DeploymentRejected`] if there is no such version.
 pub fn version<'a>(
     catalog: &'a Catalog,
     name: &DeploymentName,
@@ -591,6 +701,7 @@ pub fn version<'a>(
     version.ok_or_else(|| rejected(unknown_version(name, number)))
 }
 
+/// Returns the message for a version that a deployment does not have.
 pub fn unknown_version(name: &DeploymentName, number: u32) -> String {
     format!("{name} has no version {number}; `logmill module versions {name}` lists them")
 }

@@ -1,4 +1,5 @@
-//! Validates the host, headers and secrets of a module's HTTP requests.
+//! Checks the HTTP requests of a module against its *grants*: the hosts and secrets that its
+//! deployment allows it to use.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +12,11 @@ use url::Url;
 
 use crate::egress::url::{host_of, parse};
 
+/// The maximum number of hosts that a deployment may grant.
 const HOSTS_MAX: usize = 64;
+/// The maximum number of secrets that a deployment may grant.
 const SECRETS_MAX: usize = 64;
-/// Hop-by-hop headers, and headers that the broker sets.
+/// The headers that a module may not set: hop-by-hop headers, and headers that the broker sets.
 const OWN_HEADERS: [HeaderName; 9] = [
     HOST,
     CONNECTION,
@@ -26,7 +29,7 @@ const OWN_HEADERS: [HeaderName; 9] = [
     HeaderName::from_static("idempotency-key"),
 ];
 
-/// Whether a header belongs to the connection, or the broker sets it in every request.
+/// Returns whether a header belongs to the connection, or the broker sets it in every request.
 pub(super) fn is_own(header: &HeaderName) -> bool {
     OWN_HEADERS.contains(header) || header.as_str().starts_with("proxy-")
 }
@@ -34,16 +37,19 @@ pub(super) fn is_own(header: &HeaderName) -> bool {
 /// The hosts and secrets that a module's requests may use.
 #[derive(Debug, Clone, Default)]
 pub struct HttpAccess {
-    /// Each `HOST:PORT`.
+    /// The allowed hosts, each as `HOST:PORT`. A host that was granted without a port is listed
+    /// with the ports 80 and 443.
     pub hosts: BTreeSet<String>,
+    /// Whether requests may go to addresses in private networks.
     pub allow_private: bool,
+    /// The names of the secrets that header values may refer to.
     secrets: BTreeSet<String>,
 }
 
-/// The reason a request is rejected.
+/// The reason why an HTTP request is rejected, as a category and a message.
 pub type Rejected = (FailureReason, String);
 
-/// Why the HTTP grants of a deployment are invalid.
+/// The reason why the HTTP grants of a deployment are invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidGrants {
     #[error("at most {HOSTS_MAX} hosts and {SECRETS_MAX} secrets are allowed")]
@@ -59,11 +65,16 @@ pub enum InvalidGrants {
 }
 
 impl HttpAccess {
+    /// Validates the grants of a deployment, and normalizes their hosts.
+    ///
+    /// # Errors
+    /// [`InvalidGrants`] if there are too many hosts or secrets, or one of them is malformed.
     pub fn new(grants: &HttpGrants) -> Result<Self, InvalidGrants> {
         let HttpGrants { hosts, allow_private, secrets, .. } = grants;
         if hosts.len() > HOSTS_MAX || secrets.len() > SECRETS_MAX {
             return Err(InvalidGrants::TooMany);
         }
+
         let mut access = Self { allow_private: *allow_private, ..Self::default() };
         for host in hosts {
             let bad = || InvalidGrants::Host(host.clone());
@@ -78,6 +89,7 @@ impl HttpAccess {
                 access.hosts.insert(host_of(&url));
             }
         }
+
         for (name, source) in secrets {
             let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
             if name.is_empty() || !name.chars().all(is_name) {
@@ -96,7 +108,8 @@ impl HttpAccess {
         Ok(access)
     }
 
-    /// Whether `grants` allow a host or port that `before` do not. Invalid grants count as wider.
+    /// Returns whether `grants` allow a host or port that `before` does not. Also returns `true` if
+    /// either is invalid.
     pub(crate) fn adds_hosts(grants: &HttpGrants, before: &HttpGrants) -> bool {
         match (Self::new(grants), Self::new(before)) {
             (Ok(access), Ok(before)) => !access.hosts.is_subset(&before.hosts),
@@ -104,7 +117,11 @@ impl HttpAccess {
         }
     }
 
-    /// Validates a request and returns its URL.
+    /// Validates a module's request, and returns its parsed URL.
+    ///
+    /// # Errors
+    /// [`FailureReason::NotGranted`] if the request uses a host or secret that is not granted, and
+    /// [`FailureReason::InvalidOutput`] if its method, its URL or a header is not allowed.
     pub fn check(&self, request: &HttpOutput) -> Result<Url, Rejected> {
         let invalid =
             |what: String| (FailureReason::InvalidOutput, format!("HTTP request: {what}"));
@@ -112,6 +129,7 @@ impl HttpAccess {
         if method.is_none_or(|method| method == Method::CONNECT || method == Method::TRACE) {
             return Err(invalid(format!("bad method {:?}", request.method)));
         }
+
         let url = parse(&request.url).map_err(|error| invalid(error.to_string()))?;
         let host = host_of(&url);
         if !self.hosts.contains(&host) {
@@ -122,6 +140,7 @@ impl HttpAccess {
             );
             return Err((FailureReason::NotGranted, what));
         }
+
         for (name, value) in &request.headers {
             let parsed = HeaderName::from_bytes(name.as_bytes()).ok();
             match parsed {

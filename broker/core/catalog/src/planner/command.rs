@@ -1,4 +1,8 @@
-//! Everything that can be asked of the planner.
+//! The commands that the planner accepts, and their dispatch.
+//!
+//! A *client's* queue or binding is one that was declared through a protocol such as SQS or AMQP.
+//! Commands for those carry an `Option<u64>`: the ID of the requesting connection, if it can own
+//! exclusive queues.
 
 use logmill_model::internal::{DeploymentRecord, TopicRecord};
 use logmill_model::{
@@ -12,20 +16,22 @@ use crate::planner::declarations::{
     Binding, BindingEnds, DeclaredTopics, QueueDeclaration, RemoveIf,
 };
 use crate::planner::expiry::TopicExpiry;
-use crate::planner::tokens::NewToken;
+use crate::planner::tokens::{AccessKeyChange, NewToken};
 use crate::planner::{Condition, Observed, Planner};
 use crate::settings::MANUAL_PAUSE_REASON;
 
-/// A change that a client, a gateway or the broker requests. A `connection` is the ID of an owner of exclusive queues.
+/// A change of the catalog that a client, a gateway or the broker requests.
 #[derive(Debug, Clone)]
 pub enum Command {
-    /// One that any client can send.
+    /// A change of the native protocol, which any client can send.
     Change(Change),
-    /// Rejects the request unless the catalog before it is as it was observed.
+    /// Rejects the whole request unless the catalog before the request matches these earlier
+    /// lookups.
     Expect(Vec<Observed>),
-    /// Creates a token with these secrets.
+    /// Creates a token whose secrets the caller has already generated.
     CreateToken(Box<NewToken>),
-    /// A deploy that creates a missing dead-letter topic as it is declared.
+    /// Deploys a version. Missing topics that are in the map, such as its dead-letter topic, are
+    /// created with the policy and lifetime given there.
     DeployWithTopics(ops::ModuleDeploy, DeclaredTopics),
     /// Creates a topic unless it exists.
     DeclareTopic(Box<ops::TopicCreate>),
@@ -33,55 +39,59 @@ pub enum Command {
     WidenAlternate(TopicName),
     /// Deletes a topic with the bindings to and from it.
     RemoveTopic {
-        /// The topic.
+        /// The topic to delete.
         topic: TopicName,
-        /// Whether a binding from it prevents that.
+        /// Whether to reject the deletion if a binding copies records from the topic.
         if_unused: bool,
     },
-    /// Deletes a topic once no deployment uses it. Until then, it is [draining](logmill_model::TopicLifetime::Draining).
-    /// It is rejected while a queue routes dead letters to the topic.
+    /// Deletes a topic once no deployment uses it. Until then, the topic is
+    /// [draining](logmill_model::TopicLifetime::Draining). The command is rejected while a queue
+    /// routes dead letters to the topic.
     DrainTopic(TopicName),
     /// Sets or removes the time at which a topic is deleted.
     SetTopicExpiry(TopicExpiry),
-    /// The broker's own deletion of a topic that has expired by this time.
+    /// Deletes a topic if it has expired by the given time. Only the broker issues this command.
     EndExpiredTopic(TopicName, Timestamp),
-    /// Creates a queue with its topic for a connection, unless the queue exists.
+    /// Creates a client's queue with its topic, unless the queue exists.
     DeclareQueue(Box<QueueDeclaration>, Option<u64>),
-    /// Sets the retention time of a queue's own topic. Any other topic must already have it.
+    /// Sets the retention time of a queue's own topic. If the queue does not own the topic, the
+    /// topic must already have that retention time.
     RetainForQueue {
-        /// The queue.
+        /// The queue whose retention period is set.
         queue: DeploymentName,
-        /// The topic that it reads.
+        /// The topic that the queue reads.
         topic: TopicName,
-        /// The retention time in milliseconds; None is unlimited.
+        /// The retention time in milliseconds, or `None` for no limit.
         time_ms: Option<u64>,
     },
-    /// Deletes a queue for a connection, with its messages, its topic and the bindings to that.
+    /// Deletes a client's queue with its messages, its topic and the bindings to that topic.
     RemoveQueue(DeploymentName, RemoveIf, Option<u64>),
-    /// Creates a binding for a connection, unless it exists.
+    /// Creates a client's binding, unless it exists.
     Bind(Box<Binding>, Box<BindingEnds>, Option<u64>),
-    /// Changes an existing binding for a connection.
+    /// Changes a client's existing binding.
     Rebind(Box<Binding>, Box<BindingEnds>, Option<u64>),
-    /// Deletes a binding for a connection, if it exists.
+    /// Deletes a client's binding, if it exists.
     Unbind(DeploymentName, Option<u64>),
-    /// What the broker does to a deployment by itself. It has no effect if there is none.
+    /// Makes a change to a deployment that the broker has decided on by itself. It has no effect if
+    /// the deployment does not exist.
     Maintain(DeploymentName, Maintenance),
 }
 
-/// A change that the broker decides on.
+/// A change of a deployment that the broker makes without a request from a client.
 #[derive(Debug, Clone)]
 pub enum Maintenance {
-    /// Pauses this version for a reason, if it is still running.
+    /// Pauses the deployment with the given reason, if it is still running the version with this
+    /// number.
     Pause(u32, String),
     /// Notes that the auto-delete queue with this ID has had a session.
     NoteSession(DeploymentId),
-    /// Notes in the topics of a queue that it was purged at this time.
+    /// Notes in the source topics of a queue that the queue was purged at this time.
     NotePurge(Timestamp),
     /// Deletes a queue if its lifetime is over.
     EndQueue,
-    /// Deletes a subscription if it was not confirmed by this time.
+    /// Deletes an SNS subscription if its confirmation is overdue at this time.
     EndSubscription(Timestamp),
-    /// Deletes it with its messages, even if it is exclusive to a connection.
+    /// Deletes the deployment with its messages, even if it is exclusive to a connection.
     Discard,
 }
 
@@ -92,7 +102,8 @@ impl<C: Into<Change>> From<C> for Command {
 }
 
 impl Command {
-    /// The internal topic that stores its resource.
+    /// Returns the partition of the internal topic that stores the command's resource: a token, a
+    /// cron entry, or a definition in the catalog.
     pub fn store(&self) -> PartitionId {
         match self {
             Self::CreateToken(_)
@@ -106,7 +117,8 @@ impl Command {
         }
     }
 
-    /// The topic that it may create with settings of its own.
+    /// Returns the topic that the command may create with settings of its own, rather than with
+    /// defaults. For the deploy of a module, that is its timers topic.
     pub(super) fn defined_topic(&self) -> Option<TopicName> {
         match self {
             Self::Change(Change::TopicCreate(new)) | Self::DeclareTopic(new) => {
@@ -120,8 +132,8 @@ impl Command {
         }
     }
 
-    /// The impacts that this command accepts by itself, in addition to those that the whole request accepts. Returns
-    /// `None` if only the request decides.
+    /// Returns the impacts (destructive effects) that this command accepts by itself, in addition
+    /// to those that the whole request accepts. Returns `None` if only the request decides.
     pub(super) fn own_mode(&self) -> Option<&Mode> {
         match self {
             Self::Change(Change::TopicAlter(change)) => Some(&change.mode),
@@ -140,6 +152,7 @@ impl Command {
 }
 
 impl Planner<'_> {
+    /// Applies a command to the planned catalog, and fills in the current step.
     pub(super) fn run(&mut self, command: &Command) -> Result<(), Error> {
         match command {
             Command::Change(change) => self.change(change),
@@ -152,10 +165,10 @@ impl Planner<'_> {
             }
             Command::DeclareTopic(new) => self.create_topic(new),
             Command::WidenAlternate(topic) => self.widen_alternate(topic),
-            Command::RemoveTopic { topic, if_unused } => self.delete(Deletion::Topic(
-                topic,
-                if *if_unused { Unbind::Incoming } else { Unbind::All },
-            )),
+            Command::RemoveTopic { topic, if_unused } => {
+                let unbind = if *if_unused { Unbind::Incoming } else { Unbind::All };
+                self.delete(Deletion::Topic(topic, unbind))
+            }
             Command::DrainTopic(topic) => self.drain_topic(topic),
             Command::SetTopicExpiry(expiry) => self.set_expiry(expiry),
             Command::EndExpiredTopic(topic, now) => self.end_expired_topic(topic, *now),
@@ -180,6 +193,7 @@ impl Planner<'_> {
         }
     }
 
+    /// Applies a change of the native protocol to the planned catalog.
     fn change(&mut self, change: &Change) -> Result<(), Error> {
         match change {
             Change::TopicCreate(new) => self.create_topic(new),
@@ -215,14 +229,14 @@ impl Planner<'_> {
                 &change.name,
                 &change.rights,
                 &change.read_state,
-                change.remove_aws.then_some(false),
+                if change.remove_aws { AccessKeyChange::Remove } else { AccessKeyChange::Keep },
                 change.owner.as_ref(),
             ),
             Change::TokenDefine(spec) => self.alter_token(
                 &spec.name,
                 &spec.rights,
                 &spec.read_state,
-                Some(spec.aws),
+                if spec.aws { AccessKeyChange::Require } else { AccessKeyChange::Remove },
                 spec.owner.as_ref(),
             ),
             Change::TokenRevoke(request) => {
@@ -231,6 +245,8 @@ impl Planner<'_> {
         }
     }
 
+    /// Applies a maintenance change to the deployment `name`. Does nothing if the deployment is
+    /// gone or the change no longer applies.
     fn maintain(&mut self, name: &DeploymentName, what: &Maintenance) -> Result<(), Error> {
         let Some(record) = self.catalog.deployment(name).cloned() else { return Ok(()) };
         let discard = Deletion::Deployment(name, Ending::Discarded { is_admin: false });
@@ -249,14 +265,7 @@ impl Planner<'_> {
                 Ok(())
             }
             Maintenance::NotePurge(now) => {
-                let sources = self.catalog.settings(name).map(|queue| queue.on.clone());
-                for source in sources.unwrap_or_default() {
-                    let Some(topic) = self.catalog.topic(&source) else { continue };
-                    let mut topic = TopicRecord::clone(topic);
-                    let last = topic.queue_purged_ts.max(topic.queue_deleted_ts);
-                    topic.queue_purged_ts = Some(*now).max(last.map(|last| last.plus_ms(1)));
-                    self.put_topic(&source, topic);
-                }
+                self.note_purge(name, *now);
                 Ok(())
             }
             Maintenance::EndSubscription(now)
@@ -272,6 +281,19 @@ impl Planner<'_> {
             Maintenance::Pause(..)
             | Maintenance::NoteSession(_)
             | Maintenance::EndSubscription(_) => Ok(()),
+        }
+    }
+
+    /// Stores the time of a purge in the source topics of `queue`. The stored time is always later
+    /// than that of the topic's previous purge or queue deletion.
+    fn note_purge(&mut self, queue: &DeploymentName, now: Timestamp) {
+        let sources = self.catalog.settings(queue).map(|settings| settings.on.clone());
+        for source in sources.unwrap_or_default() {
+            let Some(topic) = self.catalog.topic(&source) else { continue };
+            let mut topic = TopicRecord::clone(topic);
+            let last = topic.queue_purged_ts.max(topic.queue_deleted_ts);
+            topic.queue_purged_ts = Some(now).max(last.map(|last| last.plus_ms(1)));
+            self.put_topic(&source, topic);
         }
     }
 }

@@ -1,8 +1,10 @@
-//! The topics that hold corrections: `TOPIC.corrections` for the records of a topic, and `NAME.requests.corrections` for the
+//! Manages the topics that hold *corrections*, which a repair writes to amend a module's earlier
+//! output: `TOPIC.corrections` for the records of a topic, and `NAME.requests.corrections` for the
 //! HTTP requests of a consumer.
 //!
-//! Names that end in `.corrections` are reserved. A repair creates the topics that it needs, but a reader may need one
-//! earlier. So whichever command creates a topic of such a name gets the managed one.
+//! Names that end in `.corrections` are reserved. A repair creates the topics that it needs, but a
+//! reader may need one earlier. So any command that creates a topic with such a name gets the topic
+//! that the broker manages.
 
 use logmill_model::internal::{DeploymentRecord, ResourceName, TopicRecord};
 use logmill_model::{DeploymentName, Right, TopicLifetime, TopicName, TopicPolicy, World};
@@ -11,11 +13,14 @@ use logmill_wire::ops::TopicCreate;
 use super::Planner;
 use crate::{Catalog, Error, Principal, Role};
 
-/// Authorizes writing the corrections of a deployment, and returns those of their topics that are yet to be created.
-/// A compacted output topic also needs a topic of corrections, for its delayed records and those without a key.
+/// Authorizes writing the corrections of a deployment, and returns the requests that create its
+/// missing corrections topics. A compacted output topic also needs a corrections topic, for its
+/// delayed records and those without a key.
 ///
 /// # Errors
-/// [`Error::Forbidden`]; [`Error::InvalidChange`] if such a topic cannot have its name.
+/// - [`Error::Forbidden`] if the principal lacks `deploy` on the topic for the corrections of
+///   requests.
+/// - [`Error::InvalidChange`] if the name of a corrections topic would be too long or ambiguous.
 pub fn missing_topics(
     catalog: &Catalog,
     principal: &Principal,
@@ -52,6 +57,7 @@ pub fn missing_topics(
     Ok(needed)
 }
 
+/// Returns the error for a topic and a module whose corrections topics would have the same name.
 fn name_conflict(corrections: &TopicName) -> Error {
     Error::InvalidChange(format!(
         "both the requests of a module and the records of a topic would have their corrections in {corrections}; use another name for the topic"
@@ -59,7 +65,9 @@ fn name_conflict(corrections: &TopicName) -> Error {
 }
 
 impl Planner<'_> {
-    /// Completes the corrections topics that the current command has created, and those of the topics that it has changed.
+    /// Assigns the corrections topics that the current command has created to their owners. For the
+    /// other topics that it has changed, keeps the partition counts of their corrections topics in
+    /// step.
     pub(super) fn align_corrections(&mut self) -> Result<(), Error> {
         for changed in Vec::from_iter(self.step.changed.iter().cloned()) {
             let ResourceName::Topic(name) = changed else { continue };
@@ -72,7 +80,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Whether a corrections topic exists, and belongs to no topic or deployment yet.
+    /// Returns whether the corrections topic `name` exists, and belongs to no topic or deployment
+    /// yet.
     fn is_unassigned(&self, name: &TopicName) -> bool {
         let lacks_owner = |topic: &TopicRecord| {
             topic.corrects.is_none() && !self.catalog.has_user(name, Role::RequestCorrections)
@@ -115,14 +124,15 @@ impl Planner<'_> {
         )))
     }
 
-    /// Gives a topic's corrections the partitions that it has got.
+    /// Gives the corrections topic of `name`, if there is one, the same partition count as `name`.
     fn follow_corrected_topic(&mut self, name: &TopicName) -> Result<(), Error> {
         let Some((corrections, record)) = self.catalog.corrections_of(name) else { return Ok(()) };
         let record = TopicRecord { partitions: self.topic(name)?.partitions, ..record.clone() };
         self.replace_topic(&corrections, record)
     }
 
-    /// Checks that a corrections topic stores each correction, and nothing else.
+    /// Checks that the settings of a corrections topic let it store each correction, and nothing
+    /// else. Any other topic passes.
     pub(super) fn validate_corrections(&self, name: &TopicName) -> Result<(), Error> {
         let (Some(topic), Some(_)) = (self.catalog.topic(name), name.corrected_topic()) else {
             return Ok(());

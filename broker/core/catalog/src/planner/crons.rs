@@ -1,4 +1,5 @@
-//! Creates, replaces and deletes cron entries.
+//! Creates, replaces and deletes *cron entries*, each of which produces a fixed record to a topic
+//! on a schedule. A principal *manages* the entries on whose topics it has `deploy`.
 
 pub mod expression;
 
@@ -18,11 +19,13 @@ use crate::{Catalog, Error};
 use expression::Expression;
 
 impl Planner<'_> {
+    /// Returns all cron entries after the changes so far, and loads them on first use.
     pub(super) fn crons(&mut self) -> &mut BTreeMap<CronName, CronEntry> {
         self.crons.get_or_insert_with(|| self.facts.crons())
     }
 
-    /// The entry of this name, which the principal must manage if it exists.
+    /// Returns the entry of this name, or `None` if there is none, and reports whether it exists.
+    /// Fails if the principal does not manage it.
     fn managed_cron(&mut self, name: &CronName) -> Result<Option<CronEntry>, Error> {
         let entry = self.crons().get(name).cloned();
         if entry.as_ref().is_some_and(|entry| !self.principal.allows(Right::Deploy, &entry.topic)) {
@@ -34,6 +37,7 @@ impl Planner<'_> {
         Ok(entry)
     }
 
+    /// Creates a cron entry. Fails if the name is taken.
     pub(super) fn create_cron(&mut self, entry: &CronEntry) -> Result<(), Error> {
         let name = &entry.name;
         if self.crons().contains_key(name) {
@@ -44,6 +48,8 @@ impl Planner<'_> {
         self.define_cron(entry)
     }
 
+    /// Creates a cron entry or replaces the one of the same name. A missing topic is created if the
+    /// broker creates topics on demand.
     pub(super) fn define_cron(&mut self, entry: &CronEntry) -> Result<(), Error> {
         let CronEntry { name, topic, .. } = entry;
         let mut entry = entry.clone();
@@ -61,17 +67,18 @@ impl Planner<'_> {
         if self.report().is_unchanged() {
             return Ok(());
         }
+
         if let Err(unknown) = self.topic(topic) {
             let may_create =
                 !ForeignName::needs_declaration(topic) && !self.expected.contains(topic);
-            let partitions =
-                self.environment.partitions_on_demand.filter(|_| may_create).ok_or(unknown)?;
-            self.create_topic(&ops::TopicCreate::new(
-                topic.clone(),
-                partitions,
-                TopicPolicy::default(),
-            ))?;
+            let partitions = match self.environment.partitions_on_demand {
+                Some(partitions) if may_create => partitions,
+                _ => return Err(unknown),
+            };
+            let request = ops::TopicCreate::new(topic.clone(), partitions, TopicPolicy::default());
+            self.create_topic(&request)?;
         }
+
         first_occurrence(&entry, self.environment.now)?;
         self.check_cron_quota(&entry)?;
         self.crons().insert(name.clone(), entry.clone());
@@ -79,6 +86,7 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Checks that the principal may manage one more cron entry.
     fn check_cron_count(&mut self) -> Result<(), Error> {
         let principal = self.principal;
         let crons = self.crons();
@@ -94,8 +102,11 @@ impl Planner<'_> {
         )))
     }
 
-    /// Cron entries outlive their token and cannot be throttled, so the highest rate of those that the token may manage
-    /// must be within its quota. A token above its quota can still make changes that need no more.
+    /// Checks that the combined peak rate of the entries that the principal manages, including
+    /// `new`, is within its quota of bytes per second.
+    ///
+    /// The check is made in advance, since cron entries outlive their token and cannot be
+    /// throttled. A token above its quota can still make changes that do not raise the rate.
     fn check_cron_quota(&mut self, new: &CronEntry) -> Result<(), Error> {
         let principal = self.principal;
         let Some(max) = principal.quotas.bytes_per_second else { return Ok(()) };
@@ -114,6 +125,8 @@ impl Planner<'_> {
         })
     }
 
+    /// Deletes a cron entry. If the request comes from the project `owner`, the entry must belong
+    /// to it.
     pub(super) fn delete_cron(
         &mut self,
         name: &CronName,
@@ -128,7 +141,11 @@ impl Planner<'_> {
     }
 }
 
-/// Checks an entry, and returns its first occurrence after `now`.
+/// Validates a cron entry, and returns its first occurrence after `now`.
+///
+/// # Errors
+/// [`Error::Invalid`] if clients may not produce such a record. [`Error::InvalidChange`] if the
+/// record is too large, or the schedule is invalid or never matches.
 pub fn first_occurrence(entry: &CronEntry, now: Timestamp) -> Result<Timestamp, Error> {
     let batch = RecordBatch::from_records([&entry.record])?;
     batch.decompressed()?.check_produced()?;
@@ -142,7 +159,8 @@ pub fn first_occurrence(entry: &CronEntry, now: Timestamp) -> Result<Timestamp, 
     Expression::new(entry)?.after(now).ok_or_else(never)
 }
 
-/// Each setting as text. Only the order of headers with the same name counts.
+/// Returns the settings of an entry as text, by name, for comparing two entries. The order of
+/// headers matters only among those with the same name.
 fn by_name(entry: &CronEntry) -> BTreeMap<String, String> {
     let text = |bytes: &[u8]| match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
@@ -169,12 +187,18 @@ fn rejected(what: String) -> Error {
     Error::InvalidChange(what)
 }
 
+/// Returns the error for a cron entry that does not exist.
 pub fn unknown_cron(name: &CronName) -> Error {
     rejected(format!("cron entry {name} does not exist; `logmill cron ls` lists them"))
 }
 
-/// Checks that an entry may write to its topic, if that exists. The topic's routers run in the controller shard, so a
-/// dedupe window in another could not drop their outputs with a duplicate.
+/// Checks that a cron entry may write to its topic, which need not exist.
+///
+/// # Errors
+/// - [`Error::InvalidChange`] if the record has an idempotency key, and the topic is entirely in a
+///   shard other than the controller. The topic's routers run in the controller shard, so a dedupe
+///   window in another shard could not drop their outputs along with a duplicate.
+/// - [`Error::TimersTopic`] or [`Error::CorrectionsTopic`] if only the broker writes to the topic.
 pub fn check_cron_topic(catalog: &Catalog, entry: &CronEntry) -> Result<(), Error> {
     let name = &entry.topic;
     if entry.record.control(Idempotency::HEADER).is_some()

@@ -1,6 +1,12 @@
-//! Declares and removes queues, topics and bindings, for protocols whose clients manage those themselves.
+//! Declares and removes queues, topics and bindings, for protocols such as AMQP and SQS whose
+//! clients manage those themselves. To *declare* a resource is to create it unless it exists.
 //!
-//! **Each change is one commit that checks its own conditions**, so concurrent clients need no lock.
+//! **Each change is one commit that checks its own conditions**, so concurrent clients need no
+//! lock.
+//!
+//! An *exclusive* queue can be used only by the connection that declared it. A `connection`
+//! parameter is the ID of the requesting connection, or `None` if the client has none that can own
+//! such queues.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,21 +24,25 @@ use crate::planner::{Condition, Planner};
 use crate::settings::{rejected, version};
 use crate::{Catalog, Error, Principal, Role, TopicMeasure};
 
-/// A queue on the topic of the same name, which is created with one partition if it is missing.
+/// A request to declare a queue that reads the topic of the same name. If that topic is missing, it
+/// is created with one partition.
 #[derive(Debug, Clone)]
 pub struct QueueDeclaration {
     /// The name of the queue and its topic.
     pub name: DeploymentName,
     /// The settings of the queue, without sources.
     pub patch: DeploymentPatch,
-    /// Whether it is exclusive to the connection that declares it, and is deleted when that closes.
+    /// Whether the queue is exclusive to the connection that declares it, and is deleted when that
+    /// connection closes.
     pub is_exclusive: bool,
-    /// The policy of a new topic. One that the queue takes over gets its retention.
+    /// The policy of the queue's topic, if that is created. An existing topic that the queue takes
+    /// over gets only the retention settings, and the record size limit if it has none.
     pub policy: TopicPolicy,
 }
 
 impl QueueDeclaration {
-    /// A permanent queue with the default settings. Its topic keeps each record until it is processed.
+    /// Creates the declaration of a permanent queue with the default settings. Its topic keeps each
+    /// record until it is processed.
     #[must_use]
     pub fn new(name: DeploymentName) -> Self {
         Self {
@@ -43,14 +53,15 @@ impl QueueDeclaration {
         }
     }
 
+    /// Returns the deploy request that creates the queue. Fails if the queue is exclusive and there
+    /// is no `connection`.
     fn to_request(&self, connection: Option<u64>) -> Result<DeployRequest, Error> {
         if self.is_exclusive && connection.is_none() {
             return Err(rejected("an exclusive queue needs a connection"));
         }
-        let patch = DeploymentPatch {
-            owner_connection: connection.filter(|_| self.is_exclusive),
-            ..self.patch.clone()
-        };
+
+        let owner_connection = if self.is_exclusive { connection } else { None };
+        let patch = DeploymentPatch { owner_connection, ..self.patch.clone() };
         Ok(DeployRequest {
             queue_topic: Some(self.policy.into()),
             ..DeployRequest::queue(self.name.clone(), None, patch)
@@ -61,51 +72,59 @@ impl QueueDeclaration {
 /// The conditions for removing a queue. The default has none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RemoveIf {
-    /// It has no consumers.
+    /// Whether the queue must have no consumers.
     pub unused: bool,
-    /// It has no records without an outcome or a lease.
+    /// Whether the queue must have no ready records, which are those with neither an outcome nor a
+    /// lease.
     pub empty: bool,
 }
 
-/// A binding from one topic to another.
+/// A client's view of a binding, a deployment that copies records from one topic to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binding {
-    /// Its name.
+    /// The name of the binding's deployment.
     pub name: DeploymentName,
-    /// The topic whose records it copies.
+    /// The topic whose records the binding copies.
     pub source: TopicName,
     /// The topic that gets the copies.
     pub destination: TopicName,
-    /// The records to copy.
+    /// The conditions that select the records to copy.
     pub conditions: RecordConditions,
-    /// The topic of a subscribed queue's dead-letter queue.
+    /// For the SNS subscription of a queue, the topic of its dead-letter queue. It gets the copies
+    /// while the destination has no queue.
     pub fallback: Option<TopicName>,
-    /// The queue with which it is deleted.
+    /// The queue with which the binding is deleted, if any.
     pub queue: Option<DeploymentName>,
-    /// The SNS subscription that it implements.
+    /// The SNS subscription that the binding implements, if any.
     pub subscription: Option<Box<FanOutSubscription>>,
-    /// Its annotations, at most 64 KiB.
+    /// The binding's annotations, at most 64 KiB.
     pub annotations: Annotations,
 }
 
-/// The policy and lifetime that a protocol predefines for topics, by name. A missing one is created with one partition
-/// in the commit of a deployment that uses it, so it cannot be deleted as unused in between.
+/// The policy and lifetime that a protocol predefines for topics, by name. A missing topic is
+/// created with one partition in the same commit as the deployment that uses it, so it cannot be
+/// deleted as unused in between.
 pub type DeclaredTopics = BTreeMap<TopicName, (TopicPolicy, TopicLifetime)>;
 
-/// What a declaration has found at the ends of a binding. The binding's commit checks it again, because another
-/// client may have deleted an end meanwhile, and declared it differently. By default, both topics must just exist.
+/// The state of a binding's source and destination, as the client found it before declaring the
+/// binding. The binding's commit checks it again, because another client may have deleted an end
+/// meanwhile, and declared it differently. By default, both topics just have to exist.
 #[derive(Debug, Clone, Default)]
 pub struct BindingEnds {
-    /// The destinations that are created if they are missing. A route-only one may also be the source, which needs no right.
+    /// The destinations that are created if they are missing. A route-only topic among them may
+    /// also be the source, and creating it needs no right.
     pub declared: DeclaredTopics,
-    /// The type that the source must have as an exchange, because the conditions were derived from it.
+    /// The exchange type that the source must have, because the binding's conditions were derived
+    /// from it. `None` accepts any topic.
     pub source_kind: Option<ExchangeKind>,
-    /// The queue that the binding is for, and its ID. Its topic may outlive it.
+    /// The queue that the binding is for, and the ID that this queue must still have. Checking the
+    /// destination is not enough, since a topic may outlive its queue.
     pub queue: Option<(DeploymentName, DeploymentId)>,
 }
 
 impl BindingEnds {
-    /// An end that was replaced is reported as missing, which it was in between.
+    /// Checks that the queue and the `source` are still as the client found them. One that was
+    /// replaced is reported as missing, which it was in between.
     fn check(&self, catalog: &Catalog, source: &TopicName) -> Result<(), Error> {
         let kind = catalog.topic(source).and_then(|topic| Some(topic.exchange.as_ref()?.kind));
         if let Some((queue, id)) = &self.queue
@@ -121,7 +140,7 @@ impl BindingEnds {
 }
 
 impl Binding {
-    /// A binding that copies all records.
+    /// Creates a binding that copies all records.
     #[must_use]
     pub fn new(name: DeploymentName, source: TopicName, destination: TopicName) -> Self {
         Self {
@@ -136,7 +155,7 @@ impl Binding {
         }
     }
 
-    /// The binding that implements a subscription.
+    /// Creates the binding that implements an SNS subscription.
     #[must_use]
     pub fn for_subscription(subscription: FanOutSubscription, destination: TopicName) -> Self {
         let plain = Self::new(
@@ -147,7 +166,8 @@ impl Binding {
         Self { subscription: Some(subscription.into()), ..plain }
     }
 
-    /// None unless the deployment is a binding with one source and one destination.
+    /// Looks up a binding in the catalog. Returns `None` unless the deployment `name` is a binding
+    /// with one source and one destination, apart from the fallback of an SNS subscription.
     pub fn find(catalog: &Catalog, name: &DeploymentName) -> Option<Self> {
         let settings = catalog.settings(name)?;
         let DeploymentKind::Binding { conditions, queue, subscription, .. } = &settings.kind else {
@@ -156,7 +176,11 @@ impl Binding {
         let ([source], [destination, others @ ..]) = (&settings.on[..], &settings.out[..]) else {
             return None;
         };
-        (others.is_empty() || settings.needs_queue()).then(|| Self {
+        if !others.is_empty() && !settings.needs_queue() {
+            return None;
+        }
+
+        Some(Self {
             conditions: conditions.clone(),
             fallback: others.first().map(|output| output.topic.clone()),
             queue: queue.clone(),
@@ -166,11 +190,12 @@ impl Binding {
         })
     }
 
-    /// Its destination, and the one for when that has no queue.
+    /// Iterates over the topics that the binding writes to: its destination, then its fallback.
     fn outputs(&self) -> impl Iterator<Item = TopicName> {
         std::iter::once(self.destination.clone()).chain(self.fallback.clone())
     }
 
+    /// Returns the deploy request that creates the binding, or replaces all of its settings.
     fn to_request(&self) -> DeployRequest {
         let patch = DeploymentPatch {
             on: Some(vec![self.source.clone()]),
@@ -183,8 +208,8 @@ impl Binding {
         DeployRequest { complete: true, ..request }
     }
 
-    /// Whether it only subscribes to its source: it changes no records, and does not
-    /// parse their values for a filter policy. Any other binding needs `deploy` on its source.
+    /// Returns whether the binding only subscribes to its source: it changes no records, and does
+    /// not parse their values for a filter policy. Any other binding needs `deploy` on its source.
     fn only_subscribes(&self) -> bool {
         let RecordConditions { filter_policy, filter_policy_scope, set_headers, .. } =
             &self.conditions;
@@ -193,11 +218,17 @@ impl Binding {
         !reads_value && set_headers.is_empty()
     }
 
-    /// Whether it only subscribes, to a source that this principal may bind from.
+    /// Returns whether the binding only subscribes to its source, without changing records or
+    /// parsing their values, and `principal` may bind from that source.
     pub fn subscribes_for(&self, principal: &Principal) -> bool {
         self.only_subscribes() && principal.may_bind_from(&self.source)
     }
 
+    /// Checks that `connection` may change this binding.
+    ///
+    /// # Errors
+    /// [`Error::QueueLocked`] if the queue that is named like the destination is exclusive to
+    /// another connection.
     pub fn check_connection(
         &self,
         catalog: &Catalog,
@@ -209,7 +240,11 @@ impl Binding {
         }
     }
 
-    /// Whether it exists, perhaps with other conditions. Fails if its name belongs to something else.
+    /// Returns whether a binding of this name exists between the same topics, perhaps with other
+    /// conditions.
+    ///
+    /// # Errors
+    /// [`Error::DeploymentRejected`] if the name belongs to any other deployment.
     pub fn exists(&self, catalog: &Catalog) -> Result<bool, Error> {
         let name = &self.name;
         match Self::find(catalog, name) {
@@ -222,7 +257,11 @@ impl Binding {
     }
 }
 
-/// Rejects the use of a queue that has another connection.
+/// Checks that the queue `name` is not exclusive to a connection other than `connection`. A missing
+/// queue passes.
+///
+/// # Errors
+/// [`Error::QueueLocked`] if it is.
 pub fn require_connection(
     catalog: &Catalog,
     name: &DeploymentName,
@@ -236,6 +275,10 @@ pub fn require_connection(
     Ok(())
 }
 
+/// Checks that the deployment `name`, whose kind is `world`, is a queue.
+///
+/// # Errors
+/// [`Error::NotAQueue`] if it is not.
 pub fn require_queue(name: &DeploymentName, world: World) -> Result<(), Error> {
     match world {
         World::Queue => Ok(()),
@@ -244,6 +287,11 @@ pub fn require_queue(name: &DeploymentName, world: World) -> Result<(), Error> {
 }
 
 /// Checks that a connection may declare, consume or remove an existing queue.
+///
+/// # Errors
+/// - [`Error::UnknownDeployment`] or [`Error::NotAQueue`] if there is no such queue.
+/// - [`Error::QueueLocked`] if it is exclusive to another connection.
+/// - [`Error::InvalidChange`] if it runs in any shard other than the controller shard.
 pub fn require_declarable(
     catalog: &Catalog,
     name: &DeploymentName,
@@ -260,43 +308,45 @@ pub fn require_declarable(
     Ok(())
 }
 
-/// Whether a topic waits for a queue of its name, and no deployment reads it.
+/// Returns whether a topic is waiting for a queue of its name, and no deployment reads it.
 pub(crate) fn is_vacant(catalog: &Catalog, topic: &TopicName) -> bool {
     catalog.topic(topic).is_some_and(|record| record.lifetime == TopicLifetime::Vacant)
         && catalog.readers_of(topic).next().is_none()
         && !catalog.has_user(topic, Role::Table)
 }
 
-/// A queue as it is now.
+/// A snapshot of a queue, as it is reported to the client that declares or inspects it.
 #[derive(Debug, Clone)]
 pub struct QueueState {
-    /// Distinguishes it from earlier and later queues of its name.
+    /// The queue's ID, which distinguishes it from earlier and later queues of the same name.
     pub id: DeploymentId,
-    /// Whether this request has created it.
+    /// Whether the current request has created the queue.
     pub is_created: bool,
-    /// Its settings, which include its [lifetime](DeploymentSpec::queue_lifetime).
+    /// The queue's settings, which include its [lifetime](DeploymentSpec::queue_lifetime).
     pub settings: DeploymentSpec,
-    /// Its first source.
+    /// The queue's first source topic.
     pub topic: TopicName,
-    /// The policy and labels of that topic.
+    /// The definition of `topic`, with its policy and labels.
     pub topic_record: Arc<TopicRecord>,
     /// The number of records that have no outcome and are not leased.
     pub ready: u64,
-    /// The number of its sessions that are not passive.
+    /// The number of the queue's sessions that are not passive.
     pub consumers: u64,
 }
 
 impl Planner<'_> {
+    /// Creates a queue with its topic, and puts its state into the step's outcome. If the queue
+    /// exists, only checks that the client may use it.
     pub(super) fn declare_queue(
         &mut self,
         queue: &QueueDeclaration,
         connection: Option<u64>,
     ) -> Result<(), Error> {
         if self.catalog.deployment(&queue.name).is_some() {
-            return self
-                .managed(&queue.name)
-                .and_then(|_| require_declarable(&self.catalog, &queue.name, connection));
+            self.managed(&queue.name)?;
+            return require_declarable(&self.catalog, &queue.name, connection);
         }
+
         let topic: TopicName = queue.name.as_str().parse()?;
         if self.catalog.topic(&topic).is_some_and(|existing| !existing.is_local()) {
             return Err(rejected(format!(
@@ -304,6 +354,7 @@ impl Planner<'_> {
             )));
         }
         self.deploy_as(self.principal, &queue.to_request(connection)?, &DeclaredTopics::new())?;
+
         let record = self.catalog.existing(&queue.name)?;
         self.step.outcome.queue = Some(Box::new(QueueState {
             id: record.id,
@@ -317,6 +368,8 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Deletes a client's queue with its messages. The conditions in `only` are checked at the
+    /// commit.
     pub(super) fn remove_queue(
         &mut self,
         name: &DeploymentName,
@@ -325,54 +378,60 @@ impl Planner<'_> {
     ) -> Result<(), Error> {
         let (_, active) = self.managed(name)?;
         require_declarable(&self.catalog, name, connection)?;
-        if only.empty
-            && active
-                .settings
-                .on
-                .iter()
-                .any(|topic| self.of_topic(topic, TopicMeasure::InTransit) > 0)
-        {
+
+        // Records that other shards are still forwarding would arrive after the commit's check.
+        let is_in_transit = |topic| self.measure_topic(topic, TopicMeasure::InTransit) > 0;
+        if only.empty && active.settings.on.iter().any(is_in_transit) {
             return Err(Error::QueueNotEmpty(name.clone()));
         }
+
         self.step.conditions.push(Condition::QueueIs(name.clone(), only));
         self.delete(Deletion::Deployment(name, Ending::Discarded { is_admin: false }))
     }
 
-    /// For a binding that only subscribes, [less than `deploy`](Principal::may_bind_from) on its source may be enough.
+    /// Creates or replaces a client's binding. If it only subscribes, [less than
+    /// `deploy`](Principal::may_bind_from) on its source may be enough.
     pub(super) fn bind(
         &mut self,
         binding: &Binding,
         ends: &BindingEnds,
         connection: Option<u64>,
     ) -> Result<(), Error> {
-        let principal = match binding.subscribes_for(self.principal) {
-            true => self.principal.deploying_on(&binding.source)?,
-            false => self.principal.clone(),
+        let principal = if binding.subscribes_for(self.principal) {
+            self.principal.deploying_on(&binding.source)?
+        } else {
+            self.principal.clone()
         };
         let topics = Vec::from_iter([binding.source.clone()].into_iter().chain(binding.outputs()));
-        // Before any error reveals which of them exist.
+        // Authorize before any error reveals which of the topics exist.
         principal.require(Right::Deploy, &topics)?;
+
         ends.check(&self.catalog, &binding.source)?;
         for topic in topics.iter().rev() {
-            if !ends
+            let may_create = ends
                 .declared
                 .get(topic)
-                .is_some_and(|(policy, _)| policy.route_only || *topic != binding.source)
-            {
+                .is_some_and(|(policy, _)| policy.route_only || *topic != binding.source);
+            if !may_create {
+                // Fails if the topic does not exist.
                 self.topic(topic)?;
             }
         }
+
         binding.check_connection(&self.catalog, connection)?;
         self.deploy_as(&principal, &binding.to_request(), &ends.declared)
     }
 
+    /// Deletes a client's binding. Does nothing if `name` is not such a binding.
     pub(super) fn unbind(
         &mut self,
         name: &DeploymentName,
         connection: Option<u64>,
     ) -> Result<(), Error> {
-        let (principal, catalog) = (self.principal, &self.catalog);
+        let principal = self.principal;
+        let catalog = &self.catalog;
         let Some(binding) = Binding::find(catalog, name) else { return Ok(()) };
+
         let denial =
             |right, side| principal.denial(right, &format!("the {side} of binding {name}"));
         if !principal.allows(Right::Deploy, &binding.destination) {
@@ -385,6 +444,7 @@ impl Planner<'_> {
         if !principal.may_bind_from(&binding.source) {
             return Err(denial(Principal::right_to_bind(&binding.source), "source"));
         }
+
         binding.check_connection(catalog, connection)?;
         self.delete(Deletion::Deployment(name, Ending::Deleted))
     }

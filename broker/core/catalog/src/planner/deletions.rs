@@ -1,4 +1,8 @@
 //! Deletes topics and deployments with their dependents, and describes what is lost.
+//!
+//! The `assess_*` methods add *impacts* to the report of the current command: descriptions of
+//! destructive effects that the client must accept. An `owner` in a request is the project that
+//! sends it.
 
 use std::fmt::Display;
 
@@ -15,18 +19,22 @@ use crate::settings::require_owner;
 use crate::{Catalog, DeploymentMeasure, Error, Principal, Role, TopicMeasure};
 
 impl Planner<'_> {
-    /// Whether an earlier command has deleted a resource as one of its dependents.
+    /// Returns whether an earlier command of the request has already deleted a resource as one of
+    /// its dependents, and notes that in the current step. Also reports the resource as existing.
     fn is_deleted(&mut self, name: &ResourceName) -> bool {
         self.report().exists = true;
         self.step.is_implied = self.before.has(name) && !self.catalog.has(name);
         self.step.is_implied
     }
 
+    /// Deletes a topic that no deployment uses. A project may delete only its own topics, and none
+    /// that a cron entry or a queue's dead-letter route still writes to.
     pub(super) fn delete_topic(&mut self, request: &ops::TopicDelete) -> Result<(), Error> {
         let ops::TopicDelete { topic: name, owner } = request;
         if self.is_deleted(&ResourceName::Topic(name.clone())) {
             return Ok(());
         }
+
         let topic = self.topic(name)?;
         require_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner.as_ref())?;
         self.catalog.require_ordinary(name)?;
@@ -35,13 +43,14 @@ impl Planner<'_> {
                 "a cron entry still produces to topic {name}; delete that first"
             )));
         }
-        // A project gives up no records by omitting a topic.
+        // A project must not drop failed records just by omitting a topic from its file.
         if owner.is_some() {
             self.require_no_dead_letter_route(name)?;
         }
         self.delete(Deletion::Topic(name, Unbind::None))
     }
 
+    /// Deletes a topic, or sets its lifetime to draining if a deployment still uses it.
     pub(super) fn drain_topic(&mut self, name: &TopicName) -> Result<(), Error> {
         self.require_no_dead_letter_route(name)?;
         match self.delete_topic(&ops::TopicDelete { topic: name.clone(), owner: None }) {
@@ -54,52 +63,60 @@ impl Planner<'_> {
         }
     }
 
+    /// Authorizes the deletion of a deployment, and deletes it with its dependents.
     pub(super) fn delete_deployment(&mut self, request: &ops::ModuleDelete) -> Result<(), Error> {
         let ops::ModuleDelete { name, owner, discards_messages } = request;
         if self.is_deleted(&ResourceName::Deployment(name.clone())) {
             return Ok(());
         }
+
         let (record, active) = self.managed(name)?;
-        let (principal, catalog) = (self.principal, &self.catalog);
-        principal.authorize_exclusive(catalog, &name.as_str().parse::<TopicName>().ok())?;
+        let principal = self.principal;
+        principal.authorize_exclusive(&self.catalog, &name.as_str().parse::<TopicName>().ok())?;
+
+        // The parts of an SNS subscription are deleted together.
         let settings = &active.settings;
-        if let Some(other) = settings.owner().filter(|_| {
-            settings.subscription().is_some() || settings.webhook_subscriber().is_some()
-        }) {
-            let may_delete = |part: &DeploymentName| {
-                catalog.settings(part).is_none_or(|settings| {
-                    principal.allows_name(Right::Deploy, ResourceKind::Deployment, part.as_str())
-                        && principal
-                            .require(
-                                Right::Deploy,
-                                settings.sources_and_outputs().chain(&own_topics(catalog, part)),
-                            )
-                            .is_ok()
-                })
-            };
-            if !(may_delete(name) && may_delete(&other)) {
-                return Err(principal.denial(
-                    Right::Deploy,
-                    &format!("a part of the SNS subscription of deployment {name}"),
-                ));
-            }
+        let is_subscription =
+            settings.subscription().is_some() || settings.webhook_subscriber().is_some();
+        if is_subscription
+            && let Some(other) = settings.owner()
+            && !(self.may_delete_part(name) && self.may_delete_part(&other))
+        {
+            let resource = format!("a part of the SNS subscription of deployment {name}");
+            return Err(principal.denial(Right::Deploy, &resource));
         }
         require_owner(format_args!("deployment {name}"), record.owner.as_ref(), owner.as_ref())?;
+
         let is_admin = principal.allows_name(Right::Admin, ResourceKind::Topic, name.as_str());
         let ending =
             if *discards_messages { Ending::Discarded { is_admin } } else { Ending::Deleted };
         self.delete(Deletion::Deployment(name, ending))
     }
 
+    /// Returns whether the principal may delete one deployment of an SNS subscription, which takes
+    /// `deploy` on its name, its sources, its outputs and the topics that it owns. Returns `true`
+    /// if the deployment does not exist.
+    fn may_delete_part(&self, part: &DeploymentName) -> bool {
+        let Some(settings) = self.catalog.settings(part) else { return true };
+        let owned = own_topics(&self.catalog, part);
+        let topics = settings.sources_and_outputs().chain(&owned);
+        self.principal.allows_name(Right::Deploy, ResourceKind::Deployment, part.as_str())
+            && self.principal.require(Right::Deploy, topics).is_ok()
+    }
+
+    /// Removes a resource and its dependents from the planned catalog, and adds the impacts and the
+    /// removed dependents to the current step. The caller must have authorized the deletion.
     pub(super) fn delete(&mut self, deletion: Deletion<'_>) -> Result<(), Error> {
         let mut removal = cascade::plan(&self.catalog, self.facts, deletion)?;
-        match deletion {
-            _ if !self.assesses => {}
-            Deletion::Deployment(name, _) => self.assess_deployment_deletion(name, &removal),
-            Deletion::Topic(name, _) => self.assess_topic_deletion(name),
-            Deletion::Abandoned(_) => {}
+        if self.assesses {
+            match deletion {
+                Deletion::Deployment(name, _) => self.assess_deployment_deletion(name, &removal),
+                Deletion::Topic(name, _) => self.assess_topic_deletion(name),
+                Deletion::Abandoned(_) => {}
+            }
         }
-        // Its ID would not be used up.
+
+        // A resource that is never stored would not use up its ID, and a later one would get it again.
         let transient = |name: &dyn Display| {
             Error::InvalidChange(format!("one request cannot both create and delete {name}"))
         };
@@ -124,6 +141,7 @@ impl Planner<'_> {
         for (name, topic) in removal.kept {
             self.put_topic(&name, topic);
         }
+
         let outcome = &mut self.step.outcome;
         outcome.report.exists |= match deletion {
             Deletion::Deployment(name, _) => removal.deployments.remove(name),
@@ -135,13 +153,18 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Fails with [`Error::TopicInUse`] if a queue routes its failed records to `topic`.
     fn require_no_dead_letter_route(&self, topic: &TopicName) -> Result<(), Error> {
-        self.queue_routing_to(topic).map_or(Ok(()), |queue| {
-            Err(Error::TopicInUse { topic: topic.clone(), deployment: queue.clone() })
-        })
+        match self.queue_routing_to(topic) {
+            Some(queue) => {
+                Err(Error::TopicInUse { topic: topic.clone(), deployment: queue.clone() })
+            }
+            None => Ok(()),
+        }
     }
 
-    /// A queue whose failed records go to a topic, although it does not keep that from being deleted.
+    /// Returns a queue that routes its failed records to `topic`, if there is one. Such a route is
+    /// a weak reference, which does not prevent the topic's deletion by itself.
     fn queue_routing_to(&self, topic: &TopicName) -> Option<&DeploymentName> {
         let is_routed = |route: &DeadLetterRoute| match route.exchange() {
             Some(exchange) => self.catalog.exchange(exchange).as_ref() == Some(topic),
@@ -153,15 +176,17 @@ impl Planner<'_> {
             .map(|(name, _)| name)
     }
 
+    /// Reports the impact of deleting a topic: its records, and what else depends on it.
     fn assess_topic_deletion(&mut self, name: &TopicName) {
-        let records = counted(self.of_topic(name, TopicMeasure::Records), "record");
+        let records = counted(self.measure_topic(name, TopicMeasure::Records), "record");
         let mut text = format!("delete topic {name} and its {records}");
-        if self.of_topic(name, TopicMeasure::InTransit) > 0 {
+        if self.measure_topic(name, TopicMeasure::InTransit) > 0 {
             text += ", and those that other shards are still forwarding to it";
         }
-        if let delayed @ 1.. = self.of_topic(name, TopicMeasure::Delayed) {
+        if let delayed @ 1.. = self.measure_topic(name, TopicMeasure::Delayed) {
             text += &format!(", and cancel {}", counted(delayed, "delayed record"));
         }
+
         let groups = Vec::from_iter(self.facts.groups(name).into_iter().flatten());
         if !groups.is_empty() {
             text += &format!(
@@ -170,6 +195,7 @@ impl Planner<'_> {
                 groups.iter().join(", ")
             );
         }
+
         let is_visible = [Right::Consume, Right::Deploy]
             .into_iter()
             .any(|right| self.principal.allows(right, name));
@@ -177,6 +203,7 @@ impl Planner<'_> {
             let cron = if is_visible { entry.name.as_str() } else { "(hidden)" };
             text += &format!(", and make cron entry {cron} fail until the topic exists again");
         }
+
         if self.queue_routing_to(name).is_some()
             || self.catalog.alternating_to(name).next().is_some()
         {
@@ -185,6 +212,8 @@ impl Planner<'_> {
         self.impact(ImpactKind::DeletesTopic, name, text);
     }
 
+    /// Reports the impacts of deleting a deployment, and of deleting the topics in `removal` with
+    /// it.
     fn assess_deployment_deletion(&mut self, name: &DeploymentName, removal: &Removal) {
         let catalog = self.catalog.clone();
         let Some(settings) = catalog.settings(name) else { return };
@@ -203,6 +232,7 @@ impl Planner<'_> {
                 settings.outputs().join(", ")
             );
         }
+
         let subscriber = settings
             .subscription()
             .map(|found| &found.subscriber)
@@ -217,11 +247,12 @@ impl Planner<'_> {
         if !parts.is_empty() {
             text += &format!(" with {}", parts.join(" and "));
         }
-        if let lag @ 1_u64.. = kept
+
+        let lag: u64 = kept
             .iter()
-            .map(|topic| self.of_deployment(name, DeploymentMeasure::Lag((*topic).clone())))
-            .sum()
-        {
+            .map(|topic| self.measure_deployment(name, DeploymentMeasure::Lag((*topic).clone())))
+            .sum();
+        if lag > 0 {
             text += &format!(", and abandon its {}", counted(lag, "unprocessed record"));
         }
         self.impact(ImpactKind::DeletesResource, name, text);
@@ -230,13 +261,11 @@ impl Planner<'_> {
         }
 
         for topic in &removal.topics {
-            match self.principal.sees(topic) {
-                true => self.assess_topic_deletion(topic),
-                false => self.impact(
-                    ImpactKind::DeletesTopic,
-                    name,
-                    "delete a topic that this token cannot access".to_owned(),
-                ),
+            if self.principal.sees(topic) {
+                self.assess_topic_deletion(topic);
+            } else {
+                let text = "delete a topic that this token cannot access".to_owned();
+                self.impact(ImpactKind::DeletesTopic, name, text);
             }
         }
         let losses = processed_losses(
@@ -250,7 +279,7 @@ impl Planner<'_> {
 
     /// Reports the HTTP calls that are abandoned when a deployment stops reading a source.
     pub(super) fn assess_waiting_calls(&mut self, name: &DeploymentName, source: &TopicName) {
-        let calls = self.of_deployment(name, DeploymentMeasure::WaitingCalls(source.clone()));
+        let calls = self.measure_deployment(name, DeploymentMeasure::WaitingCalls(source.clone()));
         if calls > 0 {
             let text = format!(
                 "abandon the HTTP calls of unfinished records of {source} ({calls}), although the calls may have had effects"
@@ -260,8 +289,9 @@ impl Planner<'_> {
     }
 }
 
-/// The impacts on the topics that follow their slowest reader, when a reader leaves them or skips ahead. `records`
-/// describes what they then remove.
+/// Returns an impact for each of the `topics` that removes processed records, for use when one of
+/// their readers leaves or skips ahead. `records` is a phrase that describes the records which such
+/// a topic then removes.
 pub fn processed_losses<'a>(
     catalog: &Catalog,
     principal: &Principal,
@@ -284,6 +314,7 @@ pub fn processed_losses<'a>(
     removing.map(impact).collect()
 }
 
+/// Formats a count with its noun, such as `1 record` or `2 records`.
 fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

@@ -1,4 +1,9 @@
 //! Deploys, rolls back, limits, pauses and resumes deployments.
+//!
+//! A deployment has numbered *versions*, each a module and its settings, of which one is *active*.
+//! Its limits and its paused state are not versioned. A *world* is a kind of deployment, such as
+//! consumer or router. A principal *manages* a deployment if it has `deploy` on all of its sources
+//! and outputs.
 
 mod implicit;
 mod names;
@@ -14,15 +19,25 @@ use crate::cascade::Deletion;
 use crate::limits::VERSIONS_MAX;
 use crate::planner::declarations::DeclaredTopics;
 use crate::planner::{Planner, Trial};
-use crate::settings::previous::{by_name, changes};
+use crate::settings::previous::{Content, by_name, changes};
 use crate::settings::{
     ResolvedSettings, check_limits, check_owner, placement, rejected, require_complete_reset,
     version,
 };
 use crate::{Error, Principal};
 
+/// What a WebAssembly module can be deployed as.
+struct Exports {
+    /// The kinds of deployment that the module implements.
+    worlds: Vec<World>,
+    /// Whether the module is a stream module, which means that it also exports `timers`.
+    is_stream: bool,
+}
+
 impl Planner<'_> {
-    /// A deployment that the principal manages. Its name may have had another owner when the request was authorized.
+    /// Returns the record and the active version of a deployment, and reports that it exists. Fails
+    /// unless the principal manages it. This is checked here because the name may have belonged to
+    /// another deployment when the request was authorized.
     pub(super) fn managed(
         &mut self,
         name: &DeploymentName,
@@ -31,17 +46,19 @@ impl Planner<'_> {
         let active = version(&self.catalog, name, record.active_version)?.clone();
         self.principal
             .require(Right::Deploy, active.settings.sources_and_outputs())
-            .map_err(|_| self.foreign(Right::Deploy, name))?;
+            .map_err(|_| self.deny_topic_of(Right::Deploy, name))?;
         self.report().exists = true;
         Ok((record, active))
     }
 
-    /// The denial for topics that the principal may not know.
-    fn foreign(&self, right: Right, name: &DeploymentName) -> Error {
+    /// Returns the error for a missing right on a topic of the deployment `name`. It does not name
+    /// the topic, which the principal may not know.
+    fn deny_topic_of(&self, right: Right, name: &DeploymentName) -> Error {
         self.principal.denial(right, &format!("a topic of deployment {name}"))
     }
 
-    /// Deploys with the settings that a client has chosen.
+    /// Deploys with a name and settings that a client has chosen, and authorizes that choice.
+    /// Missing topics that are in `declared` are created as given there.
     pub(super) fn deploy(
         &mut self,
         request: &DeployRequest,
@@ -51,6 +68,7 @@ impl Planner<'_> {
         if request.queue_topic.is_some() {
             self.principal.require(Right::Admin, [&request.name.as_str().parse()?])?;
         }
+
         let is_new = self.catalog.deployment(&request.name).is_none();
         self.deploy_as(self.principal, request, declared)?;
         match self.catalog.settings(&request.name) {
@@ -59,8 +77,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Creates a deployment or a new version, which continues where the previous one stops. If the module and all
-    /// settings are unchanged, the active version stays.
+    /// Creates a deployment, or a new version that continues where the previous one stops, with the
+    /// rights of `principal`. If the module and all settings are unchanged, the active version
+    /// stays.
     pub(super) fn deploy_as(
         &mut self,
         principal: &Principal,
@@ -68,12 +87,12 @@ impl Planner<'_> {
         declared: &DeclaredTopics,
     ) -> Result<(), Error> {
         let name = &request.name;
-        let (worlds, is_stream) = self.exports(request)?.unzip();
+        let exports = self.exports(request)?;
         let resolved = ResolvedSettings::resolve(
             principal,
             request,
-            worlds.as_deref(),
-            is_stream == Some(true),
+            exports.as_ref().map(|exports| exports.worlds.as_slice()),
+            exports.as_ref().is_some_and(|exports| exports.is_stream),
             &self.catalog,
             self.environment.queue_policy_parser,
         )?;
@@ -82,6 +101,7 @@ impl Planner<'_> {
         self.check_capacity(principal, name, &settings, limits)?;
         self.check_requests(name, &settings)?;
         require_complete_reset(&self.catalog, name)?;
+
         let before = self.catalog.deployment(name).map(|record| DeploymentRecord::clone(record));
         let report = self.report();
         report.exists = previous.is_some();
@@ -98,8 +118,10 @@ impl Planner<'_> {
             }
             _ => {
                 self.check_identity(name, &settings)?;
-                let record =
-                    before.map_or_else(|| self.new_deployment(request, settings.world()), Ok)?;
+                let record = match before {
+                    Some(record) => record,
+                    None => self.new_deployment(request, settings.world())?,
+                };
                 created = self.create_topics_for(request, record.id, &settings, declared)?;
                 self.assess_limits(name, record.limits, limits);
                 let version = VersionRecord {
@@ -120,24 +142,27 @@ impl Planner<'_> {
         self.report_version(name, previous_version, created)
     }
 
-    /// The worlds of a request's module, and whether it is a stream module; None without a module.
+    /// Returns what the module of a request exports, or `None` if the request has no module.
     ///
-    /// A dry run needs no upload. It then assumes what the request and the deployment suggest.
-    fn exports(&self, request: &DeployRequest) -> Result<Option<(Vec<World>, bool)>, Error> {
+    /// A dry run needs no upload. Without one, the exports are inferred from the request and the
+    /// existing deployment.
+    fn exports(&self, request: &DeployRequest) -> Result<Option<Exports>, Error> {
         let Some(digest) = request.digest else { return Ok(None) };
         if let Some(module) = self.facts.module(digest) {
-            return Ok(Some((module.worlds.clone(), module.is_stream)));
+            let worlds = module.worlds.clone();
+            return Ok(Some(Exports { worlds, is_stream: module.is_stream }));
         }
+
         let active = self.catalog.settings(&request.name);
-        let world = request
-            .world
-            .or_else(|| Some(active?.world()))
-            .filter(|world| world.has_module() && *self.mode == Mode::DryRun);
-        let is_stream = active.map_or_else(
-            || request.patch.has_stream_settings(),
-            |active| active.stream().is_some(),
-        );
-        Ok(Some((vec![world.ok_or(Error::UnknownModule(digest))?], is_stream)))
+        let world = match request.world.or_else(|| Some(active?.world())) {
+            Some(world) if world.has_module() && *self.mode == Mode::DryRun => world,
+            _ => return Err(Error::UnknownModule(digest)),
+        };
+        let is_stream = match active {
+            Some(active) => active.stream().is_some(),
+            None => request.patch.has_stream_settings(),
+        };
+        Ok(Some(Exports { worlds: vec![world], is_stream }))
     }
 
     /// Checks the limits of a deployment against the machine and the principal's quotas.
@@ -162,20 +187,27 @@ impl Planner<'_> {
         principal.check_quotas(&self.catalog, name, limits.memory_bytes)
     }
 
+    /// Checks that the broker can read the secrets of a version with these settings, and may send
+    /// its HTTP requests.
     fn check_requests(
         &self,
         name: &DeploymentName,
         settings: &DeploymentSpec,
     ) -> Result<(), Error> {
         self.facts.check_requests(name, settings).map_err(rejected)?;
-        // The changes of other webhooks check this when they set the URL.
-        let subscriber = settings.webhook().filter(|target| target.is_subscription());
-        subscriber.map_or(Ok(()), |webhook| {
-            self.facts.check_url(&webhook.url, webhook.allow_private).map_err(rejected)
-        })
+
+        // For other webhooks, the command that sets the URL checks it.
+        if let Some(webhook) = settings.webhook()
+            && webhook.is_subscription()
+        {
+            self.facts.check_url(&webhook.url, webhook.allow_private).map_err(rejected)?;
+        }
+        Ok(())
     }
 
-    /// Checks what a deployment is tied to for its whole life: a connection, a subscription or a timers topic.
+    /// Checks the resources that a deployment is tied to for its whole life: the connection of an
+    /// exclusive queue, the timers topic of a stream module, and the binding of an SNS
+    /// subscription's webhook.
     fn check_identity(
         &self,
         name: &DeploymentName,
@@ -191,26 +223,28 @@ impl Planner<'_> {
         if active.is_none() && connection.is_some_and(|id| !self.facts.is_connected(id)) {
             return Err(rejected("owner_connection names no open connection; remove it"));
         }
-        if let Some(timers) = settings
-            .timers()
-            .filter(|timers| active.is_none() && self.catalog.topic(timers).is_some())
+
+        if active.is_none()
+            && let Some(timers) = settings.timers()
+            && self.catalog.topic(timers).is_some()
         {
             return Err(rejected(format!(
                 "topic {timers} already exists, but {name} needs this name for its timers; delete the topic, or use another name"
             )));
         }
-        // Nothing else would delete the webhook.
-        match settings.webhook_subscriber().map(|subscriber| subscriber.binding()) {
-            Some(binding)
-                if self.catalog.settings(&binding).and_then(DeploymentSpec::owner).as_ref()
-                    != Some(name) =>
-            {
-                Err(Error::UnknownDeployment(binding))
+
+        // The webhook is deleted with its binding. Without one, nothing would delete it.
+        if let Some(subscriber) = settings.webhook_subscriber() {
+            let binding = subscriber.binding();
+            let owner = self.catalog.settings(&binding).and_then(DeploymentSpec::owner);
+            if owner.as_ref() != Some(name) {
+                return Err(Error::UnknownDeployment(binding));
             }
-            _ => Ok(()),
         }
+        Ok(())
     }
 
+    /// Returns the record of a new deployment, with a fresh ID and secret. It is not stored yet.
     fn new_deployment(
         &mut self,
         request: &DeployRequest,
@@ -227,6 +261,8 @@ impl Planner<'_> {
         })
     }
 
+    /// Asks for a trial instance of the version's module, whose `init` must succeed before the
+    /// commit. Does so only if the version has a module that was uploaded.
     fn try_init(&mut self, version: &VersionRecord, limits: ModuleLimits) {
         let VersionRecord { digest, settings, .. } = version;
         let uploaded = digest.filter(|digest| self.facts.module(*digest).is_some());
@@ -238,7 +274,8 @@ impl Planner<'_> {
         });
     }
 
-    /// Stores and activates a version, and removes the oldest ones.
+    /// Stores and activates a new version, and removes the oldest versions so that at most
+    /// [`VERSIONS_MAX`] remain.
     fn add_version(
         &mut self,
         name: &DeploymentName,
@@ -246,13 +283,14 @@ impl Planner<'_> {
         version: VersionRecord,
     ) -> Result<(), Error> {
         let settings = &version.settings;
-        // It authenticates the IDs of leases and of HTTP requests.
+        // The key authenticates the IDs of leases and of HTTP requests.
         let needs_key =
             (record.world.has_lanes() && !record.world.has_module()) || !settings.http().is_empty();
         if needs_key && record.lease_key.is_none() {
             let random = self.facts.random()?;
             record.lease_key = Some([0, 1].map(|at| u64::from_be_bytes(random.as_chunks().0[at])));
         }
+
         let numbers = self.catalog.version_numbers(name);
         let old = &numbers[..numbers.len().saturating_sub(VERSIONS_MAX - 1)];
         for removed in old.iter().filter_map(|number| self.catalog.version(name, *number)) {
@@ -260,6 +298,7 @@ impl Planner<'_> {
             record.former_inputs.add(&removed.settings, settings.tables());
             record.revealed.add_revealed(&removed.settings, settings);
         }
+
         let from = match settings.delivery().map(|delivery| delivery.from) {
             // The offset applied to the sources of the first version.
             Some(StartPosition::Offset(_)) if !numbers.is_empty() => StartPosition::Latest,
@@ -274,7 +313,9 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Stores a record with another active version, whose new lanes begin at `from`.
+    /// Stores a deployment's `record`, whose active version has changed, and restarts the
+    /// deployment. Its new lanes begin at `from`. Also places it in the shards of its sources, and
+    /// deletes the vacant topics that only the previous version used.
     fn activate(
         &mut self,
         name: &DeploymentName,
@@ -284,6 +325,7 @@ impl Planner<'_> {
         let settings = version(&self.catalog, name, record.active_version)?.settings.clone();
         let replaced = self.catalog.settings(name).cloned();
         record.shards = placement::shards_for(&self.catalog, name, &settings).map_err(rejected)?;
+
         if let StartPosition::Offset(asked) = from {
             for lane in self.catalog.lanes(record.id, &settings.on) {
                 let (start, end) = self.facts.offsets(lane.source);
@@ -292,6 +334,7 @@ impl Planner<'_> {
                 }
             }
         }
+
         self.assess_version(name, replaced.as_ref(), &settings);
         if self.environment.shard_count > 1 && record.world.has_lanes() {
             record.starts.retain(|source, _| settings.on.contains(source));
@@ -299,6 +342,7 @@ impl Planner<'_> {
                 record.starts.entry(source.clone()).or_insert((from, self.environment.now));
             }
         }
+
         let dlq = settings.dlq().and_then(|dlq| Some((dlq.clone(), self.topic(dlq).ok()?)));
         self.step.start = record.world.has_lanes().then(|| (name.clone(), settings.on, from));
         self.step.class = Some(CommitClass::Produce);
@@ -308,6 +352,7 @@ impl Planner<'_> {
         if let Some((dlq, before)) = dlq {
             self.assess_topic(&dlq, &before, &self.topic(&dlq)?);
         }
+
         for topic in replaced.iter().flat_map(DeploymentSpec::topics) {
             if self.principal.allows(Right::Deploy, topic) {
                 self.delete(Deletion::Abandoned(topic))?;
@@ -316,6 +361,8 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Puts the deployment's active version into the report of the current command. `created` are
+    /// the topics that the command has created implicitly.
     fn report_version(
         &mut self,
         name: &DeploymentName,
@@ -338,8 +385,9 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Activates an earlier version; None is the one before the active one. A paused deployment runs again. Output and
-    /// dead-letter topics that were deleted meanwhile are created.
+    /// Activates the stored version `to`, or the one before the active version if `to` is `None`. A
+    /// paused deployment runs again. Output and dead-letter topics that were deleted meanwhile are
+    /// created.
     pub(super) fn roll_back(
         &mut self,
         name: &DeploymentName,
@@ -349,17 +397,24 @@ impl Planner<'_> {
         let number = record.active_version;
         let earlier =
             || self.catalog.version_numbers(name).into_iter().rfind(|other| *other < number);
-        let to = to.or_else(earlier).ok_or_else(|| rejected(format!("{name} has no version before {number}; choose another one with `logmill module rollback {name} --to VERSION`")))?;
+        let Some(to) = to.or_else(earlier) else {
+            return Err(rejected(format!(
+                "{name} has no version before {number}; choose another one with `logmill module rollback {name} --to VERSION`"
+            )));
+        };
         let target = version(&self.catalog, name, to)?.clone();
         let settings = &target.settings;
+
         self.principal.authorize_definition(name)?;
         let authorized = self.principal.authorize_version(settings, Some(&active.settings));
         match authorized.and_then(|()| self.principal.authorize_reads(&self.catalog, settings)) {
+            // The request has not named the topics of the old version, so the denial does not either.
             Err(Error::Forbidden { right, .. }) if right != Right::Admin => {
-                return Err(self.foreign(right, name));
+                return Err(self.deny_topic_of(right, name));
             }
             authorized => authorized?,
         }
+
         if let Some(digest) = target.digest {
             self.facts.module(digest).ok_or(Error::UnknownModule(digest))?;
         }
@@ -371,6 +426,7 @@ impl Planner<'_> {
         for topic in settings.on.iter().chain(settings.tables()) {
             self.topic(topic)?;
         }
+
         let created = self.create_missing(name, settings, None)?;
         self.report().changed = difference(&active, &target);
         self.assess_rollback(name, to, &active.settings, settings);
@@ -382,6 +438,8 @@ impl Planner<'_> {
         self.report_version(name, Some(number), created)
     }
 
+    /// Changes the limits of a deployment's module and restarts it, without creating a version. The
+    /// limits in the request no longer count as set by a project file.
     pub(super) fn set_limits(&mut self, request: &ops::ModuleLimits) -> Result<(), Error> {
         let ops::ModuleLimits { ref name, memory_bytes, deadline_ms, max_state_bytes, .. } =
             *request;
@@ -392,17 +450,19 @@ impl Planner<'_> {
                 record.world
             )));
         }
+
         let limits =
             record.limits.changed(LimitsChange { memory_bytes, deadline_ms, max_state_bytes });
         if limits == record.limits {
             return Ok(());
         }
+
         self.check_capacity(self.principal, name, &active.settings, limits)?;
-        let [before, after] =
-            [record.limits, limits].map(|limits| by_name((None, &active.settings, limits)));
-        self.report().changed = changes(&before, &after);
+        let named = |limits| by_name(Content { digest: None, settings: &active.settings, limits });
+        self.report().changed = changes(&named(record.limits), &named(limits));
         self.assess_limits(name, record.limits, limits);
         self.try_init(&active, limits);
+
         let patch = DeploymentPatch {
             memory_bytes,
             deadline_ms,
@@ -415,7 +475,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Pauses or resumes a deployment. A failed one is retried.
+    /// Pauses or resumes a deployment. A failed deployment is started again. `owner` is the project
+    /// that makes the request, if any.
     pub(super) fn set_state(
         &mut self,
         name: &DeploymentName,
@@ -432,10 +493,12 @@ impl Planner<'_> {
     }
 }
 
-/// The differences between two versions. Limits are not versioned.
+/// Returns the settings that differ between two versions, including their modules. Limits are not
+/// versioned, and so are not compared.
 pub fn difference(before: &VersionRecord, after: &VersionRecord) -> Vec<SettingChange> {
     let named = |version: &VersionRecord| {
-        by_name((version.digest, &version.settings, ModuleLimits::default()))
+        let limits = ModuleLimits::default();
+        by_name(Content { digest: version.digest, settings: &version.settings, limits })
     };
     changes(&named(before), &named(after))
 }

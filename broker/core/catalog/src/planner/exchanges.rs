@@ -1,4 +1,8 @@
 //! The rules for the topics that are AMQP exchanges.
+//!
+//! A declared exchange has a topic with a reserved prefix. As long as that topic does not exist, an
+//! ordinary topic with the exchange's *plain* name acts as the exchange. An *alternate* exchange
+//! gets the messages that no binding matches.
 
 use logmill_model::{
     DeploymentName, Exchange, ExchangeRef, ForeignName, Right, TopicName, TopicPolicy, World,
@@ -8,7 +12,9 @@ use crate::planner::Planner;
 use crate::settings::check_exchange_ref;
 use crate::{Catalog, Error, Principal, Role};
 
-/// Checks and authorizes a new or changed topic as an exchange. Pure.
+/// Checks and authorizes the `exchange` settings of a new or changed topic; `None` means that the
+/// request sets none. For a new topic, also checks that its name diverts no messages from another
+/// topic.
 pub(super) fn check(
     catalog: &Catalog,
     principal: &Principal,
@@ -20,8 +26,13 @@ pub(super) fn check(
     if current.is_none() {
         check_name(catalog, principal, name)?;
     }
+
     let before = current.and_then(|topic| topic.exchange.as_ref());
-    let Some(exchange) = exchange.filter(|_| exchange != before) else { return Ok(()) };
+    if exchange == before {
+        return Ok(());
+    }
+    let Some(exchange) = exchange else { return Ok(()) };
+
     let invalid = |why: &str| Error::InvalidChange(format!("invalid exchange {name}: {why}"));
     if ForeignName::is_predeclared(name) {
         return Err(invalid("its settings are predefined"));
@@ -33,19 +44,24 @@ pub(super) fn check(
             "its bindings would keep matching as for the previous type; delete them first",
         ));
     }
-    // Its alternate runs as a binding of this name.
+    // The alternate of an exchange runs as a binding with the exchange's name, so that name must be
+    // valid for a deployment.
     name.as_str().parse::<DeploymentName>()?;
     if exchange.auto_delete && !policy.route_only {
         return Err(invalid("auto-delete requires route-only"));
     }
+
     let Some(alternate) = &exchange.alternate else { return Ok(()) };
     check_exchange_ref(alternate).map_err(|why| invalid(&why))?;
     principal.authorize_alternate(alternate.topics())
 }
 
-/// Checks that a new exchange diverts no messages from the topic that has its plain name.
+/// Checks that the topic `new`, if it is that of an exchange, diverts no messages from an ordinary
+/// topic with the exchange's plain name.
 ///
-/// A topic with a queue of its name gets only dead letters and unroutable messages, and `deploy` on it allows diverting those.
+/// There is one exception. A topic with a queue of the same name gets only dead letters and
+/// unroutable messages through the exchange's name, and `deploy` on that topic allows diverting
+/// those.
 fn check_name(catalog: &Catalog, principal: &Principal, new: &TopicName) -> Result<(), Error> {
     let exchange = ForeignName::plain_exchange_name(new).map(|name| ExchangeRef::new("", &name));
     let Some(native) = exchange.and_then(|exchange| catalog.exchange(&exchange)) else {
@@ -57,6 +73,7 @@ fn check_name(catalog: &Catalog, principal: &Principal, new: &TopicName) -> Resu
             "cannot create {new}, because topic {native} already acts as this exchange; use another name"
         )));
     }
+
     let is_named = || {
         let routes =
             catalog.targeting(&native).filter_map(|(_, user)| user.dead_letter_route()?.exchange());
@@ -71,6 +88,8 @@ fn check_name(catalog: &Catalog, principal: &Principal, new: &TopicName) -> Resu
 }
 
 impl Planner<'_> {
+    /// Lifts the restriction of a topic's alternate exchange to one of the topics that can be that
+    /// exchange.
     pub(super) fn widen_alternate(&mut self, name: &TopicName) -> Result<(), Error> {
         let mut topic = self.topic(name)?;
         if let Some(alternate) =

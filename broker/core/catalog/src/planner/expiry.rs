@@ -1,9 +1,9 @@
-//! Deletes a topic at a set time.
+//! Deletes a topic at a set time, its *expiry*.
 //!
-//! An expiry is a deferred deletion of the topic and its *groups*, the queues with unlimited leases that
-//! are named after it. It can therefore be set only by a
-//! principal that could delete them now. If another deployment has come to use the topic when the time arrives,
-//! the expiry is canceled: it would otherwise strike whenever that deployment is removed.
+//! An expiry is a deferred deletion of the topic and its *groups*, the queues with unlimited leases
+//! that are named after it. It can therefore be set only by a principal that could delete them now.
+//! If another deployment has come to use the topic when the time arrives, the expiry is canceled:
+//! otherwise the topic would be deleted unexpectedly whenever that deployment is removed.
 
 use logmill_model::internal::TopicRecord;
 use logmill_model::{DeploymentName, Timestamp, TopicId, TopicName};
@@ -12,37 +12,37 @@ use logmill_wire::ops;
 use crate::Error;
 use crate::planner::Planner;
 
-/// Sets or removes the time at which a topic is deleted.
+/// A request to set or remove the time at which a topic is deleted.
 #[derive(Debug, Clone)]
 pub struct TopicExpiry {
-    /// The topic.
     pub topic: TopicName,
-    /// Its ID. A later topic of the name is not changed.
+    /// The ID that the topic must have. A later topic of the same name is not changed.
     pub id: TopicId,
-    /// The time; None is never.
+    /// The time at which the topic is deleted, or `None` for never.
     pub at: Option<Timestamp>,
-    /// Nothing changes unless all of these hold.
+    /// The conditions on the topic's current expiry. Nothing changes unless all of them hold.
     pub only: Vec<ExpireIf>,
 }
 
 impl TopicExpiry {
-    /// Whether this command can only postpone the topic's existing expiry.
+    /// Returns whether this request can only postpone the topic's existing expiry.
     #[must_use]
     pub fn is_renewal(&self) -> bool {
         self.at.is_some() && self.only.contains(&ExpireIf::Later)
     }
 }
 
-/// A condition on a topic's current expiry.
+/// A condition for changing a topic's expiry. In comparisons, no expiry counts as later than any
+/// time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpireIf {
-    /// It has none.
+    /// The topic has no expiry yet.
     Unset,
-    /// It has one.
+    /// The topic already has an expiry.
     Set,
-    /// The new one is later.
+    /// The new expiry is later than the current one.
     Later,
-    /// The new one is earlier.
+    /// The new expiry is earlier than the current one.
     Earlier,
 }
 
@@ -59,7 +59,8 @@ impl ExpireIf {
 }
 
 impl Planner<'_> {
-    /// Reports that the topic `exists` only if its expiry was set.
+    /// Sets or removes the expiry of a topic, if the request's conditions hold. The report's
+    /// `exists` tells the client whether they did.
     pub(super) fn set_expiry(&mut self, expiry: &TopicExpiry) -> Result<(), Error> {
         let TopicExpiry { topic: name, id, at, only } = expiry;
         let topic = self.topic(name)?;
@@ -92,7 +93,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Plans the deletion, and undoes that.
+    /// Checks that a topic and its groups could be deleted now, by planning the deletion and then
+    /// undoing it.
     fn check_deletion(&mut self, name: &TopicName) -> Result<(), Error> {
         let catalog = self.catalog.clone();
         let step = std::mem::take(&mut self.step);
@@ -102,6 +104,7 @@ impl Planner<'_> {
         result
     }
 
+    /// Deletes the groups of a topic, and then the topic.
     fn delete_with_groups(&mut self, topic: &TopicName) -> Result<(), Error> {
         let is_group = |name: &&DeploymentName| {
             self.catalog.settings(name).is_some_and(|settings| {

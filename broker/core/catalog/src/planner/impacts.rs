@@ -1,6 +1,9 @@
-//! The destructive effects of changed settings.
+//! Determines the *impacts* of changed settings: the destructive effects that the client must
+//! accept, such as deleted or skipped records.
 //!
-//! A setting that discards data sooner is an impact even while there is none, since records keep arriving.
+//! Each `assess_*` method compares the settings `before` and `after` a command, and adds the
+//! impacts to that command's report. A setting that discards data sooner is an impact even while
+//! there is no such data, since records keep arriving.
 
 use std::fmt::Display;
 
@@ -20,28 +23,32 @@ use crate::planner::Planner;
 use crate::planner::webhooks::secret_header_names;
 use crate::{DeploymentMeasure, TopicMeasure};
 
-/// Whether a limit is lower than before. None is no limit.
+/// Returns whether the limit `after` is lower than the limit `before`. `None` means no limit.
 fn is_lower(after: Option<u64>, before: Option<u64>) -> bool {
     after.unwrap_or(u64::MAX) < before.unwrap_or(u64::MAX)
 }
 
-/// The names that only `before` has, separated by commas; None if there are none.
+/// Returns the names that are in `before` but not in `after`, separated by commas, or `None` if
+/// there are none.
 fn removed<T: Display + PartialEq>(
     before: impl IntoIterator<Item = T>,
     after: impl IntoIterator<Item = T>,
 ) -> Option<String> {
     let kept = Vec::from_iter(after);
-    Some(before.into_iter().filter(|name| !kept.contains(name)).join(", "))
-        .filter(|list| !list.is_empty())
+    let list = before.into_iter().filter(|name| !kept.contains(name)).join(", ");
+    if list.is_empty() { None } else { Some(list) }
 }
 
 impl Planner<'_> {
+    /// Adds an impact on `resource` to the report of the current command, unless its impacts are
+    /// not collected. `text` completes the sentence "this would ...".
     pub(super) fn impact(&mut self, kind: ImpactKind, resource: &impl ToString, text: String) {
         if self.assesses {
             self.report().impacts.push(Impact::new(kind, resource, text));
         }
     }
 
+    /// Reports the impacts of changing a topic's definition.
     pub(super) fn assess_topic(
         &mut self,
         name: &TopicName,
@@ -54,22 +61,9 @@ impl Planner<'_> {
         self.assess_policy(name, &before.policy, &after.policy);
         self.assess_duplicates(name, before, after);
         if after.partitions > before.partitions {
-            let keyed = self.keyed_readers(name);
-            let shown = |reader: &DeploymentName| match self
-                .principal
-                .sees_deployment(&self.catalog, reader)
-            {
-                true => reader.to_string(),
-                false => "some that this token cannot access".to_owned(),
-            };
-            let readers = keyed.iter().map(shown).unique().join(", ");
-            let text = format!("remap the keys of topic {name} to other partitions");
-            if !keyed.is_empty() {
-                self.impact(BreaksKeyAffinity, name, format!("{text}, although these deployments rely on keyed state or per-key order: {readers}"));
-            } else if self.of_topic(name, TopicMeasure::Records) > 0 {
-                self.impact(RemapsKeys, name, text);
-            }
+            self.assess_added_partitions(name);
         }
+
         if let Some(settings) =
             removed(before.kafka_settings.0.keys(), after.kafka_settings.0.keys())
         {
@@ -91,7 +85,31 @@ impl Planner<'_> {
         }
     }
 
-    /// The changes after which a duplicate no longer meets its original.
+    /// Reports the impact of adding partitions to a topic, which maps keys to other partitions.
+    fn assess_added_partitions(&mut self, name: &TopicName) {
+        let keyed = self.keyed_readers(name);
+        let shown = |reader: &DeploymentName| {
+            if self.principal.sees_deployment(&self.catalog, reader) {
+                reader.to_string()
+            } else {
+                "some that this token cannot access".to_owned()
+            }
+        };
+        let readers = keyed.iter().map(shown).unique().join(", ");
+
+        let text = format!("remap the keys of topic {name} to other partitions");
+        if !keyed.is_empty() {
+            let text = format!(
+                "{text}, although these deployments rely on keyed state or per-key order: {readers}"
+            );
+            self.impact(BreaksKeyAffinity, name, text);
+        } else if self.measure_topic(name, TopicMeasure::Records) > 0 {
+            self.impact(RemapsKeys, name, text);
+        }
+    }
+
+    /// Reports the changes of a topic after which a new record would no longer be recognized as the
+    /// duplicate of an earlier one.
     fn assess_duplicates(&mut self, name: &TopicName, before: &TopicRecord, after: &TopicRecord) {
         let was_per_key = before.policy.dedupes_per_key();
         let has_window =
@@ -120,13 +138,17 @@ impl Planner<'_> {
         }
     }
 
+    /// Reports the impacts of changing a topic's retention, compaction, TTL or dedupe window.
     fn assess_policy(&mut self, name: &TopicName, before: &TopicPolicy, after: &TopicPolicy) {
-        let kept_bytes = |policy: &TopicPolicy| {
-            policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest)
+        // A size limit deletes records only if a full topic drops its oldest ones.
+        let kept_bytes = |policy: &TopicPolicy| match policy.on_full {
+            OnFull::DropOldest => policy.retention_bytes,
+            OnFull::Reject => None,
         };
-        let (time_ms, bytes) = (after.retention_time_ms, kept_bytes(after));
-        let (is_shorter, is_smaller) =
-            (is_lower(time_ms, before.retention_time_ms), is_lower(bytes, kept_bytes(before)));
+        let time_ms = after.retention_time_ms;
+        let bytes = kept_bytes(after);
+        let is_shorter = is_lower(time_ms, before.retention_time_ms);
+        let is_smaller = is_lower(bytes, kept_bytes(before));
         if is_shorter {
             self.impact(
                 DeletesRecords,
@@ -138,7 +160,7 @@ impl Planner<'_> {
             self.impact(DeletesRecords, name, format!("retain fewer bytes of topic {name}"));
         }
         if (is_shorter || is_smaller)
-            && let records @ 1.. = self.of_topic(name, TopicMeasure::Beyond { time_ms, bytes })
+            && let records @ 1.. = self.measure_topic(name, TopicMeasure::Beyond { time_ms, bytes })
         {
             self.impact(
                 DeletesRecords,
@@ -146,6 +168,7 @@ impl Planner<'_> {
                 format!("delete the oldest records of topic {name} ({records})"),
             );
         }
+
         if after.remove_processed && !before.remove_processed {
             self.impact(
                 DeletesRecords,
@@ -167,8 +190,10 @@ impl Planner<'_> {
                 format!("delete the records of topic {name} and store no new ones"),
             );
         }
-        let drops_after =
-            |policy: &TopicPolicy| policy.ttl_ms.filter(|_| policy.on_expired == OnExpired::Drop);
+
+        let drops_after = |policy: &TopicPolicy| {
+            if policy.on_expired == OnExpired::Drop { policy.ttl_ms } else { None }
+        };
         if is_lower(drops_after(after), drops_after(before)) {
             self.impact(
                 SkipsRecords,
@@ -178,6 +203,7 @@ impl Planner<'_> {
         } else if is_lower(after.ttl_ms, before.ttl_ms) {
             self.impact(SkipsRecords, name, format!("dead-letter the unprocessed records of topic {name} that are older than the new ttl"));
         }
+
         if after.dedupe_window_ms < before.dedupe_window_ms {
             self.impact(
                 DisablesIdempotency,
@@ -187,7 +213,7 @@ impl Planner<'_> {
         }
         if before.dedupe_window_ms.is_none()
             && after.dedupe_window_ms.is_some()
-            && self.of_topic(name, TopicMeasure::TransactionalProducers) > 0
+            && self.measure_topic(name, TopicMeasure::TransactionalProducers) > 0
         {
             self.impact(
                 RejectsRecords,
@@ -199,6 +225,8 @@ impl Planner<'_> {
         }
     }
 
+    /// Reports the impact of lowering a module's state limit below the state that one of its lanes
+    /// already has.
     pub(super) fn assess_limits(
         &mut self,
         name: &DeploymentName,
@@ -208,13 +236,15 @@ impl Planner<'_> {
         let max = after.max_state_bytes;
         if self.assesses
             && max < before.max_state_bytes
-            && let lanes @ 1.. = self.of_deployment(name, DeploymentMeasure::LanesAbove(max))
+            && let lanes @ 1.. = self.measure_deployment(name, DeploymentMeasure::LanesAbove(max))
         {
             self.impact(RejectsRecords, name, format!("lower the state limit of {name} to {max} bytes and halt a lane that has more ({lanes}) as soon as its state grows"));
         }
     }
 
-    /// Call it before the catalog has `after` as the active version.
+    /// Reports the impacts of activating a version with the settings `after`. `before` is the
+    /// version that it replaces, or `None` for a new deployment. Call this before the catalog has
+    /// the new version as the active one.
     pub(super) fn assess_version(
         &mut self,
         name: &DeploymentName,
@@ -226,8 +256,9 @@ impl Planner<'_> {
         }
         self.assess_start(name, after);
         let Some(before) = before else { return };
+
         if after.world() == World::Binding {
-            // The records that it misses meanwhile are never copied.
+            // The records that the changed binding misses are never copied, even if it is changed back.
             let changed = self.report().changed.iter().map(|change| &change.setting).join(", ");
             self.impact(
                 ReplacesSettings,
@@ -236,81 +267,110 @@ impl Planner<'_> {
             );
         }
         for source in before.on.iter().filter(|source| !after.on.contains(source)) {
-            let mut text = format!("remove the source {source} from {name}");
-            let bytes = self.of_deployment(name, DeploymentMeasure::StateBytes(source.clone()));
-            let lag = self.of_deployment(name, DeploymentMeasure::Lag(source.clone()));
-            text.extend(
-                (bytes > 0).then(|| format!(" and delete its module state ({bytes} bytes)")),
-            );
-            text.extend((lag > 0).then(|| format!(" and abandon its unprocessed records ({lag})")));
-            text.extend((bytes + lag > 0).then_some(", which a rollback does not undo"));
-            self.impact(SkipsRecords, source, text);
-            self.assess_waiting_calls(name, source);
+            self.assess_removed_source(name, source);
         }
         self.assess_consumer(name, before, after);
         self.assess_delivery(name, before, after);
         if after.world() == World::Router {
-            if let Some(outputs) = removed(before.outputs(), after.outputs()) {
-                self.impact(
-                    SkipsRecords,
-                    name,
-                    format!("remove the output {outputs} from router {name}"),
-                );
-            }
-            if after.unrouted() == Some(&Unrouted::Refuse) && before.unrouted() != after.unrouted()
-            {
-                self.impact(
-                    RejectsRecords,
-                    name,
-                    format!("reject the produced records that router {name} does not route"),
-                );
-            }
+            self.assess_router(name, before, after);
         }
         if let Some((before, after)) = before.webhook().zip(after.webhook()) {
-            let [had, has] = [before, after].map(|webhook| {
-                Vec::from_iter(webhook.secret_headers.iter().map(|header| header.name.as_str()))
-            });
-            if let Some(headers) = removed(&had, &has) {
-                self.impact(
-                    ReplacesSecret,
-                    name,
-                    format!("remove secret headers of {name} ({headers})"),
-                );
-            }
-            let origin = |webhook: &WebhookSettings| {
-                crate::egress::url::parse(&webhook.url).ok().map(|url| url.origin())
-            };
-            if !had.is_empty() && !has.is_empty() && origin(before) != origin(after) {
-                self.impact(
-                    ReplacesSecret,
-                    name,
-                    format!(
-                        "send secret headers of {name} ({}) to another scheme, host or port",
-                        has.join(", ")
-                    ),
-                );
-            }
+            self.assess_secret_headers(name, before, after);
         }
     }
 
-    /// The first reader of a topic that removes processed records gives up those that it skips. The messages of a
-    /// deleted queue do not count: they were given up with that queue.
+    /// Reports the state, the unprocessed records and the HTTP calls that the deployment `name`
+    /// loses when it stops reading `source`.
+    fn assess_removed_source(&mut self, name: &DeploymentName, source: &TopicName) {
+        let bytes = self.measure_deployment(name, DeploymentMeasure::StateBytes(source.clone()));
+        let lag = self.measure_deployment(name, DeploymentMeasure::Lag(source.clone()));
+
+        let mut text = format!("remove the source {source} from {name}");
+        if bytes > 0 {
+            text += &format!(" and delete its module state ({bytes} bytes)");
+        }
+        if lag > 0 {
+            text += &format!(" and abandon its unprocessed records ({lag})");
+        }
+        if bytes + lag > 0 {
+            text += ", which a rollback does not undo";
+        }
+        self.impact(SkipsRecords, source, text);
+        self.assess_waiting_calls(name, source);
+    }
+
+    /// Reports the outputs that a router loses, and that it starts to reject unrouted records.
+    fn assess_router(
+        &mut self,
+        name: &DeploymentName,
+        before: &DeploymentSpec,
+        after: &DeploymentSpec,
+    ) {
+        if let Some(outputs) = removed(before.outputs(), after.outputs()) {
+            let text = format!("remove the output {outputs} from router {name}");
+            self.impact(SkipsRecords, name, text);
+        }
+        if after.unrouted() == Some(&Unrouted::Refuse) && before.unrouted() != after.unrouted() {
+            let text = format!("reject the produced records that router {name} does not route");
+            self.impact(RejectsRecords, name, text);
+        }
+    }
+
+    /// Reports the secret headers that a webhook loses, or would send to another origin.
+    fn assess_secret_headers(
+        &mut self,
+        name: &DeploymentName,
+        before: &WebhookSettings,
+        after: &WebhookSettings,
+    ) {
+        let [had, has] = [before, after].map(|webhook| {
+            Vec::from_iter(webhook.secret_headers.iter().map(|header| header.name.as_str()))
+        });
+        if let Some(headers) = removed(&had, &has) {
+            let text = format!("remove secret headers of {name} ({headers})");
+            self.impact(ReplacesSecret, name, text);
+        }
+
+        let origin = |webhook: &WebhookSettings| {
+            crate::egress::url::parse(&webhook.url).ok().map(|url| url.origin())
+        };
+        if !had.is_empty() && !has.is_empty() && origin(before) != origin(after) {
+            let text = format!(
+                "send secret headers of {name} ({}) to another scheme, host or port",
+                has.join(", ")
+            );
+            self.impact(ReplacesSecret, name, text);
+        }
+    }
+
+    /// Reports the records that are lost because a deployment does not start at the earliest
+    /// position. A topic that removes processed records removes those that its only reader skips.
+    /// The messages of a deleted queue do not count: they were given up with that queue.
     fn assess_start(&mut self, name: &DeploymentName, settings: &DeploymentSpec) {
-        let from = settings.delivery().map(|delivery| delivery.from);
-        for topic in
-            settings.on.iter().filter(|_| from.is_some_and(|from| from != StartPosition::Earliest))
-        {
-            if self.catalog.topic(topic).is_some_and(|record| {
+        let Some(from) = settings.delivery().map(|delivery| delivery.from) else { return };
+        if from == StartPosition::Earliest {
+            return;
+        }
+
+        for topic in &settings.on {
+            let removes_skipped = self.catalog.topic(topic).is_some_and(|record| {
                 record.policy.remove_processed
-                    && record.queue_deleted_ts.map(StartPosition::after) != from
-            }) && !self.catalog.readers_of(topic).any(|(_, other)| other.world().has_lanes())
-                && self.of_topic(topic, TopicMeasure::Records) > 0
+                    && record.queue_deleted_ts.map(StartPosition::after) != Some(from)
+            });
+            if removes_skipped
+                && !self.catalog.readers_of(topic).any(|(_, other)| other.world().has_lanes())
+                && self.measure_topic(topic, TopicMeasure::Records) > 0
             {
-                self.impact(DeletesRecords, topic, format!("remove the records of {topic} before the start position of {name}, since the topic removes processed records and no other deployment reads it"));
+                let text = format!(
+                    "remove the records of {topic} before the start position of {name}, since the topic removes processed records and no other deployment reads it"
+                );
+                self.impact(DeletesRecords, topic, text);
             }
         }
     }
 
+    /// Reports the impacts of changing a consumer's event time, state history or idempotency
+    /// settings, and of sources that move its keys to other shards.
     fn assess_consumer(
         &mut self,
         name: &DeploymentName,
@@ -322,10 +382,11 @@ impl Planner<'_> {
             .zip(after.stream())
             .map(|(before, after)| (&before.event_time, &after.event_time))
             && from != to
-            && self.of_deployment(name, DeploymentMeasure::StartedClocks) > 0
+            && self.measure_deployment(name, DeploymentMeasure::StartedClocks) > 0
         {
             self.impact(ChangesTime, name, format!("change the event time of {name} from {from} to {to}, although its watermark never goes back and its timers keep their due times, so that records may be late and timers may fire at once"));
         }
+
         let widest = |settings| crate::settings::placement::widest_source(&self.catalog, settings);
         if before.claims_per_key()
             && widest(before)
@@ -334,13 +395,15 @@ impl Planner<'_> {
         {
             self.impact(DisablesIdempotency, name, format!("move keys between the shards of {name}, and miss duplicates of its earlier records"));
         }
+
         let Some((before, after)) = before.consumer().zip(after.consumer()) else { return };
         let history = after.state_history_ms;
         if history != before.state_history_ms
-            && self.of_deployment(name, DeploymentMeasure::WithHistoryBeyond(history)) > 0
+            && self.measure_deployment(name, DeploymentMeasure::WithHistoryBeyond(history)) > 0
         {
             self.impact(DeletesState, name, format!("shorten the state history of {name}, so that older records can no longer be replayed"));
         }
+
         let deduplicates = before.idempotency != Idempotency::None;
         if deduplicates && after.idempotency != before.idempotency {
             self.impact(
@@ -353,17 +416,19 @@ impl Planner<'_> {
             );
         }
         if after.idempotency_scope != before.idempotency_scope
-            && (deduplicates || self.of_deployment(name, DeploymentMeasure::WithClaims) > 0)
+            && (deduplicates || self.measure_deployment(name, DeploymentMeasure::WithClaims) > 0)
         {
             self.impact(DisablesIdempotency, name, format!("change the idempotency scope of {name}, and risk duplicates of its earlier records"));
         }
         if after.idempotency_window_ms < before.idempotency_window_ms
-            && (deduplicates || self.of_deployment(name, DeploymentMeasure::WithClaims) > 0)
+            && (deduplicates || self.measure_deployment(name, DeploymentMeasure::WithClaims) > 0)
         {
             self.impact(DisablesIdempotency, name, format!("shorten the idempotency window of {name} and forget its older keys, which a rollback does not undo"));
         }
     }
 
+    /// Reports the impacts of changing where a deployment's failed records go and which records it
+    /// selects, and of lowering a queue's TTL, maximum length or lifetime.
     fn assess_delivery(
         &mut self,
         name: &DeploymentName,
@@ -371,7 +436,7 @@ impl Planner<'_> {
         after: &DeploymentSpec,
     ) {
         if before.dlq() != after.dlq()
-            && let open @ 1.. = self.of_deployment(name, DeploymentMeasure::DeadLetters)
+            && let open @ 1.. = self.measure_deployment(name, DeploymentMeasure::DeadLetters)
         {
             self.impact(DeletesRecords, name, format!("leave open dead letters ({open}) in the previous dead-letter topic of {name}, where they cannot be listed or redriven"));
         }
@@ -382,6 +447,7 @@ impl Planner<'_> {
                 format!("drop the failed records of {name} instead of dead-lettering them"),
             );
         }
+
         if is_lower(after.queue_ttl_ms(), before.queue_ttl_ms()) {
             self.impact(
                 SkipsRecords,
@@ -397,9 +463,11 @@ impl Planner<'_> {
                 format!("lower the maximum length of {name}, and give up its first records"),
             );
         }
+
         if !after.selection().selects_all() && after.selection() != before.selection() {
             self.impact(SkipsRecords, name, format!("replace the selection of {name}, and drop the waiting records that the new one does not match, as they become due"));
         }
+
         let (before, after) = (before.queue_lifetime(), after.queue_lifetime());
         if (after.auto_delete && !before.auto_delete)
             || is_lower(after.expires_ms, before.expires_ms)
@@ -408,7 +476,8 @@ impl Planner<'_> {
         }
     }
 
-    /// A rollback also restores the URL and the secrets of a webhook, which its request does not name.
+    /// Reports the impacts of rolling a webhook back from its `active` settings to those of version
+    /// `to`. A rollback also restores the URL and the secrets, which its request does not name.
     pub(super) fn assess_rollback(
         &mut self,
         name: &DeploymentName,

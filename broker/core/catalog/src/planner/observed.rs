@@ -1,4 +1,6 @@
-//! The precondition of a request that was derived from earlier lookups.
+//! Optimistic concurrency control for requests that are derived from earlier lookups in the
+//! catalog. Such a request carries the results of its lookups, and is rejected if any of them has
+//! changed.
 
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
@@ -8,46 +10,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Catalog, Error, Role};
 
-/// A part of the catalog, as a lookup in any shard has found it.
+/// The result of one lookup in the catalog, which may have been made in any shard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Observed {
-    /// A topic, or its absence.
+    /// The definition of a topic, or `None` if it did not exist.
     Topic(TopicName, Option<Box<TopicRecord>>),
-    /// The active version of a deployment, or its absence.
+    /// The ID and the active version number of a deployment, or `None` if it did not exist.
     Deployment(DeploymentName, Option<(DeploymentId, u32)>),
-    /// The versions of a topic's SNS subscriptions for some endpoints.
+    /// The SNS subscriptions of a topic for some endpoints, each as the ID and the active version
+    /// number of its binding.
     Subscriptions(TopicName, Endpoints, Vec<(DeploymentId, u32)>),
 }
 
-/// Selects SNS subscriptions.
+/// A selection of a topic's SNS subscriptions by their endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Endpoints {
-    /// Those of this queue.
+    /// The subscriptions that deliver to this queue.
     Queue(DeploymentName),
-    /// Those whose webhook has this URL.
+    /// The subscriptions whose webhook has this URL.
     Url(String),
     /// All HTTP subscriptions.
     AllUrls,
 }
 
 impl Observed {
-    /// A topic with this record.
+    /// Captures the definition of a topic, or its absence if `record` is `None`.
     #[must_use]
     pub fn topic(name: &TopicName, record: Option<&TopicRecord>) -> Self {
         let mut record = record.cloned().map(Box::new);
         if let Some(record) = &mut record {
+            // This is the only field that differs between the shards' copies of a topic.
             record.layout.here = ShardId::CONTROLLER;
         }
         Self::Topic(name.clone(), record)
     }
 
-    /// A deployment as it is now.
+    /// Captures the current version of a deployment, or its absence.
     #[must_use]
     pub fn deployment(catalog: &Catalog, name: &DeploymentName) -> Self {
         Self::Deployment(name.clone(), version(catalog, name))
     }
 
-    /// The subscriptions of a topic for these endpoints, as they are now.
+    /// Captures the current subscriptions of a topic for these endpoints.
     #[must_use]
     pub fn subscriptions(catalog: &Catalog, topic: &TopicName, endpoints: Endpoints) -> Self {
         let is_selected = |found: &FanOutSubscription| match &endpoints {
@@ -68,7 +72,8 @@ impl Observed {
         Self::Subscriptions(topic.clone(), endpoints, versions)
     }
 
-    /// Fails if the same lookup would now have another result.
+    /// Fails with [`Error::OutdatedLookup`] if the same lookup would have another result in
+    /// `catalog`.
     pub(super) fn check(&self, catalog: &Catalog) -> Result<(), Error> {
         let current = match self {
             Self::Topic(name, _) => Self::topic(name, catalog.topic(name).map(AsRef::as_ref)),
@@ -84,6 +89,7 @@ impl Observed {
     }
 }
 
+/// Returns the ID and the active version number of a deployment, or `None` if it does not exist.
 fn version(catalog: &Catalog, name: &DeploymentName) -> Option<(DeploymentId, u32)> {
     catalog.deployment(name).map(|record| (record.id, record.active_version))
 }

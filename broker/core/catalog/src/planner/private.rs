@@ -1,4 +1,9 @@
-//! Finds the private queues, and the bindings to them, that their tokens may no longer have.
+//! Finds *orphans*: private queues, their topics and the bindings to them, whose creators may no
+//! longer have them.
+//!
+//! A *private* queue has a generated name that is tied to the token of its creator. It becomes an
+//! orphan when that token is revoked, expires, or loses the rights that declaring the resource
+//! took.
 
 use logmill_model::{DeploymentSpec, OnFailure, PrivateName, Right, RouteTarget, Unrouted, World};
 
@@ -6,17 +11,18 @@ use crate::planner::declarations::Binding;
 use crate::planner::{Command, Maintenance};
 use crate::{Catalog, DeploymentSet, Principal, TopicSet};
 
-/// The creator of a private name.
+/// The current status of the token that created a private name.
 pub enum Creator {
-    /// Its queues, bindings and topics are not checked.
+    /// The queues, bindings and topics of this creator are not checked.
     Exempt,
-    /// Its token was revoked, or has expired.
+    /// The token was revoked, or has expired.
     Gone,
+    /// The token is valid, and now has the rights of this principal.
     Valid(Principal),
 }
 
-/// The deletions of the resources that the creators of private names may no longer have. The bindings come first, so that
-/// no more records arrive even if a topic cannot be deleted.
+/// Returns the commands that delete all orphans. `find_creator` looks up the creator of a private
+/// name. The bindings come first, so that no more records arrive even if a topic cannot be deleted.
 pub fn find_orphans(
     catalog: &Catalog,
     mut find_creator: impl FnMut(&str, PrivateName<'_>) -> Creator,
@@ -28,6 +34,7 @@ pub fn find_orphans(
             Creator::Valid(principal) => !(principal.owns(name) && is_allowed(&principal)),
         })
     };
+
     let mut orphans = Vec::new();
     let mut named = Vec::new();
     for (name, record) in catalog.deployments_in(DeploymentSet::Private) {
@@ -51,6 +58,7 @@ pub fn find_orphans(
         }
     }
     orphans.extend(named);
+
     for (name, _) in catalog.topics_in(TopicSet::Private) {
         if is_orphan(name.as_str(), &|_: &Principal| true) {
             orphans.push(Command::RemoveTopic { topic: name.clone(), if_unused: false });
@@ -59,8 +67,10 @@ pub fn find_orphans(
     orphans
 }
 
-/// The settings of a queue whose route has both topics of an exchange, with only the one that a declaration
-/// requires a right on: the current exchange, or either one if there is none. None if there is nothing to narrow.
+/// Returns the settings of a queue with its dead-letter exchange restricted to one of the two
+/// topics that can be that exchange, since a declaration needs a right on only one. That is the
+/// topic which is currently the exchange, or else one on which `principal` may deploy. Returns
+/// `None` if the queue has no such exchange, or if it is already restricted.
 fn with_narrowed_route(
     catalog: &Catalog,
     settings: &DeploymentSpec,

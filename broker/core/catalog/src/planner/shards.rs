@@ -1,4 +1,7 @@
 //! Keeps deployments in the shards of their sources when either changes.
+//!
+//! A topic is *spread* if its partitions are distributed over the shards. To *place* a deployment
+//! is to choose the shards that run it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +14,13 @@ use crate::planner::{Command, Planner};
 use crate::settings::{placement, rejected};
 use crate::{Catalog, DeploymentMeasure, Error};
 
+/// The reason for rejecting a change that would add partitions to a dead-letter topic whose readers
+/// depend on its keys.
 pub(super) const KEYED_DEAD_LETTERS: &str = "a dead-letter topic needs a partition for each shard of the sources, but its readers rely on keyed state or per-key order; add the partitions with `logmill topic alter`";
 
 impl Planner<'_> {
-    /// Stores a changed topic. Its readers get lanes on added partitions, in whichever shards those are.
+    /// Stores the changed definition of a topic. If it has gained partitions, its readers restart
+    /// and get lanes on them, in whichever shards those are.
     pub(super) fn replace_topic(
         &mut self,
         name: &TopicName,
@@ -24,6 +30,7 @@ impl Planner<'_> {
         if before == topic {
             return Ok(());
         }
+
         if before.partitions < topic.partitions {
             topic.earlier_partitions.push(before.partitions);
             topic.grown_ts = Some(self.environment.now);
@@ -34,6 +41,7 @@ impl Planner<'_> {
             }
         }
         self.put_topic(name, topic);
+
         if self.environment.shard_count > 1 {
             for user in Vec::from_iter(self.catalog.users_of(name).cloned()) {
                 self.place(&user, &|why| {
@@ -46,13 +54,14 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Sets the shards of a deployment, and grows its dead-letter topic until each of them has a partition.
+    /// Sets the shards of a deployment, and grows its dead-letter topic until each of them has a
+    /// partition. `reject` turns the reason why the deployment cannot be placed into an error.
     pub(super) fn place(
         &mut self,
         name: &DeploymentName,
         reject: &dyn Fn(String) -> Error,
     ) -> Result<(), Error> {
-        // The deployment first, since the topic's growth places it again.
+        // Store the deployment first, since growing the topic places the deployment again.
         for record in placement::place_one(&self.catalog, name).map_err(reject)?.into_iter().rev() {
             let CatalogRecord::Topic(topic, Some(grown)) = record else {
                 self.put(&record);
@@ -66,14 +75,18 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Returns the readers of a topic that rely on each key staying in its partition.
     pub(super) fn keyed_readers(&self, topic: &TopicName) -> Vec<DeploymentName> {
         keyed_readers(&self.catalog, topic, |name| {
-            self.of_deployment(name, DeploymentMeasure::WithState) > 0
+            self.measure_deployment(name, DeploymentMeasure::WithState) > 0
         })
     }
 }
 
-/// The readers of a topic that have state, or keep the order of keys. The keys of a stream module's source stay in
+/// Returns the readers of a topic that rely on each key staying in its partition: those that keep
+/// the order of keys, and the consumers for which `has_state` returns `true`.
+///
+/// A stream module counts only if it reads the topic as a table. The keys of its sources stay in
 /// their lane, but the values of a table's key would have no order across two partitions.
 pub(super) fn keyed_readers(
     catalog: &Catalog,
@@ -93,7 +106,7 @@ pub(super) fn keyed_readers(
     readers
 }
 
-/// The deployments with lanes that read a topic, as a source or as a table.
+/// Returns the deployments with lanes that read a topic, as a source or as a table.
 fn consumers_of(catalog: &Catalog, topic: &TopicName) -> Vec<DeploymentName> {
     let tables = catalog
         .targeting(topic)
@@ -103,11 +116,14 @@ fn consumers_of(catalog: &Catalog, topic: &TopicName) -> Vec<DeploymentName> {
     readers.map(|(name, _)| name.clone()).collect()
 }
 
-/// Keeps the new topics of a project in one shard if they leave that open, and a deployment reads them with
-/// topic-wide idempotency or together with a topic that is not spread.
+/// Edits the `commands` of a project so that some of its new topics are not spread. This applies to
+/// a topic whose definition leaves the choice open, if a deployment reads it with topic-wide
+/// idempotency or together with a topic that is not spread.
 pub fn choose_spread(catalog: &Catalog, commands: &mut [Command]) {
-    let mut open = BTreeMap::new();
-    let mut readers = BTreeMap::<&TopicName, Vec<&[TopicName]>>::new();
+    // The `spread` setting of each new topic.
+    let mut spread_settings = BTreeMap::new();
+    // For each topic, the source lists of the deployments that read it.
+    let mut read_with = BTreeMap::<&TopicName, Vec<&[TopicName]>>::new();
     let mut unspread = Vec::new();
     for command in commands {
         let sources = match command {
@@ -115,10 +131,10 @@ pub fn choose_spread(catalog: &Catalog, commands: &mut [Command]) {
                 let TopicSpec { topic, policy, placement, .. } = &mut **spec;
                 let needs_one_shard =
                     policy.dedupes_topic_wide() || needs_controller(topic, policy);
-                unspread.extend(
-                    (needs_one_shard || placement.spread == Some(false)).then_some(&*topic),
-                );
-                open.insert(&*topic, &mut placement.spread);
+                if needs_one_shard || placement.spread == Some(false) {
+                    unspread.push(&*topic);
+                }
+                spread_settings.insert(&*topic, &mut placement.spread);
                 continue;
             }
             Command::Change(Change::ModuleDeploy(deploy)) => {
@@ -133,25 +149,26 @@ pub fn choose_spread(catalog: &Catalog, commands: &mut [Command]) {
             _ => continue,
         };
         for source in sources {
-            readers.entry(source).or_default().push(sources);
-            unspread.extend(
-                catalog
-                    .topic(source)
-                    .filter(|topic| !topic.layout.placement.spread)
-                    .map(|_| source),
-            );
+            read_with.entry(source).or_default().push(sources);
+            if catalog.topic(source).is_some_and(|topic| !topic.layout.placement.spread) {
+                unspread.push(source);
+            }
         }
     }
+
+    // All sources of a deployment must be spread alike, so the choice propagates through its readers.
     while let Some(topic) = unspread.pop() {
-        if let Some(spread) = open.remove(topic) {
+        if let Some(spread) = spread_settings.remove(topic) {
             spread.get_or_insert(false);
         }
-        unspread.extend(readers.remove(topic).into_iter().flatten().flatten());
+        unspread.extend(read_with.remove(topic).into_iter().flatten().flatten());
     }
 }
 
-/// What a project may rely on in a cluster of this many shards: the topics and filters of a catalog, without the
-/// topics that its commands define, or that its deployments would create for their own records.
+/// Returns the catalog against which a project's `commands` can be planned to check them for a
+/// cluster of `shard_count` shards. It has the topics and filters of `catalog`, except for the
+/// topics that the commands define or that the project's deployments would create for their own
+/// records. `create_topics` tells whether a deploy creates missing topics.
 pub fn in_cluster(
     catalog: &Catalog,
     commands: &[Command],
@@ -165,15 +182,20 @@ pub fn in_cluster(
         _ => None,
     });
     for settings in deployed {
-        let implicit =
-            written_topics(settings).filter(|topic| create_topics && !catalog.is_route_only(topic));
-        defined.extend(implicit.chain(settings.timers()).cloned());
+        if create_topics {
+            let implicit = written_topics(settings).filter(|topic| !catalog.is_route_only(topic));
+            defined.extend(implicit.cloned());
+        }
+        defined.extend(settings.timers().cloned());
     }
+
     let mut result = Catalog::default();
     for mut record in catalog.records() {
         let is_kept = match &mut record {
             CatalogRecord::Topic(name, topic) => {
-                topic.iter_mut().for_each(|topic| topic.layout.shard_count = shard_count);
+                if let Some(topic) = topic {
+                    topic.layout.shard_count = shard_count;
+                }
                 !defined.contains(name)
             }
             CatalogRecord::Deployment(name, _) | CatalogRecord::Version(name, ..) => {

@@ -1,6 +1,10 @@
-//! Lays a catalog out for a multiple of its shards. Pure.
+//! Plans a *split*, which multiplies the number of shards, by laying the catalog out for the new
+//! count.
 //!
-//! Everything in a new shard comes from one old shard: the one with its number modulo their count.
+//! Everything in a new shard comes from one old shard: the one whose number is the new shard's
+//! number modulo the old count. The first attempt spreads the partitions of all topics that may
+//! spread. If that breaks a rule, the topics involved are *confined* to one shard, and the layout
+//! is tried again.
 
 use std::collections::BTreeMap;
 
@@ -11,36 +15,39 @@ use super::{shards, topics};
 use crate::Catalog;
 use crate::settings::placement;
 
-/// What the catalog does not show of a deployment's module.
+/// The facts about a deployment's module that a split depends on, and that the catalog does not
+/// hold.
 #[derive(Debug, Default)]
 pub struct ModuleFacts {
-    /// The interfaces that its active version imports.
+    /// The interfaces that the module of the active version imports.
     pub imports: Vec<String>,
-    /// Whether it runs in one shard, and has claimed keys there.
+    /// Whether the deployment runs in one shard, and has claimed idempotency keys there.
     pub has_claims: bool,
+    /// Whether the module has stored any state.
     pub has_state: bool,
 }
 
 /// The definitions after a split.
 #[derive(Debug)]
 pub struct Layout {
-    /// That of the controller shard.
+    /// The new catalog of the controller shard.
     pub catalog: Catalog,
     /// The topics that are no longer allowed to spread, each with the reason.
     pub confined: BTreeMap<TopicName, String>,
 }
 
-/// A rule that a layout breaks.
+/// A violation of a placement rule in an attempted layout.
 struct Obstacle {
+    /// The message that describes the violation, including its resource.
     reason: String,
-    /// The topics to keep in one shard because of it.
+    /// The topics whose confinement to one shard may resolve the violation.
     topics: Vec<TopicName>,
 }
 
 /// Spreads all topics over `shard_count` shards, except those that need to be in one.
 ///
 /// # Errors
-/// The rules that remain broken, each with its resource.
+/// A message for each violation of a placement rule that confining topics cannot resolve.
 pub fn plan(
     before: &Catalog,
     shard_count: u16,
@@ -54,27 +61,31 @@ pub fn plan(
         if obstacles.is_empty() {
             return Ok(Layout { catalog, confined });
         }
-        let known = confined.len();
+
+        let confined_before = confined.len();
         for Obstacle { reason, topics } in &obstacles {
             for name in topics {
-                if before
+                // A topic that is already in several shards cannot be confined.
+                let can_confine = before
                     .topic(name)
-                    .is_some_and(|topic| topic.layout.placement.spread && !topic.is_spread())
-                {
+                    .is_some_and(|topic| topic.layout.placement.spread && !topic.is_spread());
+                if can_confine {
                     confined.entry(name.clone()).or_insert_with(|| reason.clone());
                 }
             }
         }
-        if confined.len() == known {
+        if confined.len() == confined_before {
             return Err(obstacles.into_iter().map(|obstacle| obstacle.reason).collect());
         }
     }
 }
 
-/// Changes the shard count of all topics. Each deployment gets one successor of each of its shards.
+/// Returns a copy of the catalog in which all topics have the new shard count, and the `confined`
+/// ones do not spread. Each deployment keeps its number of shards for now: every old shard is
+/// replaced by one of the shards that come from it.
 fn lay_out(before: &Catalog, shard_count: u16, confined: &BTreeMap<TopicName, String>) -> Catalog {
     let mut catalog = Catalog::default();
-    // Topics come first.
+    // The records of topics come first, so `catalog` already has the sources of each deployment.
     for mut record in before.records() {
         match &mut record {
             CatalogRecord::Topic(name, Some(TopicRecord { layout, .. })) => {
@@ -98,6 +109,8 @@ fn lay_out(before: &Catalog, shard_count: u16, confined: &BTreeMap<TopicName, St
     catalog
 }
 
+/// Returns the violations of the rules for topics: settings that need one shard, and routers or
+/// bindings behind a dedupe window.
 fn check_topics(catalog: &Catalog) -> Vec<Obstacle> {
     let settings = catalog.topics().filter_map(|(name, topic)| {
         let reason = topics::placement::check(name, topic).err()?.to_string();
@@ -110,7 +123,9 @@ fn check_topics(catalog: &Catalog) -> Vec<Obstacle> {
     settings.chain(chains).collect()
 }
 
-/// Places all deployments, and again those whose source has grown as a dead-letter topic.
+/// Assigns all deployments to the shards of their sources, and returns the violations. It repeats
+/// until nothing changes, since a dead-letter topic that gains partitions may be another
+/// deployment's source.
 fn place_all(
     catalog: &mut Catalog,
     modules: &BTreeMap<DeploymentName, ModuleFacts>,
@@ -136,6 +151,8 @@ fn place_all(
     }
 }
 
+/// Returns the catalog records that move one deployment to the shards of its sources and grow its
+/// dead-letter topic, or the rule that prevents this.
 fn place(
     catalog: &Catalog,
     name: &DeploymentName,
@@ -147,6 +164,7 @@ fn place(
         topics: settings.inputs().cloned().collect(),
     };
     let sources = || settings.inputs().filter_map(|source| catalog.topic(source));
+
     let code_claims = modules.get(name).is_some_and(|module| {
         placement::code_claims_topic_wide(settings, &module.imports, || module.has_claims)
     });
@@ -155,7 +173,8 @@ fn place(
             "its idempotency scope is the topic, which needs sources that are not spread",
         ));
     }
-    // Another shard count is a better remedy than keeping several lanes in one shard for good.
+
+    // Another shard count is a better remedy than keeping several lanes in one shard permanently.
     if let Some(lanes) = settings.stream().map(|stream| stream.lanes).filter(|lanes| *lanes > 1)
         && sources().all(|source| source.layout.placement.spread)
         && sources().any(|source| {
@@ -167,10 +186,16 @@ fn place(
         );
         return Err(Obstacle { topics: Vec::new(), ..confine(&why) });
     }
+
     let records = placement::place_one(catalog, name).map_err(|why| confine(&why))?;
     let has_state =
         |reader: &DeploymentName| modules.get(reader).is_some_and(|module| module.has_state);
-    let moves_keys = |record: &CatalogRecord| matches!(record, CatalogRecord::Topic(grown, _) if !shards::keyed_readers(catalog, grown, has_state).is_empty());
+    let moves_keys = |record: &CatalogRecord| match record {
+        CatalogRecord::Topic(grown, _) => {
+            !shards::keyed_readers(catalog, grown, has_state).is_empty()
+        }
+        _ => false,
+    };
     if records.iter().any(moves_keys) {
         return Err(confine(shards::KEYED_DEAD_LETTERS));
     }

@@ -1,4 +1,4 @@
-//! Creates and changes topics.
+//! Creates and changes topics. An `owner` in a request is the project that sends it, if any.
 
 pub(super) mod placement;
 
@@ -17,13 +17,13 @@ use crate::settings::previous::{changes, present};
 use crate::settings::{check_owner, route_only, stream};
 use crate::{Error, Role};
 
-/// The purpose that the secret of a topic's incoming webhooks is sealed for.
+/// Returns the purpose string under which the secret for a topic's incoming webhooks is encrypted.
 pub fn topic_secret_purpose(topic: &TopicName) -> String {
     format!("webhook/{topic}")
 }
 
 impl Planner<'_> {
-    /// The record of a topic that does not exist yet.
+    /// Returns the definition of a new topic, with a fresh ID. It is not stored yet.
     pub(super) fn new_topic(
         &mut self,
         partitions: u32,
@@ -39,10 +39,12 @@ impl Planner<'_> {
         TopicRecord { policy, layout, ..TopicRecord::new(id, partitions, self.environment.now) }
     }
 
+    /// Stores a topic's definition in the planned catalog, without updating its readers.
     pub(super) fn put_topic(&mut self, name: &TopicName, topic: TopicRecord) {
         self.put(&CatalogRecord::Topic(name.clone(), Some(topic)));
     }
 
+    /// Validates and creates a topic. Fails with [`Error::TopicExists`] if the name is taken.
     pub(super) fn create_topic(&mut self, request: &ops::TopicCreate) -> Result<(), Error> {
         let name = &request.topic;
         let policy = request.policy.check()?;
@@ -57,6 +59,7 @@ impl Planner<'_> {
             exchange: request.exchange.clone(),
             ..self.new_topic(request.partitions, policy, placement)
         };
+
         if self.catalog.topic(name).is_some() {
             return Err(Error::TopicExists(name.clone()));
         }
@@ -74,7 +77,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// A topic that a request of this owner may change.
+    /// Returns a copy of a topic that the request may change, and reports that it exists. Fails if
+    /// it belongs to a project other than `owner`, or holds the timers of a stream module.
     fn changeable_topic(
         &mut self,
         name: &TopicName,
@@ -87,6 +91,8 @@ impl Planner<'_> {
         Ok(topic)
     }
 
+    /// Changes the settings or the partition count of an existing topic, and reports the changes
+    /// and their impacts.
     pub(super) fn alter_topic(&mut self, request: &ops::TopicAlter) -> Result<(), Error> {
         let name = &request.topic;
         let before = self.changeable_topic(name, request.owner.as_ref())?;
@@ -96,10 +102,10 @@ impl Planner<'_> {
             labels: before.labels.changed(&request.labels)?,
             gateway: checked_gateway(request.gateway.as_ref().or(before.gateway.as_ref()))?,
             exchange: request.exchange.clone().or_else(|| before.exchange.clone()),
-            webhook_key: request
-                .webhook_key
-                .clone()
-                .map_or_else(|| before.webhook_key.clone(), Option::from),
+            webhook_key: match request.webhook_key.clone() {
+                Some(update) => Option::from(update),
+                None => before.webhook_key.clone(),
+            },
             ..before.clone()
         };
         super::exchanges::check(
@@ -117,36 +123,45 @@ impl Planner<'_> {
                 )));
             }
         }
+
         // The broker neither deletes nor resets what an operator has configured.
-        let is_claimed = match before.lifetime.is_for_queue() {
-            true => request.change.sets_retention(),
-            false => after != before,
+        let is_configured = if before.lifetime.is_for_queue() {
+            request.change.sets_retention()
+        } else {
+            after != before
         };
-        if is_claimed {
+        if is_configured {
             after.lifetime = TopicLifetime::Independent;
         }
-        let is_met = |count: &u32| {
-            (before.requested_partitions.unwrap_or(before.partitions)..=before.partitions)
-                .contains(count)
-        };
-        if let Some(partitions) = request.partitions.filter(|count| !is_met(count)) {
-            (after.partitions, after.requested_partitions) = (partitions, None);
-            if after.partitions < before.partitions {
+
+        // The broker may have added partitions for dead letters. Any count from the last requested
+        // one to the actual one is no change.
+        let unchanged =
+            before.requested_partitions.unwrap_or(before.partitions)..=before.partitions;
+        if let Some(partitions) = request.partitions
+            && !unchanged.contains(&partitions)
+        {
+            if partitions < before.partitions {
                 return Err(Error::InvalidChange(format!(
                     "cannot remove partitions from topic {name}; partition count must be at least {}",
                     before.partitions
                 )));
             }
             check_count(partitions)?;
-            stream::check_growth(&self.catalog, name, after.partitions)?;
+            stream::check_growth(&self.catalog, name, partitions)?;
+            after.partitions = partitions;
+            after.requested_partitions = None;
         }
+
         placement::check(name, &after)?;
         self.report().changed = changes(&by_name(&before), &by_name(&after));
         self.assess_topic(name, &before, &after);
         self.replace_topic(name, after)
     }
 
-    /// Unlike an operator's change, this keeps the topic's lifetime.
+    /// Sets the retention time of the topic `name` on behalf of `queue`, where `None` means no
+    /// limit. Fails if that would change a topic that is not the queue's own. Unlike an operator's
+    /// change, this keeps the topic's lifetime.
     pub(super) fn retain_for_queue(
         &mut self,
         queue: &DeploymentName,
@@ -159,6 +174,7 @@ impl Planner<'_> {
         if policy == topic.policy {
             return Ok(());
         }
+
         // The export of a client's queue becomes a queue and a topic of one project.
         let is_exported = || {
             topic.owner.is_some()
@@ -175,6 +191,7 @@ impl Planner<'_> {
                 "the retention period of a queue does not apply to the existing topic {name}; use `logmill topic alter {name} --retention-time`"
             )));
         }
+
         let change = PolicyChange {
             retention_time_ms: policy.as_change().retention_time_ms,
             ..PolicyChange::default()
@@ -182,6 +199,8 @@ impl Planner<'_> {
         self.replace_topic(name, TopicRecord { policy: topic.policy.changed(&change)?, ..topic })
     }
 
+    /// Creates a topic with the complete specification from a project file, or changes the existing
+    /// topic to match it.
     pub(super) fn define_topic(&mut self, spec: &TopicSpec) -> Result<(), Error> {
         let TopicSpec {
             topic,
@@ -213,25 +232,31 @@ impl Planner<'_> {
                 TopicRecord { webhook_key, ..self.topic(&spec.topic)? },
             )?;
             self.set_topic_secret(&spec.topic, webhook.as_ref(), None)?;
+            // These steps are all part of the creation, so they are not reported as changes.
             *self.report() = ChangeReport::default();
             return Ok(());
         };
+
         if placement.or(before.layout.placement) != before.layout.placement {
             return Err(Error::InvalidChange(format!(
                 "topic {topic} has another shard offset or spread, and those cannot change; use another topic"
             )));
         }
+
         let mut change = policy.check()?.as_change();
         // Any of these in a change clears the cleanup policy that a Kafka client has set.
         let cleanup = |policy: &TopicPolicy| {
             (policy.compact, policy.retention_time_ms, policy.retention_bytes)
         };
         if cleanup(&policy) == cleanup(&before.policy) {
-            (change.compact, change.retention_time_ms, change.retention_bytes) = (None, None, None);
+            change.compact = None;
+            change.retention_time_ms = None;
+            change.retention_bytes = None;
         }
         if before.policy.changed(&change)? == before.policy {
             change = PolicyChange::default();
         }
+
         let partitions = Some(partitions);
         self.alter_topic(&ops::TopicAlter {
             topic,
@@ -248,7 +273,8 @@ impl Planner<'_> {
         self.set_topic_secret(&spec.topic, webhook.as_ref(), None)
     }
 
-    /// Sets or removes the secret that verifies incoming webhooks.
+    /// Sets the scheme and the secret that verify a topic's incoming webhooks, or removes them if
+    /// `wanted` is `None`.
     pub(super) fn set_topic_secret(
         &mut self,
         name: &TopicName,
@@ -264,12 +290,14 @@ impl Planner<'_> {
         if stored == wanted.map(|(scheme, secret)| (*scheme, Some(secret.clone()))) {
             return Ok(());
         }
+
         let mut webhook = None;
         if let Some((scheme, secret)) = wanted {
             scheme.key(secret)?;
             webhook =
                 Some(WebhookRecord { scheme: *scheme, secret: self.facts.seal(&purpose, secret)? });
         }
+
         if stored.is_some() {
             self.impact(ImpactKind::ReplacesSecret, name, format!("discard the webhook secret of topic {name} and reject deliveries signed with it"));
         }
@@ -291,18 +319,19 @@ fn checked_gateway(gateway: Option<&GatewayTopic>) -> Result<Option<GatewayTopic
     Ok(gateway.cloned())
 }
 
+/// Checks that a topic may have this many partitions.
 fn check_count(partitions: u32) -> Result<(), Error> {
-    match (1..=PARTITIONS_MAX).contains(&partitions) {
-        true => Ok(()),
-        false => Err(Error::InvalidChange(format!(
-            "partition count must be between 1 and {PARTITIONS_MAX}, got {partitions}"
-        ))),
+    if (1..=PARTITIONS_MAX).contains(&partitions) {
+        return Ok(());
     }
+    Err(Error::InvalidChange(format!(
+        "partition count must be between 1 and {PARTITIONS_MAX}, got {partitions}"
+    )))
 }
 
-/// Each setting as text, by its JSON name.
+/// Returns the settings of a topic as text, by their JSON names, for comparing two definitions.
 fn by_name(topic: &TopicRecord) -> BTreeMap<String, String> {
-    // Without `..`, so that a new setting does not compile here.
+    // The pattern has no `..`, so that the compiler points here when a setting is added.
     let TopicPolicy {
         retention_time_ms,
         retention_bytes,
@@ -336,6 +365,7 @@ fn by_name(topic: &TopicRecord) -> BTreeMap<String, String> {
         ("ttl_ms", text(ttl_ms)),
         ("on_expired", Some(on_expired.as_str().to_owned())),
     ]);
+
     for (name, value) in &topic.kafka_settings.0 {
         all.insert(format!("kafka_settings.{name}"), value.clone());
     }

@@ -1,7 +1,10 @@
-//! The rules between resources. They hold for the resulting catalog, so one request can swap the roles of two.
+//! Validates the rules between resources. They are checked against the catalog that results from
+//! the whole request, not after each command, so one request can swap the roles of two resources.
 
-use logmill_model::internal::ResourceName;
-use logmill_model::{DeploymentName, DeploymentSpec, DesiredState, RecordSelection, World};
+use logmill_model::internal::{DeploymentRecord, ResourceName, VersionRecord};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, DesiredState, RecordSelection, TopicName, World,
+};
 
 use crate::cascade::filter_in_use;
 use crate::dependencies::check_filter;
@@ -11,10 +14,12 @@ use crate::settings::{placement, rejected, route_only, routers, stream};
 use crate::{DeploymentMeasure, Error, Role};
 
 impl Planner<'_> {
-    /// Checks what these steps have changed. An error has the position of the responsible command.
+    /// Validates the resources that these steps have changed. An error comes with the position of
+    /// the responsible command in the request.
     pub(super) fn validate(&self, steps: &[Step]) -> Result<(), (usize, Error)> {
         for step in steps {
-            // It is committed after the catalog.
+            // A cron entry is committed after the catalog, so its topic must exist in the final
+            // catalog.
             if let Some((_, Some(entry))) = &step.cron {
                 let checked = self
                     .topic(&entry.topic)
@@ -31,9 +36,14 @@ impl Planner<'_> {
                 checked.map_err(|error| (step.index, error))?;
             }
         }
+
+        // Any change can affect the routes behind a dedupe window. A violation is attributed to the
+        // last step that has created or changed a resource.
         let last =
             steps.iter().rfind(|step| step.changed.iter().any(|name| self.catalog.has(name)));
-        if let Some(last) = last.filter(|_| self.environment.shard_count > 1) {
+        if self.environment.shard_count > 1
+            && let Some(last) = last
+        {
             for topic in self.catalog.deduplicated_topics() {
                 placement::check_chains(&self.catalog, topic)
                     .map_err(|error| (last.index, error))?;
@@ -42,8 +52,10 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// A signature does not cover the URL, so a delivery could be replayed under each key that a URL can name.
-    fn validate_topic(&self, name: &logmill_model::TopicName) -> Result<(), Error> {
+    /// Checks that a topic which deduplicates per key and receives webhooks takes the key from the
+    /// signed body. A signature does not cover the URL, so a delivery could otherwise be replayed
+    /// under each key that a URL can name.
+    fn validate_topic(&self, name: &TopicName) -> Result<(), Error> {
         if self.catalog.topic(name).is_some_and(|topic| {
             topic.policy.dedupes_per_key() && topic.webhook.is_some() && topic.webhook_key.is_none()
         }) {
@@ -54,6 +66,8 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Validates a changed deployment against its topics and the other deployments. A deleted
+    /// deployment passes.
     fn validate_deployment(&self, name: &DeploymentName) -> Result<(), Error> {
         let catalog = &self.catalog;
         let Some((record, version)) = catalog.deployment(name).zip(catalog.active_version(name))
@@ -67,6 +81,8 @@ impl Planner<'_> {
                 "a deployment may read at most {INPUT_PARTITIONS_MAX} partitions, but one would read {total}; divide its sources among several"
             )));
         }
+
+        // The same deployment before the request, rather than an earlier one of the same name.
         let before = self.before.deployment(name).filter(|before| before.id == record.id);
         let is_new_version =
             before.is_none_or(|before| before.active_version != record.active_version);
@@ -77,37 +93,55 @@ impl Planner<'_> {
         {
             let imports = self.facts.module(digest).map_or(&[][..], |module| &module.imports);
             let has_claims =
-                || was_unspread && self.of_deployment(name, DeploymentMeasure::WithClaims) > 0;
+                || was_unspread && self.measure_deployment(name, DeploymentMeasure::WithClaims) > 0;
             if placement::code_claims_topic_wide(&version.settings, imports, has_claims) {
                 return Err(placement::spread_claims());
             }
         }
+
         if !is_new_version {
             return Ok(());
         }
+        let previous = before.and_then(|_| self.before.settings(name));
+        self.validate_version(name, record, version, previous)
+    }
+
+    /// Validates a version that the request has activated. `previous` are the settings that were
+    /// active before the request, or `None` for a new deployment.
+    fn validate_version(
+        &self,
+        name: &DeploymentName,
+        record: &DeploymentRecord,
+        version: &VersionRecord,
+        previous: Option<&DeploymentSpec>,
+    ) -> Result<(), Error> {
+        let catalog = &self.catalog;
         let settings = &version.settings;
         // A source may have become a corrections topic since the version was authorized.
         self.principal
             .authorize_state_topics(catalog, settings.on.iter().chain(settings.tables()))?;
-        let previous = before.and_then(|_| self.before.settings(name));
-        // Otherwise a paused filter would prevent all other changes.
+
+        // An unchanged selection is not checked, or a paused filter would prevent all other changes.
         if previous.is_none_or(|previous| {
             previous.on != settings.on || previous.selection() != settings.selection()
         }) {
             self.check_selection(settings)?;
         }
-        let left = previous
-            .filter(|_| record.world == World::Filter)
-            .into_iter()
-            .flat_map(|previous| &previous.on);
-        for topic in left.filter(|topic| !settings.on.contains(topic)) {
-            let mut users = catalog.users(topic, Role::Reader);
-            if let Some((_, user)) =
-                users.find(|(_, user)| user.selection().filter.as_ref() == Some(name))
-            {
-                return Err(filter_in_use(name, user.world(), topic));
+
+        // A filter cannot leave a topic on which another deployment uses it.
+        if record.world == World::Filter
+            && let Some(previous) = previous
+        {
+            for topic in previous.on.iter().filter(|topic| !settings.on.contains(topic)) {
+                let mut users = catalog.users(topic, Role::Reader);
+                if let Some((_, user)) =
+                    users.find(|(_, user)| user.selection().filter.as_ref() == Some(name))
+                {
+                    return Err(filter_in_use(name, user.world(), topic));
+                }
             }
         }
+
         if record.owner.is_some() {
             self.check_sole_subscription(name, settings)?;
         }
@@ -116,7 +150,8 @@ impl Planner<'_> {
         route_only::check_deploy(catalog, settings)
     }
 
-    /// Checks that a project does not subscribe a queue again. SNS itself returns the existing subscription.
+    /// Checks that a project's binding does not subscribe a queue to an SNS topic a second time.
+    /// The SNS API needs no such check, since it returns the existing subscription.
     fn check_sole_subscription(
         &self,
         name: &DeploymentName,
@@ -136,7 +171,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Checks the expression and the filter of a queue or webhook.
+    /// Checks that the expression of a queue or webhook compiles, and that its filter applies to
+    /// all sources and is running.
     fn check_selection(&self, settings: &DeploymentSpec) -> Result<(), Error> {
         let RecordSelection { filter, expression } = settings.selection();
         if let Some(expression) = &expression {
@@ -144,15 +180,19 @@ impl Planner<'_> {
         }
         let Some(filter) = filter else { return Ok(()) };
         settings.on.iter().try_for_each(|topic| check_filter(&self.catalog, &filter, topic))?;
+
         // A request that also changes the filter has chosen its state.
         let record = self.catalog.existing(&filter)?;
+        if self.before.deployment(&filter) != Some(record) {
+            return Ok(());
+        }
         let state = match record.state {
-            _ if self.before.deployment(&filter) != Some(record) => None,
-            DesiredState::Paused { .. } | DesiredState::Resetting => Some("paused".to_owned()),
-            DesiredState::Running => {
-                self.facts.failure(&filter).map(|why| format!("failed: {why}"))
-            }
+            DesiredState::Paused { .. } | DesiredState::Resetting => "paused".to_owned(),
+            DesiredState::Running => match self.facts.failure(&filter) {
+                Some(why) => format!("failed: {why}"),
+                None => return Ok(()),
+            },
         };
-        state.map_or(Ok(()), |state| Err(Error::FilterNotReady { deployment: filter, state }))
+        Err(Error::FilterNotReady { deployment: filter, state })
     }
 }

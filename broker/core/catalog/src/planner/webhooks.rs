@@ -1,4 +1,9 @@
-//! Creates webhooks, and changes their settings and secrets.
+//! Creates *webhooks*, the deployments that send records to a URL, and changes their settings and
+//! secrets.
+//!
+//! A webhook signs its requests with one or more *signing secrets* (its `keys`). A *secret header*
+//! is a request header whose value is stored encrypted, and is bound to the *origin* of the URL:
+//! its scheme, host and port.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::header::{AUTHORIZATION, COOKIE};
@@ -20,11 +25,13 @@ use crate::planner::Planner;
 use crate::planner::declarations::DeclaredTopics;
 use crate::settings::rejected;
 
-/// Maximum number of secrets that sign a request.
+/// The maximum number of secrets that sign one request: the current one and its unexpired
+/// predecessors.
 const WEBHOOK_KEYS_MAX: usize = 16;
 
-/// Sets the URL. Private-network access and secret headers were granted for one origin, so another one
-/// inherits neither: `headers` must set or remove each secret header.
+/// Sets the URL of the webhook `name`. Private-network access and secret headers were granted for
+/// one origin, so another origin inherits neither: `headers` must then set or remove each secret
+/// header.
 fn change_url(
     name: &DeploymentName,
     settings: &mut WebhookSettings,
@@ -47,7 +54,8 @@ fn change_url(
     Ok(())
 }
 
-/// The names of the selected secret headers, separated by commas.
+/// Returns the names of the secret headers for which `is_selected` returns `true`, separated by
+/// commas.
 pub(super) fn secret_header_names(
     settings: &WebhookSettings,
     is_selected: impl Fn(&SecretHeader) -> bool,
@@ -57,6 +65,8 @@ pub(super) fn secret_header_names(
 }
 
 impl Planner<'_> {
+    /// Creates a webhook with a new signing secret, and reports that secret. Fails if the name is
+    /// taken.
     pub(super) fn create_webhook(&mut self, request: &CreateWebhook) -> Result<(), Error> {
         let name = &request.name;
         self.principal.require(Right::Deploy, &request.on)?;
@@ -66,14 +76,15 @@ impl Planner<'_> {
         self.facts
             .check_url(&request.url, request.allow_private)
             .map_err(|why| rejected(format!("webhook {name} not created: {why}")))?;
+
         let (secret, key) = self.new_key(name)?;
-        self.deploy(
-            &self.deploy_request(request.clone(), vec![key], &[])?,
-            &DeclaredTopics::new(),
-        )?;
+        let deploy = self.deploy_request(request.clone(), vec![key], &[])?;
+        self.deploy(&deploy, &DeclaredTopics::new())?;
         self.report_secret(name, secret, None)
     }
 
+    /// Puts a webhook's new signing secret into the report, except in a dry run. `previous_until`
+    /// is the time until which the replaced secret still signs requests.
     fn report_secret(
         &mut self,
         name: &DeploymentName,
@@ -87,6 +98,8 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Creates a webhook with the complete specification from a project file, or changes the
+    /// existing webhook to match it. An existing webhook keeps its signing secrets.
     pub(super) fn define_webhook(&mut self, request: &CreateWebhook) -> Result<(), Error> {
         if self.catalog.deployment(&request.name).is_none() {
             return self.create_webhook(request);
@@ -100,8 +113,9 @@ impl Planner<'_> {
         self.deploy(&DeployRequest { complete: true, ..request }, &DeclaredTopics::new())
     }
 
-    /// Converts a specification. A secret header whose value is among the `known` ones keeps its encrypted
-    /// form, so that it is no change.
+    /// Converts the specification of a webhook into a deploy request with the signing secrets
+    /// `keys`. A secret header that has the same value as one of the `known` headers keeps that
+    /// encrypted form, so that it does not count as a change.
     fn deploy_request(
         &self,
         request: CreateWebhook,
@@ -129,6 +143,7 @@ impl Planner<'_> {
             ..WebhookSettings::default()
         };
         self.change_headers(&name, &mut settings, &headers)?;
+
         let url = parse_url(&settings.url).map_err(rejected)?;
         let value = |header: &SecretHeader| self.header_value(&name, &url, header);
         for header in &mut settings.secret_headers {
@@ -139,6 +154,7 @@ impl Planner<'_> {
                 header.clone_from(old);
             }
         }
+
         let patch = DeploymentPatch {
             on: Some(on),
             from,
@@ -195,8 +211,9 @@ impl Planner<'_> {
         self.deploy(&DeployRequest::webhook(name, settings, patch), &DeclaredTopics::new())
     }
 
-    /// Replaces the secret of a webhook. Requests are signed with both for a day. Sets or removes
-    /// `headers` in the same version, so that one rotation recovers from a lost secrets key.
+    /// Replaces the signing secret of a webhook. Requests are signed with both the old and the new
+    /// secret for a day. Also sets or removes `headers` in the same version, so that one rotation
+    /// recovers from the loss of the broker's encryption key.
     pub(super) fn rotate_webhook(
         &mut self,
         name: &DeploymentName,
@@ -206,6 +223,7 @@ impl Planner<'_> {
         let now = self.environment.now;
         let until = now.plus_ms(WEBHOOK_KEY_MS);
         let (secret, key) = self.new_key(name)?;
+
         // A repeated rotation must not expire a secret that receivers still use.
         let previous = settings
             .keys
@@ -220,6 +238,7 @@ impl Planner<'_> {
             );
             return Err(Error::DeploymentRejected(what));
         }
+
         let previous_until = previous.first().and_then(|key| key.until);
         let keys = [key].into_iter().chain(previous).collect();
         let mut settings = WebhookSettings { keys, ..settings };
@@ -229,7 +248,7 @@ impl Planner<'_> {
         self.report_secret(name, secret, previous_until)
     }
 
-    /// The settings of a webhook's active version.
+    /// Returns the settings of a webhook's active version. Fails if `name` is not a webhook.
     fn webhook_settings(&self, name: &DeploymentName) -> Result<WebhookSettings, Error> {
         let settings =
             self.catalog.settings(name).ok_or_else(|| Error::UnknownDeployment(name.clone()))?;
@@ -237,7 +256,8 @@ impl Planner<'_> {
         settings.webhook().cloned().ok_or_else(other)
     }
 
-    /// The settings of a webhook whose signing secrets can be decrypted.
+    /// Returns the settings of a webhook's active version. Fails if one of its signing secrets
+    /// cannot be decrypted.
     fn signing_settings(&self, name: &DeploymentName) -> Result<WebhookSettings, Error> {
         let settings = self.webhook_settings(name)?;
         if !settings.keys.iter().all(|key| self.is_readable(name, key)) {
@@ -248,10 +268,13 @@ impl Planner<'_> {
         Ok(settings)
     }
 
+    /// Returns whether the broker can decrypt this signing secret of the webhook `name`.
     fn is_readable(&self, name: &DeploymentName, key: &WebhookKey) -> bool {
         self.facts.unseal(&purpose(name), &key.secret).is_some()
     }
 
+    /// Decrypts a secret header of the webhook `name` for the origin of `url`. Returns `None` if
+    /// that fails.
     fn header_value(
         &self,
         name: &DeploymentName,
@@ -261,8 +284,12 @@ impl Planner<'_> {
         self.facts.unseal(&header_purpose(name, url, &header.name), header.value.as_ref()?)
     }
 
-    /// Sets and removes headers. Rejects a result with a secret that cannot be decrypted: without its
-    /// credentials, the receiver would reject every record.
+    /// Applies `changes` to the headers in `settings`; a change without a value removes its header.
+    /// A header is stored as a secret if the change says so, if it was one before, or if it is
+    /// `Authorization` or `Cookie`.
+    ///
+    /// Fails if a remaining secret header cannot be decrypted: without its credentials, the
+    /// receiver would reject every record.
     fn change_headers(
         &self,
         name: &DeploymentName,
@@ -272,6 +299,7 @@ impl Planner<'_> {
         let url = parse_url(&settings.url).map_err(rejected)?;
         let names: Vec<_> = changes.iter().map(|change| change.name.as_str()).collect();
         check_names(&names).map_err(rejected)?;
+
         let WebhookSettings { headers, secret_headers, .. } = settings;
         for change in changes {
             let header = parse_name(&change.name).map_err(rejected)?;
@@ -280,6 +308,7 @@ impl Planner<'_> {
             let was_plain = headers.iter().any(|(known, _)| !is_other(known));
             headers.retain(|(known, _)| is_other(known));
             secret_headers.retain(|known| is_other(&known.name));
+
             let Some(value) = &change.value else {
                 if was_secret || was_plain {
                     continue;
@@ -296,6 +325,7 @@ impl Planner<'_> {
                 headers.push((header.to_string(), value));
             }
         }
+
         let lost: Vec<_> = secret_headers
             .iter()
             .filter(|header| self.header_value(name, &url, header).is_none())
@@ -310,6 +340,8 @@ impl Planner<'_> {
         }
     }
 
+    /// Generates a signing secret for the webhook `name`. Returns it in plain text for the client,
+    /// and encrypted for storage.
     fn new_key(&self, name: &DeploymentName) -> Result<(Secret, WebhookKey), Error> {
         // The format of Standard Webhooks.
         let secret = Secret::new(format!("whsec_{}", BASE64_STANDARD.encode(self.facts.random()?)));

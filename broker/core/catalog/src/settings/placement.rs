@@ -1,7 +1,13 @@
-//! The shards of deployments, and the rules for those whose topics are in several. Pure.
+//! Chooses the shards of deployments, and checks the rules for those whose topics are in several
+//! shards.
 //!
-//! A deployment runs in the shards of its sources, and its dead letters stay there. Its outputs and tables may be
-//! anywhere. An error names no other resource, since the caller may not see it.
+//! A deployment runs in the shards of its sources, and its dead letters stay there. Its outputs and
+//! tables may be anywhere. A topic is *spread* if its partitions are distributed over the shards,
+//! and its *shard offset* selects the shard of partition 0. A module *claims* an idempotency key to
+//! detect duplicates; a *topic-wide* claim holds across all record keys, and so needs a single
+//! shard.
+//!
+//! An error names no other resource, since the caller may not be allowed to see it.
 
 use std::collections::BTreeSet;
 
@@ -16,10 +22,13 @@ use logmill_model::{
 use super::{rejected, stream};
 use crate::{Catalog, Error, Role};
 
+/// The advice in errors about topic-wide idempotency on spread sources.
 const PER_KEY: &str = "add --idempotency-scope key if duplicates have the same record key";
+/// The advice in errors about a feature that needs a single shard.
 const UNSPREAD: &str = "use topics from `logmill topic create NAME --no-spread`";
 
-/// The source whose layout the other sources of a deployment must have.
+/// Returns the existing input of a deployment that has the most partitions, or `None` if none
+/// exists. Its other sources must have the same layout.
 pub(crate) fn widest_source<'a>(
     catalog: &'a Catalog,
     settings: &DeploymentSpec,
@@ -28,10 +37,12 @@ pub(crate) fn widest_source<'a>(
     sources.map(|topic| &**topic).max_by_key(|topic| topic.partitions)
 }
 
-/// The shards that run a deployment with these settings. It disregards missing topics.
+/// Returns the shards that run a deployment with these settings. Sources that do not exist are
+/// ignored.
 ///
 /// # Errors
-/// The reason why it cannot run there.
+/// The reason why the deployment cannot run in the shards of its sources, as a message for the
+/// client.
 pub fn shards_for(
     catalog: &Catalog,
     name: &DeploymentName,
@@ -41,12 +52,15 @@ pub fn shards_for(
     if !settings.world().has_lanes() {
         return Ok(Vec::from_iter(BTreeSet::from_iter(sources().flat_map(|topic| topic.shards()))));
     }
+
     let mut shards = catalog.shards_of(&ResourceName::Deployment(name.clone()));
     let is_new = shards.is_empty();
     let Some(widest) = widest_source(catalog, settings) else { return Ok(shards) };
+    // A deployment can gain shards, but never leaves one.
     if widest.shards().starts_with(&shards) {
         shards = widest.shards();
     }
+
     let lanes = settings.stream().map_or(u32::MAX, |stream| stream.lanes);
     for topic in sources() {
         for index in 0..topic.partitions {
@@ -60,6 +74,7 @@ pub fn shards_for(
             }
         }
     }
+
     if shards.len() > 1 && settings.claims_topic_wide() {
         return Err(format!(
             "idempotency needs sources that are not spread; {PER_KEY}, or {UNSPREAD}"
@@ -80,43 +95,43 @@ pub fn shards_for(
             "the sources of a module with idempotency must be co-partitioned; give each the same number of partitions, or {UNSPREAD}"
         ));
     }
-    match controller_setting(catalog, settings, is_new).filter(|_| shards != [ShardId::CONTROLLER])
+    if shards != [ShardId::CONTROLLER]
+        && let Some(setting) = controller_setting(catalog, settings, is_new)
     {
-        Some(setting) => Err(format!(
+        return Err(format!(
             "{setting} needs sources that are not spread and have no shard offset; {UNSPREAD}"
-        )),
-        None => Ok(shards),
+        ));
     }
+    Ok(shards)
 }
 
-/// A setting that only the controller shard can honor.
+/// Returns a description of a setting that only the controller shard can honor, if the deployment
+/// has one. The start position counts only if the deployment `is_new`.
 fn controller_setting(
     catalog: &Catalog,
     settings: &DeploymentSpec,
     is_new: bool,
 ) -> Option<&'static str> {
-    let from = settings.delivery().filter(|_| is_new).map(|delivery| delivery.from);
+    if settings.queue_lifetime().is_limited() {
+        return Some("a queue that expires or is temporary");
+    }
+    if settings.dead_letter_route().is_some_and(|route| route.topics().is_empty()) {
+        return Some("routing failed records by their keys");
+    }
     let mut tables = settings.tables().iter().filter_map(|table| catalog.topic(table));
-    [
-        (settings.queue_lifetime().is_limited(), "a queue that expires or is temporary"),
-        (
-            settings.dead_letter_route().is_some_and(|route| route.topics().is_empty()),
-            "routing failed records by their keys",
-        ),
-        (
-            tables.any(|table| table.policy.follows_readers()),
-            "a table that removes processed records",
-        ),
-        (
-            matches!(from, Some(StartPosition::Offset(at)) if at > Offset::ZERO),
-            "starting at an offset",
-        ),
-    ]
-    .into_iter()
-    .find_map(|(is_set, setting)| is_set.then_some(setting))
+    if tables.any(|table| table.policy.follows_readers()) {
+        return Some("a table that removes processed records");
+    }
+    let from = settings.delivery().map(|delivery| delivery.from);
+    if is_new && matches!(from, Some(StartPosition::Offset(at)) if at > Offset::ZERO) {
+        return Some("starting at an offset");
+    }
+    None
 }
 
-/// The records that bring the shards and the dead-letter topic of a deployment up to date.
+/// Returns the catalog records that bring a deployment's placement up to date: first its
+/// dead-letter topic, if that needs more partitions, then the deployment, if its shards change. An
+/// error is the reason why it cannot be placed.
 pub(crate) fn place_one(
     catalog: &Catalog,
     name: &DeploymentName,
@@ -126,8 +141,9 @@ pub(crate) fn place_one(
         return Ok(records);
     };
     let shards = shards_for(catalog, name, &active.settings)?;
-    if let Some((dlq, topic)) =
-        active.settings.dlq().and_then(|dlq| Some((dlq, catalog.topic(dlq)?)))
+
+    if let Some(dlq) = active.settings.dlq()
+        && let Some(topic) = catalog.topic(dlq)
     {
         let partitions = topic.partitions.max(count(&shards));
         let requested_partitions = topic.requested_partitions.or(Some(topic.partitions));
@@ -140,10 +156,11 @@ pub(crate) fn place_one(
         if !grown.shards().starts_with(&shards) || (partitions > topic.partitions && !may_grow()) {
             return Err("a dead-letter topic must have the shard offset of the sources, and be able to spread as they do; use another one".to_owned());
         }
-        records.extend(
-            (partitions > topic.partitions).then(|| CatalogRecord::Topic(dlq.clone(), Some(grown))),
-        );
+        if partitions > topic.partitions {
+            records.push(CatalogRecord::Topic(dlq.clone(), Some(grown)));
+        }
     }
+
     if shards != record.shards {
         let placed = DeploymentRecord { shards, ..DeploymentRecord::clone(record) };
         records.push(CatalogRecord::Deployment(name.clone(), Some(placed)));
@@ -151,14 +168,17 @@ pub(crate) fn place_one(
     Ok(records)
 }
 
-/// The number of partitions that gives each of these shards one.
+/// Returns the number of `shards` as a partition count: the number of partitions that gives each
+/// shard one.
 pub fn count(shards: &[ShardId]) -> u32 {
     u32::try_from(shards.len()).expect("at most SHARDS_MAX")
 }
 
-/// Checks the routers and bindings of a topic with a dedupe window. If other shards write to it, its routers run
-/// before a duplicate is detected. Its bindings run in a later commit, which can neither reject a record nor know
-/// which topics already have a copy.
+/// Checks the routers and the chains of bindings around `window`, a topic with a dedupe window.
+///
+/// If other shards write to the topic, its routers run before a duplicate is detected. Its bindings
+/// run in a later commit, which can neither reject a record nor know which topics already have a
+/// copy.
 pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), Error> {
     if catalog.has_user(window, Role::Router)
         && catalog.topic(window).is_some_and(|topic| topic.is_spread())
@@ -167,12 +187,16 @@ pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), 
             "a spread topic cannot have both a dedupe window and a router; route with bindings or a consumer, or {UNSPREAD}"
         )));
     }
-    if !(catalog.has_user(window, Role::Binding) || catalog.alternates_of(window).next().is_some())
+
+    let has_bindings =
+        catalog.has_user(window, Role::Binding) || catalog.alternates_of(window).next().is_some();
+    if !has_bindings
         || catalog.shards_affected_by(&ResourceName::Topic(window.clone()))
             == [ShardId::CONTROLLER].into()
     {
         return Ok(());
     }
+
     let outputs = |topic: &TopicName| {
         let bindings = catalog.readers_of(topic).filter(|(_, user)| user.world() == World::Binding);
         bindings
@@ -187,6 +211,8 @@ pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), 
             .chain(catalog.alternating_to(topic).cloned())
             .collect()
     };
+    // Collects `pending` and all topics that `step` leads to from there, without passing through
+    // `window`.
     let reach = |mut pending: Vec<TopicName>, step: &dyn Fn(&TopicName) -> Vec<TopicName>| {
         let mut found = BTreeSet::new();
         while let Some(topic) = pending.pop() {
@@ -196,8 +222,11 @@ pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), 
         }
         found
     };
+
+    // The topics that get copies from `window`, and those that its records reach on other paths.
     let behind = reach(outputs(window), &outputs);
-    let beside = reach(Vec::from_iter(reach(sources(window), &sources)), &outputs);
+    let upstream = reach(sources(window), &sources);
+    let beside = reach(Vec::from_iter(upstream), &outputs);
     let mut readers = behind.iter().chain([window]).flat_map(|topic| catalog.readers_of(topic));
     if behind.is_disjoint(&beside)
         && readers.all(|(_, reader)| reader.unrouted() != Some(&Unrouted::Refuse))
@@ -209,10 +238,11 @@ pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), 
     )))
 }
 
-/// Whether the code of a module with these imports is known to claim idempotency keys.
+/// Returns whether the code of a module with these imports is known to claim idempotency keys.
 ///
-/// A compiler imports only the interfaces that the code calls. Toolchains that embed an interpreter, as for Python
-/// and JavaScript, import all of them and WASI, which proves nothing. On spread sources, such a module halts at its first claim.
+/// A compiler imports only the interfaces that the code calls. Toolchains that embed an
+/// interpreter, as for Python and JavaScript, import all of them and WASI, which proves nothing. On
+/// spread sources, such a module halts at its first claim.
 fn calls_claim_key(imports: &[String]) -> bool {
     let has = |interface: &str| {
         let mut paths = imports.iter().filter_map(|import| import.split('@').next());
@@ -223,7 +253,9 @@ fn calls_claim_key(imports: &[String]) -> bool {
     has("idempotency") && !may_be_interpreter
 }
 
-/// Whether the code of a module claims keys topic-wide, judging by its imports and by whether it `has_claims`.
+/// Returns whether the code of a consumer with the idempotency scope `topic` claims keys. The
+/// evidence is the module's `imports`, or `has_claims`, which tells whether the deployment has
+/// stored claims.
 pub(crate) fn code_claims_topic_wide(
     settings: &DeploymentSpec,
     imports: &[String],
@@ -235,7 +267,7 @@ pub(crate) fn code_claims_topic_wide(
         && (calls_claim_key(imports) || (!settings.claims_per_key() && has_claims()))
 }
 
-/// The error for a module that claims keys on spread sources.
+/// Returns the error for a module that claims idempotency keys on spread sources.
 pub(crate) fn spread_claims() -> Error {
     rejected(format!(
         "a module that claims idempotency keys needs sources that are not spread; {PER_KEY}, or {UNSPREAD}"

@@ -1,4 +1,5 @@
-//! Compares a deployment with its previous version.
+//! Compares a deployment with its previous version, and lists the changed settings for the client.
+//! Settings are compared as text, by name; topics, tokens and cron entries use the same helpers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,30 +12,42 @@ use logmill_wire::SettingChange;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-/// The content of a version: a module, its settings and its limits.
-type Content<'a> = (Option<ModuleDigest>, &'a DeploymentSpec, ModuleLimits);
+/// The parts of a deployment that a deploy compares.
+#[derive(Clone, Copy)]
+pub(crate) struct Content<'a> {
+    /// The digest of the module, or `None` for a deployment without one.
+    pub(crate) digest: Option<ModuleDigest>,
+    pub(crate) settings: &'a DeploymentSpec,
+    pub(crate) limits: ModuleLimits,
+}
 
-/// The version that a deploy follows.
+/// The comparison of a deploy with the version that is active before it.
 #[derive(Debug, PartialEq)]
 pub struct Previous {
+    /// The number of the version that is active before the deploy.
     pub(crate) version: u32,
-    /// Whether module and settings are the same, so that no new version is created.
+    /// Whether the module, the settings and the limits are the same, so that no new version is
+    /// created.
     pub(crate) is_same: bool,
-    /// The changed settings.
+    /// The changed settings, including `state` if the deploy pauses or resumes the deployment.
     pub(crate) changed: Vec<SettingChange>,
 }
 
 impl Previous {
-    /// Compares the active version with the requested one, and returns the state that the deployment gets.
+    /// Compares the active `version` of a deployment with the content `after` a deploy. Also
+    /// returns whether the deployment then runs or is paused, which is not always the `requested`
+    /// state.
     pub(crate) fn compare(
         record: &DeploymentRecord,
         version: &VersionRecord,
         after: Content<'_>,
         requested: DesiredState,
     ) -> (Self, DesiredState) {
-        let before = (version.digest, &version.settings, record.limits);
+        let before =
+            Content { digest: version.digest, settings: &version.settings, limits: record.limits };
         let mut changed = changes(&by_name(before), &by_name(after));
         let is_same = changed.is_empty();
+
         // Only a new version of a module resumes a paused deployment.
         let state = match (&record.state, requested) {
             (DesiredState::Running, requested) => requested,
@@ -61,15 +74,18 @@ fn state_name(state: &DesiredState) -> &'static str {
     }
 }
 
-/// Each setting as text, by its JSON name; the annotations and the entries of `config` are listed one by one.
+/// Returns the settings of a deployment as text, by their JSON names. Annotations and the entries
+/// of `config` are listed one by one.
 pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
-    let (digest, settings, limits) = content;
+    let Content { digest, settings, limits } = content;
     let mut named = BTreeMap::new();
     named.extend(digest.map(|digest| ("digest".to_owned(), digest.to_string())));
+
     let mut flat = settings.clone();
     match &mut flat.kind {
-        // Their order has no effect.
+        // The order of the header conditions has no effect.
         DeploymentKind::Binding { conditions, .. } => conditions.headers.sort(),
+        // The keys and headers are listed separately below.
         DeploymentKind::Webhook { target, .. } => {
             *target = WebhookSettings {
                 keys: Vec::new(),
@@ -88,6 +104,8 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
             other => (name, other.to_string()),
         }));
     }
+
+    // Replace the JSON form of some settings with a more readable one.
     if let Some(delivery) = settings.delivery() {
         let attempts = DeliverySpec::format_count(delivery.max_attempts);
         named.insert("max_attempts".to_owned(), attempts);
@@ -111,6 +129,7 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     if let Some(webhook) = settings.webhook() {
         named.extend(webhook_by_name(webhook));
     }
+
     for nested in ["annotations", "config", "http_limits", "stream", "timers"] {
         named.remove(nested);
     }
@@ -121,7 +140,8 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     named
 }
 
-/// Each secret is shown by a hash of its encrypted form.
+/// Returns the headers and signing secrets of a webhook as text, by name. Each secret is
+/// represented by a hash of its encrypted form.
 fn webhook_by_name(webhook: &WebhookSettings) -> Vec<(String, String)> {
     let WebhookSettings { keys, headers, secret_headers, .. } = webhook;
     let hash = |secret: &SealedSecret| hex::encode(&Sha256::digest(&secret.sealed)[..4]);
@@ -135,18 +155,19 @@ fn webhook_by_name(webhook: &WebhookSettings) -> Vec<(String, String)> {
     plain.chain(secret).chain([keys]).collect()
 }
 
-/// A list whose order has no effect, as text.
+/// Formats a list whose order has no effect: sorted, without duplicates, and separated by commas.
 pub(crate) fn join_sorted(items: impl Iterator<Item = String>) -> String {
     Vec::from_iter(items.collect::<BTreeSet<_>>()).join(", ")
 }
 
-/// The settings that have a value, by name.
+/// Collects the settings that have a value into a map by name.
 pub(crate) fn present<const N: usize>(
     settings: [(&str, Option<String>); N],
 ) -> BTreeMap<String, String> {
     settings.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
 }
 
+/// Returns the settings that were added, removed or changed, in the order of their names.
 pub(crate) fn changes(
     before: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,

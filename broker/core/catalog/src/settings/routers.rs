@@ -1,18 +1,21 @@
-//! Keeps deployments and replays from writing to topics with routers. Pure.
+//! Keeps deployments and replays from writing to topics with routers.
 //!
-//! A router runs while a producer waits, and reports its failures to that producer. It sees no output, copy
-//! or dead letter, so a deploy or replay that would let such records bypass it is rejected.
+//! A router runs while a producer waits, and reports its failures to that producer. It sees no
+//! output, copy or dead letter, so a deploy or replay that would let such records bypass it is
+//! rejected.
 
 use logmill_model::{DeploymentName, DeploymentSpec, TopicName};
 
 use crate::dependencies::{bypassed_topic, routed_topics, writes, written_topics};
 use crate::{Catalog, Error, Role};
 
-/// Checks the settings that a deploy or rollback activates. `is_replayed_to` returns
-/// whether an unfinished replay writes to a topic.
+/// Checks that the settings which a deploy or rollback activates let no records bypass a router.
+/// `is_replayed_to` returns whether an unfinished replay writes to a topic.
 ///
 /// # Errors
-/// [`Error::DeploymentRejected`]. It does not name the other deployment, which the caller may not see.
+/// [`Error::DeploymentRejected`] if the deployment writes to a topic with a router, or is a router
+/// on a topic that a deployment or replay writes to. The error does not name the other deployment,
+/// which the caller may not be allowed to see.
 pub(crate) fn check_deploy(
     catalog: &Catalog,
     name: &DeploymentName,
@@ -24,13 +27,16 @@ pub(crate) fn check_deploy(
     let others = routers.chain(writers).filter(|(other, _)| *other != name);
     let mut all = others.map(|(_, other)| other).chain([settings]);
     if let Some(topic) = all.find_map(|other| bypassed_topic(settings, other)) {
-        return Err(Error::DeploymentRejected(match writes(settings, topic) {
-            true => format!(
+        let why = if writes(settings, topic) {
+            format!(
                 "topic {topic} has a router, which sees only produced records, not those of {name}; write to another topic, or replace the router with a binding or a consumer"
-            ),
-            false => bypassed(topic),
-        }));
+            )
+        } else {
+            bypassed(topic)
+        };
+        return Err(Error::DeploymentRejected(why));
     }
+
     for topic in routed_topics(settings) {
         if is_replayed_to(topic) {
             return Err(Error::DeploymentRejected(bypassed_by_replay(topic)));
@@ -39,11 +45,12 @@ pub(crate) fn check_deploy(
     Ok(())
 }
 
-/// Checks the topics that a new replay writes to.
+/// Checks that a new replay may write to these topics.
 ///
 /// # Errors
-/// [`Error::InvalidChange`], which does not name the router, since the caller may not see it;
-/// [`Error::TimersTopic`].
+/// - [`Error::InvalidChange`] if a topic has a router. The error does not name the router, since
+///   the caller may not be allowed to see it.
+/// - [`Error::TimersTopic`] or [`Error::CorrectionsTopic`] if only the broker writes to a topic.
 pub fn check_replay(catalog: &Catalog, topics: &[TopicName]) -> Result<(), Error> {
     for topic in topics {
         catalog.require_ordinary(topic)?;
@@ -56,12 +63,14 @@ pub fn check_replay(catalog: &Catalog, topics: &[TopicName]) -> Result<(), Error
     Ok(())
 }
 
+/// Returns the message that rejects a router on a topic to which a replay writes.
 fn bypassed_by_replay(topic: &TopicName) -> String {
     format!(
         "a replay writes to topic {topic}, but a router sees only produced records; wait for the replay to finish, or cancel it"
     )
 }
 
+/// Returns the message that rejects a router on a topic to which a deployment writes.
 fn bypassed(topic: &TopicName) -> String {
     format!(
         "a deployment writes to topic {topic}, but a router sees only produced records; use a binding or a consumer instead of the router"

@@ -1,4 +1,8 @@
-//! The rules for the settings of stream modules, and for their topics. Pure.
+//! The rules for the settings of stream modules, and for their topics.
+//!
+//! A *stream module* is a consumer that also exports `timers`. It has a fixed number of lanes,
+//! which hold its state, and the partition count of each source must be a multiple of that number.
+//! A *table* is a topic whose latest value per key the module can look up.
 
 use logmill_model::limits::PARTITIONS_MAX;
 use logmill_model::{DeploymentName, DeploymentSpec, EventTime, TopicName, World};
@@ -8,10 +12,12 @@ use super::{first_duplicate, rejected};
 use crate::dependencies::{upstream_cycle, written_topics};
 use crate::{Catalog, DeploymentSet, Error};
 
+/// The maximum number of tables of a stream module.
 const TABLES_MAX: usize = 64;
 
-/// The defaults of a deployment whose module `is_stream` or not. It must be of the kind of the `active`
-/// version, since the two keep their state differently.
+/// Returns the default settings of a deployment; `is_stream` tells whether its module exports
+/// `timers`. Fails if this would turn the `active` version from a plain consumer into a stream
+/// module or back, since the two keep their state differently.
 pub(super) fn defaults(
     name: &DeploymentName,
     world: World,
@@ -32,7 +38,9 @@ pub(super) fn defaults(
     }
 }
 
-/// Chooses the lanes of a new stream module, unless the request does. Rejects a change of them.
+/// Sets the lane count of a new stream module to the greatest common divisor of its sources'
+/// partition counts, unless the request sets one. Rejects a change of the lane count of an existing
+/// module.
 pub(super) fn resolve_lanes(
     settings: &mut DeploymentSpec,
     request: &DeployRequest,
@@ -60,7 +68,7 @@ fn greatest_common_divisor(a: u32, b: u32) -> u32 {
     if b == 0 { a } else { greatest_common_divisor(b, a % b) }
 }
 
-/// Checks the settings of a stream module by themselves.
+/// Checks the settings of a stream module, as far as that needs no catalog. Other deployments pass.
 pub(super) fn check(settings: &DeploymentSpec) -> Result<(), Error> {
     let Some(stream) = settings.stream() else { return Ok(()) };
     if !(1..=PARTITIONS_MAX).contains(&stream.lanes) {
@@ -79,6 +87,7 @@ pub(super) fn check(settings: &DeploymentSpec) -> Result<(), Error> {
             }
         }
     }
+
     if stream.tables.len() > TABLES_MAX {
         return Err(rejected(format!("a stream module must have at most {TABLES_MAX} tables")));
     }
@@ -95,11 +104,15 @@ pub(super) fn check(settings: &DeploymentSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks the settings that a deploy or rollback activates against the topics and the other deployments.
+/// Checks the settings that a deploy or rollback activates against the topics and the other
+/// deployments: the use of timers and corrections topics by any deployment, and the partition
+/// counts and watermark cycles of a stream module.
 ///
 /// # Errors
-/// [`Error::TimersTopic`]; [`Error::DeploymentRejected`], which does not name other deployments, since the
-/// caller may not see them.
+/// - [`Error::TimersTopic`] or [`Error::CorrectionsTopic`] if the deployment writes to or routes
+///   such a topic.
+/// - [`Error::DeploymentRejected`] for the other rules. It does not name other deployments, since
+///   the caller may not be allowed to see them.
 pub(crate) fn check_deploy(
     catalog: &Catalog,
     name: &DeploymentName,
@@ -116,6 +129,7 @@ pub(crate) fn check_deploy(
     if settings.world() == World::Router {
         settings.on.iter().try_for_each(|topic| catalog.require_ordinary(topic))?;
     }
+
     if settings.stream().is_none() {
         return Ok(());
     }
@@ -125,27 +139,36 @@ pub(crate) fn check_deploy(
     }
     let others = catalog.deployments_in(DeploymentSet::Modules).filter(|(other, _)| *other != name);
     let others = others.filter_map(|(other, _)| catalog.settings(other));
-    upstream_cycle(settings, others).map_or(Ok(()), |topic| Err(watermark_cycle(name, topic)))
+    match upstream_cycle(settings, others) {
+        Some(topic) => Err(watermark_cycle(name, topic)),
+        None => Ok(()),
+    }
 }
 
+/// Returns the error for a stream module whose watermark would depend on itself through `topic`.
 pub(super) fn watermark_cycle(name: &DeploymentName, topic: &TopicName) -> Error {
     rejected(format!(
         "with --event-time upstream, the watermark of {name} would depend on itself through topic {topic}; use another event time for a module of this cycle"
     ))
 }
 
-/// Checks that the stream modules which read a topic can do so with this many partitions.
+/// Checks that the stream modules which read a topic can still do so if it has this many
+/// partitions.
 ///
 /// # Errors
-/// [`Error::InvalidChange`], which does not name the module.
+/// [`Error::InvalidChange`] if the count is not a multiple of a module's lane count. The error does
+/// not name the module.
 pub(crate) fn check_growth(
     catalog: &Catalog,
     name: &TopicName,
     partitions: u32,
 ) -> Result<(), Error> {
-    let count = |topic: &TopicName| match topic == name {
-        true => Some(partitions),
-        false => catalog.topic(topic).map(|topic| topic.partitions),
+    let count = |topic: &TopicName| {
+        if topic == name {
+            Some(partitions)
+        } else {
+            catalog.topic(topic).map(|topic| topic.partitions)
+        }
     };
     let users = catalog.users_of(name);
     let mut versions = users.filter_map(|user| catalog.active_version(user));
@@ -157,8 +180,9 @@ pub(crate) fn check_growth(
     }
 }
 
-/// Why a stream module cannot read its topics with these partition counts, as a verb phrase. A topic
-/// without a count will be created.
+/// Returns why a stream module cannot read its sources with the partition counts that `count`
+/// returns, as a verb phrase. Returns `None` if it can, or is not a stream module. A source without
+/// a count will be created to fit.
 fn misfit(settings: &DeploymentSpec, count: impl Fn(&TopicName) -> Option<u32>) -> Option<String> {
     let lanes = settings.stream()?.lanes;
     for source in &settings.on {

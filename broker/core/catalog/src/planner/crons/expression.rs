@@ -1,7 +1,7 @@
-//! Cron expressions in their time zones. Pure.
+//! Evaluates cron expressions in their time zones.
 //!
-//! A daily time that a daylight saving transition skips fires right after the gap. One that is
-//! repeated fires once.
+//! A daily time that a daylight saving transition skips fires right after the gap. A time that the
+//! transition repeats fires once.
 
 use croner::Cron;
 use croner::parser::CronParser;
@@ -12,10 +12,10 @@ use logmill_wire::CronEntry;
 
 use crate::Error;
 
-/// The longest expression, in bytes.
+/// The maximum length of a cron expression, in bytes.
 const EXPRESSION_BYTES_MAX: usize = 200;
 
-/// When a cron entry produces its records.
+/// The schedule of a cron entry: its parsed expression and its time zone.
 #[derive(Debug, Clone)]
 pub struct Expression {
     cron: Cron,
@@ -23,8 +23,11 @@ pub struct Expression {
 }
 
 impl Expression {
+    /// Parses the expression and the time zone of a cron entry.
+    ///
     /// # Errors
-    /// [`Error::InvalidChange`].
+    /// [`Error::InvalidChange`] if the expression is too long or malformed, or the time zone is
+    /// unknown.
     pub fn new(entry: &CronEntry) -> Result<Self, Error> {
         let CronEntry { expression, timezone, .. } = entry;
         let invalid = |what: String| Error::InvalidChange(what);
@@ -45,24 +48,26 @@ impl Expression {
         Ok(Self { cron, zone })
     }
 
+    /// Converts a timestamp to the schedule's time zone. Returns `None` if it is out of range.
     fn zoned(&self, time: Timestamp) -> Option<ZonedDateTime> {
         let time = jiff::Timestamp::from_millisecond(i64::try_from(time.0).ok()?).ok()?;
         Some(time.to_zoned_datetime(self.zone.clone()))
     }
 
-    /// The first occurrence after `time`, if any.
+    /// Returns the first occurrence after `time`, or `None` if there is none.
     pub fn after(&self, time: Timestamp) -> Option<Timestamp> {
         let next = self.cron.find_next_occurrence(&self.zoned(time)?, false).ok()?;
         timestamp(&next)
     }
 
-    /// The last occurrence at or before `time`.
+    /// Returns the last occurrence at or before `time`, or `None` if there is none.
     pub fn last(&self, time: Timestamp) -> Option<Timestamp> {
         let last = self.cron.find_previous_occurrence(&self.zoned(time)?, true).ok()?;
         timestamp(&last)
     }
 }
 
+/// Converts a time to a timestamp. Returns `None` if it is before 1970.
 fn timestamp(time: &ZonedDateTime) -> Option<Timestamp> {
     u64::try_from(time.timestamp().as_millisecond()).ok().map(Timestamp)
 }

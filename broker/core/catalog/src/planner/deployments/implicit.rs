@@ -1,4 +1,7 @@
-//! The topics that a deploy creates or takes over.
+//! The topics that a deploy creates implicitly or takes over, and their [lifetimes](TopicLifetime).
+//!
+//! A *declared* topic is one whose policy and lifetime a protocol such as AMQP or SNS predefines. A
+//! *client's queue* was declared through such a protocol, and reads the topic of its own name.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +19,13 @@ use crate::planner::Planner;
 use crate::planner::declarations::{DeclaredTopics, is_vacant};
 use crate::settings::{placement, rejected, route_only};
 
-/// The placement of the topics that clients declare.
+/// The placement of the topics that clients declare: entirely in the controller shard.
 const DECLARED: Placement = Placement { shard_offset: 0, spread: false };
 
 impl Planner<'_> {
-    /// Creates the missing topics of a version with their lifetimes. Returns those that were not declared.
+    /// Creates the missing topics of a new version of the deployment `id`, and sets their
+    /// lifetimes. Returns the names of the created topics, except for those in `declared` and the
+    /// topic of a client's queue.
     pub(super) fn create_topics_for(
         &mut self,
         request: &DeployRequest,
@@ -61,6 +66,7 @@ impl Planner<'_> {
         Ok(created)
     }
 
+    /// Sets the lifetime of those `topics` that have the lifetime `from` to `to`.
     fn change_lifetimes<'t>(
         &mut self,
         topics: impl IntoIterator<Item = &'t TopicName>,
@@ -76,8 +82,9 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Creates the topic of a client's new queue. One that is vacant and unread gets the queue's retention, and its
-    /// record size unless it has one. Any other keeps its policy.
+    /// Creates the topic of a client's new queue with the `wanted` policy. If the topic exists, is
+    /// vacant and has no readers, the queue takes it over: it gets the queue's retention, and the
+    /// queue's record size limit unless it has one. Any other existing topic stays as it is.
     fn create_queue_topic(&mut self, name: &TopicName, wanted: TopicPolicy) -> Result<(), Error> {
         let topic = match self.topic(name) {
             Err(_) if wanted.route_only || ForeignName::needs_declaration(name) => {
@@ -104,11 +111,15 @@ impl Planner<'_> {
 
     /// Creates the missing topics of a version, and returns their names.
     ///
-    /// An output topic gets as many partitions as the largest source. A dead-letter topic gets one:
-    /// its records are then in the order in which they failed, a redrive keeps the order of records
-    /// without a key, and an offset alone identifies a dead letter. A stream module's sources get one
-    /// per lane, and so does its timers topic, which is always created. All get the shard offset of its sources, or
-    /// `shard_offset` if it has none yet.
+    /// - An output topic gets as many partitions as the largest source.
+    /// - A dead-letter topic gets one partition. Its records are then in the order in which they
+    ///   failed, a redrive keeps the order of records without a key, and an offset alone identifies
+    ///   a dead letter.
+    /// - A stream module's sources get one partition per lane, and so does its timers topic, which
+    ///   is created even if the broker does not create topics on deploy.
+    ///
+    /// All of them get the shard offset of the version's sources, or `shard_offset` if no source
+    /// exists yet.
     pub(super) fn create_missing(
         &mut self,
         name: &DeploymentName,
@@ -124,6 +135,7 @@ impl Planner<'_> {
         let lanes = spec.stream().map_or(1, |stream| stream.lanes);
         let sources = spec.on.iter().filter_map(|source| self.catalog.topic(source));
         let output_partitions = sources.map(|source| source.partitions).max().unwrap_or(lanes);
+
         let missing = BTreeSet::from_iter(
             spec.topics().filter(|topic| self.catalog.topic(topic).is_none()).cloned(),
         );
@@ -142,16 +154,15 @@ impl Planner<'_> {
                 }
             } else {
                 let is_input = spec.inputs().any(|input| input == topic);
-                let partitions = match spec.outputs().any(|output| output == topic) {
-                    true => output_partitions,
-                    false if is_input => lanes,
-                    false => 1,
+                let partitions = if spec.outputs().any(|output| output == topic) {
+                    output_partitions
+                } else if is_input {
+                    lanes
+                } else {
+                    1
                 };
-                self.new_topic(
-                    partitions,
-                    TopicPolicy::default(),
-                    Placement { spread: input.spread || !is_input, ..input },
-                )
+                let placement = Placement { spread: input.spread || !is_input, ..input };
+                self.new_topic(partitions, TopicPolicy::default(), placement)
             };
             self.put_topic(topic, record);
         }
@@ -166,7 +177,7 @@ impl Planner<'_> {
         topic: &TopicName,
     ) -> Result<(), Error> {
         let is_subscription = spec.webhook_subscriber().is_some();
-        // A part of the subscription, which must not be created without its webhook.
+        // This topic is a part of the subscription, and must not be created without its webhook.
         if is_subscription && *topic == name.dead_letter_topic() {
             return Ok(());
         }

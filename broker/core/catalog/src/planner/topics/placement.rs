@@ -1,12 +1,18 @@
-//! Chooses the placement of a new topic, and checks that a topic's settings suit its shards. Pure.
+//! Chooses the placement of a new topic, and checks that a topic's settings suit its shards.
+//!
+//! A *placement* consists of the *shard offset*, which selects the shard of partition 0, and of
+//! whether the other partitions are *spread* over further shards.
 
 use logmill_model::internal::{TopicRecord, needs_controller};
 use logmill_model::{Placement, PlacementRequest, ShardId, TopicName, TopicPolicy};
 
 use crate::Error;
 
-/// The placement of a new topic. It is not spread if it has a setting that only one shard can honor.
-/// With a single shard, a dedupe window leaves that to a later split, by when its scope may have changed.
+/// Returns the placement of a new topic, or an error if the `request` conflicts with the topic's
+/// settings. By default, the topic is spread unless it has a setting that only one shard can honor.
+///
+/// In a cluster with a single shard, a topic-wide dedupe window does not prevent spreading. That
+/// decision is left to a later split, by which time the window's scope may have changed.
 pub(crate) fn choose(
     name: &TopicName,
     policy: &TopicPolicy,
@@ -22,11 +28,11 @@ pub(crate) fn choose(
     Ok(placement)
 }
 
-/// Checks a topic after a change of its policy or partitions.
+/// Checks that the settings of a new or changed topic can be honored in the shards that store it.
 pub(crate) fn check(name: &TopicName, topic: &TopicRecord) -> Result<(), Error> {
     let policy = &topic.policy;
-    if ((needs_controller(name, policy) || topic.exchange.is_some())
-        && topic.shards() != [ShardId::CONTROLLER])
+    let must_be_in_controller = needs_controller(name, policy) || topic.exchange.is_some();
+    if (must_be_in_controller && topic.shards() != [ShardId::CONTROLLER])
         || (policy.dedupes_topic_wide() && topic.is_spread())
     {
         return Err(conflict(name, policy));
@@ -34,18 +40,18 @@ pub(crate) fn check(name: &TopicName, topic: &TopicRecord) -> Result<(), Error> 
     Ok(())
 }
 
+/// Returns the error for a topic whose placement conflicts with its settings. The error names the
+/// setting that needs one shard.
 fn conflict(name: &TopicName, policy: &TopicPolicy) -> Error {
-    let rule = match needs_controller(name, policy) {
-        true if policy.allow_discards => {
-            "allow-discards needs a topic that is not spread and has no shard offset"
-        }
-        true if policy.remove_processed => {
-            "remove-processed needs a topic that is not spread and has no shard offset"
-        }
-        false if policy.dedupes_topic_wide() => {
-            "without --dedupe-scope key, a dedupe window needs a topic that is not spread"
-        }
-        _ => "an AMQP exchange or SNS topic is not spread and has no shard offset",
+    let needs_controller = needs_controller(name, policy);
+    let rule = if needs_controller && policy.allow_discards {
+        "allow-discards needs a topic that is not spread and has no shard offset"
+    } else if needs_controller && policy.remove_processed {
+        "remove-processed needs a topic that is not spread and has no shard offset"
+    } else if !needs_controller && policy.dedupes_topic_wide() {
+        "without --dedupe-scope key, a dedupe window needs a topic that is not spread"
+    } else {
+        "an AMQP exchange or SNS topic is not spread and has no shard offset"
     };
     Error::InvalidChange(format!(
         "{rule}, unlike topic {name}; create one with `logmill topic create NAME --no-spread`"
