@@ -1,8 +1,13 @@
-"""As-of joins, with the entries of the Rust SDK.
+"""As-of joins, which pair each *left* record with the *right* record of the same key that was
+current at its event time. The state entries are the same as in the Rust SDK.
 
-A left record waits as the timer `NAME/left/TIME/TOPIC/PARTITION/OFFSET`, at its event time. A right
-record is a *version*, named by the time of the next: `NAME/right/END`, or `NAME/right/last`. So the
-first name after a time is its version. A version expires at its end, after the timers before that.
+A left record waits until the watermark has passed it, as the timer
+`NAME/left/TIME/TOPIC/PARTITION/OFFSET`.
+
+A right record is stored as a *version*, which is current from its own event time until that of the
+next version. Its entry is named after that end: `NAME/right/END`, or `NAME/right/last` for the
+latest. So the first name that sorts after a time is the version of that time. A version expires at
+its end, after the timers before that time have fired.
 """
 
 from collections.abc import Callable
@@ -22,11 +27,14 @@ R = TypeVar("R")
 
 
 class _Version(NamedTuple):
+    """A stored right record, with the range of event time in which it is current."""
+
     start_ms: int
     end_ms: int | None
+    """The event time of the next version, or None for the latest version."""
     offset: int
     is_first: bool
-    """Whether its key never had an earlier one."""
+    """Whether the key never had an earlier version. Otherwise, a missing one has expired."""
     data: bytes
 
 
@@ -72,31 +80,39 @@ class AsOfJoin(Owner, Generic[L, R]):
         if time_ms < keyed.watermark_ms():
             if self._late is not Late.EMIT:
                 return self._rejection
-            return self._pair(message.key or b"", value, time_ms, True)
+            return self._pair(message.key or b"", value, time_ms, is_late=True)
+
         id = f"{padded(time_ms)}/{message.topic}/{message.partition}/{padded(_offset(message))}"
         keyed.set(self._timers + id, self._left_codec.encode(value), Due(_EVENT, time_ms, True))
         return DONE
 
     def right(self, message: Message, value: R) -> Verdict:
-        """Like `left`, for the right side. Of records with equal times, that with the highest
-        offset applies. One that is stored although it is behind the watermark logs a warning.
+        """Stores a value for the current record on the right side. Returns `Done()`, or the verdict
+        of the `Late` policy. Call it at most once for each record.
+
+        Among right records with equal event times, the one with the highest offset applies. Storing
+        a record that is behind the watermark logs a warning.
         """
         start_ms = keyed.event_time_ms()
         new = _Version(start_ms, None, _offset(message), True, self._right_codec.encode(value))
+
         old = self._find(start_ms)
         if old is None:
             self._store(new)
         elif old.start_ms < start_ms:
+            # The new version splits the one that was current at its time.
             self._store(new._replace(end_ms=old.end_ms, is_first=False))
             self._store(old._replace(end_ms=start_ms))
         elif old.start_ms == start_ms:
             if old.offset <= new.offset:
                 self._store(old._replace(offset=new.offset, data=new.data))
         elif old.start_ms <= keyed.watermark_ms():
+            # The new version precedes all stored ones, and the watermark has reached its end.
             return self._rejection
         else:
             self._store(new._replace(end_ms=old.start_ms))
             self._store(old._replace(is_first=False))
+
         if start_ms < (watermark_ms := keyed.watermark_ms()):
             log.warn(
                 f"join {self.name} has a late right record: the left records of its key "
@@ -105,22 +121,26 @@ class AsOfJoin(Owner, Generic[L, R]):
         return DONE
 
     def resume(self, timer: Timer) -> Verdict:
-        """Pairs the left record of a timer, and returns `Done` with its output. A timer that is
-        redriven after its partner has expired is late. Raises `ValueError` for another owner's.
+        """Pairs the left record that has waited in a timer, and returns `Done` with its output. A
+        timer that is redriven after its partner has expired is late. Raises `ValueError` if this
+        join did not set the timer.
         """
         if not timer.name.startswith(self._timers):
             raise self._foreign(timer.name)
         left = decode(self._left_codec, timer.value, timer.name)
-        return self._pair(timer.key, left, timer.at_ms, False)
+        return self._pair(timer.key, left, timer.at_ms, is_late=False)
 
-    def _pair(self, key: bytes, left: L, time_ms: int, is_late: bool) -> Verdict:
+    def _pair(self, key: bytes, left: L, time_ms: int, *, is_late: bool) -> Verdict:
+        """Pairs a left record with the version of its event time, and returns the verdict."""
         output = None
         version = self._find(time_ms)
         if version and version.start_ms <= time_ms:
             right = decode(self._right_codec, version.data, self._name(version))
             output = self._emit(Pair(key, left, right, time_ms, version.start_ms, is_late))
         elif version and not version.is_first:
+            # The version of that time has expired.
             return self._rejection
+
         if output is None and self._unmatched:
             output = self._unmatched(Unmatched(key, left, time_ms, is_late))
         if output is None:
@@ -128,7 +148,9 @@ class AsOfJoin(Owner, Generic[L, R]):
         return Done(output)
 
     def _find(self, time_ms: int) -> _Version | None:
-        """The first version that ends after a time."""
+        """Returns the earliest stored version that ends after `time_ms`, if any. That version is
+        current at this time, unless it also starts later.
+        """
         found = _host.current.keyed_scan(self._versions, self._versions + padded(time_ms), 1)
         if not found:
             return None

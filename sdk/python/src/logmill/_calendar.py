@@ -12,7 +12,8 @@ from .keyed import TimeDomain
 
 T = TypeVar("T")
 
-# The start of the year 2400, up to which all SDKs have the rules of the time zones.
+# The start of the year 2400. Later times are rejected, because not all SDKs have time zone rules
+# for them.
 _TIME_END_MS = 13_569_465_600_000
 
 
@@ -30,8 +31,10 @@ _MONTHS = {Period.MONTH: 1, Period.QUARTER: 3, Period.YEAR: 12}
 
 
 def _load_zone(name: str) -> tzinfo:
-    """Reads the package `tzdata`. In a unit test, `ZoneInfo(name)` would prefer the system's."""
-    # Other modules need not have these in their memory.
+    """Loads a time zone from the package `tzdata`, or raises `ValueError` for an unknown name.
+    `ZoneInfo(name)` would prefer the system's database in a unit test, unlike in a component.
+    """
+    # Imported here, so that modules without calendar windows do not have these in their memory.
     from importlib.resources import files
     from zoneinfo import ZoneInfo
 
@@ -44,26 +47,31 @@ def _load_zone(name: str) -> tzinfo:
 
 
 class Periods:
-    """Divides time into the periods of a time zone."""
+    """A division of time into the days, weeks or other periods of one time zone."""
 
     def __init__(self, period: Period, zone: str) -> None:
         self._period = Period(period)
         self._zone = _load_zone(to_text("zone", zone))
         self._latest = (0, 0)
+        """The start and end of the period that was last looked up, which most records are in."""
 
     def bounds_ms(self, time_ms: int) -> tuple[int, int]:
-        """The start and the end of the period that contains a time."""
+        """Returns the start (inclusive) and the end (exclusive) of the period that contains
+        `time_ms`, in milliseconds since the Unix epoch.
+        """
         if time_ms >= _TIME_END_MS:
             raise too_large(time_ms)
         if not self._latest[0] <= time_ms < self._latest[1]:
             day = to_datetime(time_ms).astimezone(self._zone).date()
-            # It is in the next period if the clocks were set back across midnight.
+            # The time is in the next period if the clocks were set back across midnight.
             ahead = int(self._start_ms(day, 1) <= time_ms)
             self._latest = (self._start_ms(day, ahead), self._start_ms(day, ahead + 1))
         return self._latest
 
     def _start_ms(self, day: date, ahead: int) -> int:
-        """The start of the period that is `ahead` of that of a day; at least 0."""
+        """Returns the start of the period that is `ahead` periods after the one that contains
+        `day`, in milliseconds since the Unix epoch, or 0 if that is before the epoch.
+        """
         if months := _MONTHS.get(self._period):
             years, month = divmod(((day.month - 1) // months + ahead) * months, 12)
             first = date(day.year + years, month + 1, 1)

@@ -1,4 +1,4 @@
-"""Calls a module's methods and checks their results, in a component and in tests alike."""
+"""Calls the methods of a user's module and checks their results, in a component and in tests."""
 
 from collections.abc import Callable, Iterable
 from types import CoroutineType
@@ -15,7 +15,7 @@ _VERDICTS = (Done, Retry, DeadLetter, Drop)
 
 
 def decide(handler: Callable[[Any], object], argument: object) -> Verdict:
-    """Calls `handle` or `on_timer`."""
+    """Calls a module's `handle` or `on_timer`. Raises `TypeError` unless it returns a verdict."""
     return check_verdict(handler, handler(argument))
 
 
@@ -44,12 +44,14 @@ def matches(module: Filter, message: Message) -> bool:
 
 
 def report(error: BaseException, handler: object) -> str:
-    """Logs the complete trace of an exception, and returns the text of the failed attempt."""
+    """Logs the complete trace of an exception that `handler` has raised, and returns a brief one as
+    the text of the failed attempt.
+    """
     try:
         trace = _trace.Trace(error, handler)
         complete, brief = trace.complete(), trace.brief()
     except Exception:
-        # An exception from here would cost the instance.
+        # An exception from here would be a trap, after which the broker discards the instance.
         complete = brief = f"{type(error).__name__}: <the exception cannot be read>"
     _host.current.write_log(Level.ERROR, complete)
     return brief

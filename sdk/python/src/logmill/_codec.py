@@ -1,4 +1,9 @@
-"""Converts typed values to the bytes of entries, and back. These encodings are stored formats."""
+"""Converts typed values to the bytes of a stream module's state entries, and back. These encodings
+are stored formats.
+
+As in the Rust SDK, the *fields* of a tuple are separated by `|`, and each *item* of a list is
+followed by `;`. A backslash escapes a separator or a backslash, except in the last field.
+"""
 
 import copy
 import re
@@ -13,7 +18,7 @@ T = TypeVar("T")
 
 
 class Codec(Protocol[T]):
-    """An encoding of your own. Pass one instead of a type to a state, window, join or table.
+    """A custom encoding of values. Pass one instead of a type to a state, window, join or table.
 
     With a type, `str` and `bytes` are stored as they are, `None` as no bytes, and all else as JSON.
     A value that would not be read back equal is then rejected.
@@ -23,7 +28,7 @@ class Codec(Protocol[T]):
         """Returns the value's bytes."""
 
     def decode(self, data: bytes, /) -> T:
-        """Reads a value from all of `data`. Raises `ValueError` if it is not one."""
+        """Decodes a value from all of `data`. Raises `ValueError` if the bytes are invalid."""
 
 
 class _Json:
@@ -75,6 +80,8 @@ class _Nothing:
 
 
 class _Custom:
+    """Wraps a user's codec, and checks that it returns bytes."""
+
     def __init__(self, codec: Codec[Any]) -> None:
         self._codec = codec
         self.decode = codec.decode
@@ -93,6 +100,7 @@ _CODECS: dict[object, Codec[Any]] = {
 
 
 def codec_for(kind: type[T] | Codec[T]) -> Codec[T]:
+    """Returns the codec for a type, or a checked wrapper if `kind` already is a codec."""
     # A class such as `str` has these methods too, but for its instances.
     if not isinstance(kind, type) and hasattr(type(kind), "decode"):
         return _Custom(kind)
@@ -100,7 +108,9 @@ def codec_for(kind: type[T] | Codec[T]) -> Codec[T]:
 
 
 def decode(codec: Codec[T], data: bytes, name: str, place: str = "entry") -> T:
-    """Decodes a value, and names its entry or table in an error."""
+    """Decodes a stored value. Raises a `DecodeError` that names its origin: the `place`, such as
+    `entry` or `table`, and its `name`.
+    """
     try:
         return codec.decode(data)
     except ValueError as error:
@@ -108,11 +118,14 @@ def decode(codec: Codec[T], data: bytes, name: str, place: str = "entry") -> T:
 
 
 def join_fields(first: bytes, rest: bytes) -> bytes:
-    """Separates fields by `|`, like a tuple in the Rust SDK. The last one is not escaped."""
+    """Encodes two fields, of which `rest` is the last and so is not escaped."""
     return _escape(first, b"|") + rest
 
 
 def split_fields(name: str, data: bytes, count: int) -> list[bytes]:
+    """Splits the value of the entry `name` into `count` unescaped fields. Raises `DecodeError` if
+    it has fewer.
+    """
     if _BACKSLASH not in data and len(fields := data.split(b"|", count - 1)) == count:
         return fields
     fields = []
@@ -124,7 +137,7 @@ def split_fields(name: str, data: bytes, count: int) -> list[bytes]:
 
 
 class Integers:
-    """The codec of a fixed number of integers, as fields."""
+    """A codec for a tuple of a fixed number of integers, which it separates with `|`."""
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -140,7 +153,7 @@ class Integers:
 
 
 def join_items(items: list[bytes]) -> bytes:
-    """Ends each item with `;`, like a list in the Rust SDK."""
+    """Encodes a list, in which each item is escaped and followed by `;`."""
     data = b";".join(items) + b";"
     if _BACKSLASH not in data and data.count(b";") == len(items):
         return data
@@ -148,6 +161,7 @@ def join_items(items: list[bytes]) -> bytes:
 
 
 def split_items(name: str, data: bytes) -> list[bytes]:
+    """Splits the value of the entry `name` into the unescaped items of a list."""
     if _BACKSLASH not in data and data.endswith(b";"):
         return data[:-1].split(b";")
     items = []
@@ -158,8 +172,9 @@ def split_items(name: str, data: bytes) -> list[bytes]:
     return items
 
 
-# `in` finds a byte much faster than `bytes` of length 1.
+# `in` finds an integer in `bytes` much faster than `bytes` of length 1.
 _BACKSLASH = ord("\\")
+# For each separator, the pattern of one escaped field or item that ends with it.
 _PARTS = {
     end: re.compile(rb"([^\\%b]*(?:\\.[^\\%b]*)*)[%b]" % (end, end, end), re.DOTALL)
     for end in (b"|", b";")
@@ -172,11 +187,16 @@ def _escape(part: bytes, end: bytes) -> bytes:
 
 
 def _take(name: str, data: bytes, start: int, end: bytes) -> tuple[bytes, int]:
+    """Reads the field or item at `start`, up to the separator `end`. Returns it unescaped, with the
+    position after the separator.
+    """
     match = _PARTS[end].match(data, start)
     if not match:
         raise DecodeError(f"invalid value in entry {name}: expected `{end.decode()}`")
     part = match[1]
-    return _ESCAPED.sub(rb"\1", part) if b"\\" in part else part, match.end()
+    if b"\\" in part:
+        part = _ESCAPED.sub(rb"\1", part)
+    return part, match.end()
 
 
 def copy_default(default: T) -> T:

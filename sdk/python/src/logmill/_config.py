@@ -53,7 +53,7 @@ class Config(Mapping[str, str]):
     @overload
     def parse(self, name: str, parser: Callable[[str], T], default: D) -> T | D: ...
     def parse(self, name: str, parser: Callable[[str], Any], default: object = None) -> Any:
-        """Converts a setting as `require` does, or returns `default` if it is missing."""
+        """Converts the setting `name` as `require` does, or returns `default` if it is missing."""
         return self.require(name, parser) if name in self._settings else default
 
     @overload
@@ -61,8 +61,9 @@ class Config(Mapping[str, str]):
     @overload
     def require(self, name: str, parser: Callable[[str], T]) -> T: ...
     def require(self, name: str, parser: Callable[[str], Any] = str) -> Any:
-        """Converts a setting with `int`, `Decimal` or any other function; `bool` reads `true`
-        and `false`. Raises `ConfigError` if it is missing or invalid.
+        """Returns the setting `name`, converted with `parser`: `int`, `Decimal` or any other
+        function. `bool` reads `true` and `false`. Raises `ConfigError` if the setting is missing or
+        invalid.
         """
         text = self[name]
         try:

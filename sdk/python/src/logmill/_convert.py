@@ -1,6 +1,7 @@
-"""Checks and converts the author's values.
+"""Checks and converts the values that a module passes to the SDK.
 
-The bindings trap on a value of the wrong type, so each is checked where the author passes it.
+The generated bindings trap on a value of the wrong type, so each value is checked where the module
+passes it. The parameter `what` of these functions names the value in an error message.
 """
 
 from collections.abc import Iterable, Mapping
@@ -53,6 +54,7 @@ def printable(text: str) -> str:
 
 
 def to_unsigned(what: str, value: object, bits: int = 64) -> int:
+    """Checks that a value is an unsigned integer of at most `bits` bits, and returns it."""
     if type(value) is int and not value >> bits:
         return value
     if not isinstance(value, int) or isinstance(value, bool):
@@ -63,7 +65,7 @@ def to_unsigned(what: str, value: object, bits: int = 64) -> int:
 
 
 def to_random_count(count: object) -> int:
-    """The broker would end the instance at a larger count."""
+    """Checks a number of random bytes. The broker would trap at more than 1 MiB."""
     checked = to_unsigned("the count of random bytes", count)
     if checked > _RANDOM_BYTES_MAX:
         raise ValueError(
@@ -85,6 +87,7 @@ def to_headers(headers: Headers) -> tuple[Header, ...]:
 
 
 def duration_ms(what: str, value: object) -> int:
+    """Converts a non-negative `timedelta` to whole milliseconds."""
     if not isinstance(value, timedelta):
         raise wrong_type(what, "a timedelta", value)
     if value.days < 0:
@@ -93,7 +96,9 @@ def duration_ms(what: str, value: object) -> int:
 
 
 def time_ms(what: str, value: object) -> int:
-    """Converts an aware datetime, or milliseconds since the Unix epoch."""
+    """Converts an aware datetime to milliseconds since the Unix epoch. An `int` already is that,
+    and is only checked.
+    """
     if isinstance(value, int):
         return to_unsigned(what, value)
     if not isinstance(value, datetime):
@@ -106,5 +111,7 @@ def time_ms(what: str, value: object) -> int:
 
 
 def to_datetime(ms: int) -> datetime:
-    """In UTC. Saturates at the end of the year 9999."""
+    """Converts milliseconds since the Unix epoch to a datetime in UTC. Saturates at the end of the
+    year 9999.
+    """
     return _EPOCH + _MILLISECOND * min(ms, _DATETIME_MS_MAX)

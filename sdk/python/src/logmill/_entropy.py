@@ -1,4 +1,6 @@
-"""Makes the standard library's random numbers and UUIDs depend on the current call alone."""
+"""Makes the standard library's random numbers and UUIDs depend only on the current call of the
+module, so that a repeated attempt gets the same ones.
+"""
 
 import os
 import random
@@ -11,7 +13,8 @@ from typing import Any
 _seed = random.Random.seed
 _tempfile: Any = tempfile
 _uuid: Any = uuid
-# `uuid` remembers these to keep its results ascending. Those of Python 3.14 are added if missing.
+# The initial values of the variables in which `uuid` remembers earlier results, to keep its results
+# ascending. Those of Python 3.14 are added if they are missing.
 _UUID_HISTORY = {
     "_node": None,
     "_last_timestamp": None,
@@ -23,7 +26,9 @@ vars(uuid).update(_UUID_HISTORY | vars(uuid))
 
 
 def redirect(urandom: Callable[[int], bytes]) -> ExitStack:
-    """Makes `urandom` the source of all entropy, until the result is closed."""
+    """Makes `urandom` the source of all entropy in the standard library. Closing the returned stack
+    undoes this.
+    """
 
     def seed(self: random.Random, a: int | None = None, version: int = 2) -> None:
         _seed(self, int.from_bytes(urandom(32), "big") if a is None else a, version)
@@ -42,7 +47,9 @@ def redirect(urandom: Callable[[int], bytes]) -> ExitStack:
 
 
 def forget() -> None:
-    """Call it before each call of the module."""
+    """Resets what `uuid` and `tempfile` remember of earlier calls. Call it between any two calls of
+    the module.
+    """
     if (
         _uuid._node is not None
         or _uuid._last_timestamp is not None
@@ -50,6 +57,6 @@ def forget() -> None:
         or _uuid._last_timestamp_v7 is not None
     ):
         vars(uuid).update(_UUID_HISTORY)
-    # It has a generator of its own, which it creates at its first use.
+    # `tempfile` has a generator of its own, which it creates at its first use.
     if _tempfile._name_sequence is not None:
         _tempfile._name_sequence = None

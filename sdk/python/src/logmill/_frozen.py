@@ -1,4 +1,4 @@
-"""Frozen dataclasses that are cheap to create, for those that each record needs."""
+"""Makes frozen dataclasses cheap to create, for the classes that are needed for each record."""
 
 from dataclasses import FrozenInstanceError, fields
 from operator import attrgetter

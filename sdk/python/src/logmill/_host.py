@@ -1,4 +1,6 @@
-"""The functions of the broker. A component and `logmill.testing` each implement them."""
+"""The *host*: the functions that the broker offers to a module. `current` is the implementation in
+use, which is that of a component or of `logmill.testing`.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +15,15 @@ if TYPE_CHECKING:
 
 
 class Pending(BaseException):
-    """Leaves the handler while a call or a claim awaits its result. The broker then discards the
-    run, also if the module catches this. It is no `Exception`, so that `except Exception` lets it
-    pass.
+    """Leaves the handler while an HTTP call or an idempotency claim awaits its result.
+
+    The broker then discards that run of the handler, even if the module catches this. It is not an
+    `Exception`, so that `except Exception` lets it pass.
     """
 
 
 class Scanned(Protocol):
-    """An entry, as an object of the host's own class."""
+    """A state entry that a scan returns, as an object of whichever class the host uses."""
 
     @property
     def name(self) -> str: ...
@@ -29,7 +32,9 @@ class Scanned(Protocol):
 
 
 class Host(Protocol):
-    """The imports of the WIT package. Callers have checked all arguments."""
+    """The functions that a module imports from the broker. Their callers have checked all
+    arguments.
+    """
 
     def write_log(self, level: Level, text: str, /) -> None: ...
     def now_ms(self) -> int: ...
@@ -53,7 +58,9 @@ class Host(Protocol):
 
 
 class _Absent:
-    """The host outside of calls. It only accepts log lines, and prints them."""
+    """Stands in for the host outside of a module's calls. It prints log lines, and raises an error
+    for any other function.
+    """
 
     def write_log(self, level: Level, text: str) -> None:
         print(f"{level.name}: {text}")
@@ -68,7 +75,7 @@ class _Absent:
 
 
 def unavailable(interface: str) -> RuntimeError:
-    """The error for an interface that the module's world lacks."""
+    """Returns the error for using an interface, such as `keyed`, that this kind of module lacks."""
     kinds = "StreamModule" if interface in ("keyed", "tables") else "Consumer or StreamModule"
     return RuntimeError(f"only a {kinds} can use {interface}")
 

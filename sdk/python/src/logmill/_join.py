@@ -1,15 +1,19 @@
-"""Interval joins, with the entries of the Rust SDK.
+"""Interval joins, which pair the *left* and *right* records of a key that are close in event time.
+The state entries are the same as in the Rust SDK.
 
-Each record is stored as `NAME/SIDE/TIME/TOPIC/PARTITION/OFFSET`, and scans the other side. If one
-call cannot finish the scan, the timer `NAME/resume/SIDE/...` continues it, and the stored record
-notes the last name that its scan has passed. Of two records, the one whose scan passes the other
-second emits their pair. So each pair is emitted once, even if records arrive during a scan.
+Each record is stored as the entry `NAME/SIDE/TIME/TOPIC/PARTITION/OFFSET`, and *scans* the entries
+of the other side for its partners. If one call cannot finish the scan, the timer
+`NAME/resume/SIDE/...` continues it in further *steps*. Meanwhile, the stored record has a *cursor*:
+the last name that its scan has passed. Of two records, the one whose scan passes the other second
+emits their pair. So each pair is emitted once, even if records arrive during a scan.
 
-A late record without an output sets the timer `NAME/unpaired/SIDE/...`, which reports it as a dead
-letter, and notes that name, which sorts after those of all records. A later pair cancels the timer.
+A late record without an output is *unpaired*. It sets the timer `NAME/unpaired/SIDE/...`, which
+reports it as a dead letter, and has that name as its cursor, which sorts after the names of all
+records. A later pair cancels the timer.
 
 In a left join, a left record without an output sets the timer `NAME/unmatched/TIME/...` instead,
-late or not. That has its own copy of the value, for a redrive. Any pair of the record cancels it.
+late or not. That timer has its own copy of the value, for a redrive. Any pair of the record cancels
+it.
 """
 
 from collections.abc import Callable
@@ -29,10 +33,11 @@ from .keyed import _EVENT, Due, Timer
 L = TypeVar("L")
 R = TypeVar("R")
 
+# The most stored records of the other side that one step of a scan reads.
 _STEP_RECORDS_MAX = 1000
-# A call stops once it has read and produced this much, to stay well within its limits.
+# A step ends once it has read and produced this many bytes, to stay well within a call's limits.
 _STEP_BYTES_MAX = 1 << 20
-# How a stored record begins once its scan has passed all names.
+# The empty cursor with which a stored record begins once its scan has finished.
 _FINISHED = join_fields(b"", b"")
 _IDS = key_format(tuple[int, str])
 
@@ -54,8 +59,11 @@ class Pair(Generic[L, R]):
     ) -> None:
         # The generated method would call `object.__setattr__` for each field, which is slow.
         fields = self.__dict__
-        fields["key"], fields["left"], fields["right"] = key, left, right
-        fields["left_time_ms"], fields["right_time_ms"] = left_time_ms, right_time_ms
+        fields["key"] = key
+        fields["left"] = left
+        fields["right"] = right
+        fields["left_time_ms"] = left_time_ms
+        fields["right_time_ms"] = right_time_ms
         fields["is_late"] = is_late
 
     @property
@@ -71,44 +79,48 @@ class Pair(Generic[L, R]):
 
 @dataclass(frozen=True)
 class Unmatched(Generic[L]):
-    """A left record for which a join has no output."""
+    """A left record that has no pair with an output, as a left join passes it to `unmatched`."""
 
     key: bytes
     left: L
     left_time_ms: int
     is_late: bool
-    """Whether it was late, so that a partner may have expired; see `Late.EMIT`."""
+    """Whether the record was late, so that a partner may have expired; see `Late.EMIT`."""
 
     @property
     def left_time(self) -> datetime:
-        """Its event time."""
+        """The event time of the left record."""
         return to_datetime(self.left_time_ms)
 
 
 @dataclass(frozen=True)
 class _Side:
+    """The settings of a join's left or right side."""
+
     section: str
+    """`left/` or `right/`, as it appears in entry names."""
     prefix: str
-    """Of the names of its records."""
+    """The start of the entry names of this side's records."""
     codec: Codec[Any]
     reach_ms: int
-    """How much later than its records their partners may be."""
+    """How much later than a record of this side its partners may be. `U64_MAX` is no bound."""
 
 
 @dataclass(slots=True)
 class _Scan:
-    """A record that scans the other side."""
+    """A record's scan of the other side, at the start of one step."""
 
     own: _Side
     other: _Side
     key: bytes
     time_ms: int
     id: str
-    """The end of its names: its event time and its position."""
+    """The record's event time and position, with which its entry names end."""
     data: bytes
+    """The record's encoded value."""
     is_late: bool
     is_unpaired: bool
-    """Whether it is late, and earlier steps of the scan had no output."""
+    """Whether the record is late, and the earlier steps of its scan had no output."""
 
 
 class IntervalJoin(Owner, Generic[L, R]):
@@ -159,12 +171,15 @@ class IntervalJoin(Owner, Generic[L, R]):
         return self._begin(self._left, self._right, message, value)
 
     def right(self, message: Message, value: R) -> Verdict:
-        """Like `left`, for the right side."""
+        """Stores a value for the current record on the right side. Returns `Done` with the outputs
+        of its pairs, or the verdict of the `Late` policy. Call it at most once for each record.
+        """
         return self._begin(self._right, self._left, message, value)
 
     def resume(self, timer: Timer) -> Verdict:
-        """Emits a record's further pairs or an unmatched record, or returns the dead letter `late`
-        for a late one that got no output. Raises `ValueError` for another owner's timer.
+        """Handles one of this join's timers. Returns `Done` with the outputs of a record's further
+        pairs or of an unmatched record, or the dead letter `late` for a late record that got no
+        output. Raises `ValueError` if this join did not set the timer.
         """
         if timer.name.startswith(self._unpaired_prefix):
             return REJECTIONS[Late.DEAD_LETTER]
@@ -175,21 +190,25 @@ class IntervalJoin(Owner, Generic[L, R]):
             record = Unmatched(timer.key, left, time_ms, lateness == b"true")
             output = self._unmatched(record) if self._unmatched else None
             return DONE if output is None else Done(output)
+
         is_left = timer.name.startswith(self._resume_prefix + self._left.section)
         own, other = (self._left, self._right) if is_left else (self._right, self._left)
         id = self._key(self._resume_prefix + own.section, _IDS, timer.name)
         lateness, cursor, data = split_fields(timer.name, timer.value, 3)
-        is_late, is_unpaired = lateness != b"false", lateness == b"unpaired"
+        is_late = lateness != b"false"
+        is_unpaired = lateness == b"unpaired"
         scan = _Scan(own, other, timer.key, id[0], _IDS.format(id), data, is_late, is_unpaired)
         return self._step(scan, cursor.decode(), timer)
 
     def _begin(self, own: _Side, other: _Side, message: Message, value: object) -> Verdict:
+        """Runs the first step of the scan of the current record, which is on the `own` side."""
         time_ms = _host.current.event_time_ms()
         if message.offset is None:
             raise ValueError("the record has no offset")
         is_late = other.reach_ms != U64_MAX and time_ms < _host.current.watermark_ms()
         if is_late and self._rejection:
             return self._rejection
+
         id = f"{padded(time_ms)}/{message.topic}/{message.partition}/{message.offset}"
         data = own.codec.encode(value)
         # Without a key, the broker fails the attempt at the first access to an entry.
@@ -198,6 +217,8 @@ class IntervalJoin(Owner, Generic[L, R]):
         cursor = other.prefix + padded(max(time_ms - other.reach_ms, 0))
         if self._unmatched is None or own is self._right:
             return self._step(scan, cursor, None)
+
+        # A left join reports a left record without an output as unmatched, even if it is late.
         scan.is_unpaired = False
         if (verdict := self._step(scan, cursor, None)) == DONE:
             copy = join_fields(b"true" if is_late else b"false", data)
@@ -206,11 +227,16 @@ class IntervalJoin(Owner, Generic[L, R]):
         return verdict
 
     def _step(self, scan: _Scan, cursor: str, timer: Timer | None) -> Verdict:
-        """Pairs a record with as many of the other side as one call may, and stores it."""
-        own, other = scan.own, scan.other
+        """Runs one step of a scan, from the entry name `cursor` on: pairs the record with as many
+        of the other side as one call may. Stores the record, and sets a timer if the scan is
+        unfinished. `timer` is None in the first step.
+        """
+        own = scan.own
+        other = scan.other
         name = own.prefix + scan.id
         last_ms = scan.time_ms + own.reach_ms
         expiry = Due(_EVENT, last_ms, False) if last_ms < U64_MAX else None
+
         outputs: list[Output] = []
         size = 0
         for count, entry in enumerate(keyed._read_entries(other.prefix, cursor)):
@@ -219,6 +245,8 @@ class IntervalJoin(Owner, Generic[L, R]):
                 raise self._foreign(entry.name)
             if other_ms > last_ms:
                 break
+
+            # The step is full, so a timer continues the scan.
             if count == _STEP_RECORDS_MAX or size >= _STEP_BYTES_MAX:
                 stored = join_fields(cursor.encode(), scan.data)
                 keyed.set(name, stored, expiry)
@@ -228,21 +256,24 @@ class IntervalJoin(Owner, Generic[L, R]):
                 resume = self._resume_prefix + own.section + scan.id
                 keyed.set(resume, join_fields(lateness, stored), keyed._next_step(timer))
                 return Done(*outputs)
-            passed, data = split_fields(entry.name, entry.value, 2)
-            if not passed or passed.decode() >= name:
+
+            # If the partner's own scan has yet to pass this record, that scan will emit the pair.
+            partner_cursor, data = split_fields(entry.name, entry.value, 2)
+            if not partner_cursor or partner_cursor.decode() >= name:
                 # Each pair gets its own copy, since `emit` may change it.
                 value = decode(own.codec, scan.data, name)
                 partner = decode(other.codec, data, entry.name)
                 if (output := self._pair(scan, value, partner, other_ms)) is not None:
                     size += size_of(output)
                     outputs.append(output)
-                    if passed and passed.decode().startswith(self._unpaired_prefix):
-                        keyed.delete(passed.decode())
+                    if partner_cursor and partner_cursor.decode().startswith(self._unpaired_prefix):
+                        keyed.delete(partner_cursor.decode())
                     if self._unmatched:
                         left = name if own is self._left else entry.name
                         size += self._cancel_unmatched(scan.key, left)
             size += len(entry.value)
             cursor = entry.name
+
         if scan.is_unpaired and not outputs:
             # A dead letter discards the call's changes, also those of `emit`.
             if size == 0 and last_ms < keyed.watermark_ms():
@@ -265,7 +296,10 @@ class IntervalJoin(Owner, Generic[L, R]):
         return output
 
     def _cancel_unmatched(self, key: bytes, left: str) -> int:
-        """Cancels the timer of the left record with this name. Returns the size of that change."""
+        """Cancels the timer that would emit the left record with the entry name `left` as
+        unmatched. Returns the bytes that this adds to the call's changes, or 0 if there is no such
+        timer.
+        """
         name = self._unmatched_prefix + left.removeprefix(self._left.prefix)
         if keyed.get(name) is None:
             return 0

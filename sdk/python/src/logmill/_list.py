@@ -1,7 +1,10 @@
-"""A list per key, with the entries of the Rust SDK.
+"""A list for each record key, in the state of a stream module. The entries are the same as in the
+Rust SDK.
 
-Its elements are `NAME/NUMBER`, from 1, and the entry `NAME` has their range. Removing elements
-moves the start of that range. The timer `NAME/sweep` deletes the entries that one call cannot.
+Each element is the entry `NAME/NUMBER`, numbered from 1. The entry `NAME` is the list's *head*,
+which has the range of the numbers in use. *Removing* elements only moves the start of that range.
+Their entries are *deleted* afterward, as many as one call may, and the rest by the timer
+`NAME/sweep`.
 """
 
 from collections.abc import Iterator
@@ -17,20 +20,22 @@ from .keyed import Due, Timer
 
 T = TypeVar("T")
 
-# The most entries that one call deletes. With the longest key, that is about half of its changes.
+# The most entries that one call deletes. With the longest record key, that is about half of the
+# broker's limit on the changes of a call.
 _STEP_ENTRIES_MAX = 256
+# A call stops deleting once it has read this many bytes of values.
 _STEP_BYTES_MAX = 4 << 20
 _HEAD = Integers(4)
 
 
 class _Head(NamedTuple):
-    """The numbers of the last elements that were deleted, removed and added."""
+    """The numbers of a list's last elements that were deleted, removed and added, or 0 for none."""
 
     deleted: int = 0
     removed: int = 0
     last: int = 0
     expiry_ms: int = 0
-    """Of the last element; 0 if it is permanent."""
+    """The time at which the last element and the head expire, or 0 if they never do."""
 
 
 class ListState(_State[T]):
@@ -48,7 +53,7 @@ class ListState(_State[T]):
         deleted, removed, last, expiry_ms = self._head()
         if self._ttl_ms is None:
             expiry_ms = 0
-        elif expiry_ms or not last:
+        elif expiry_ms or not last:  # A list that has a permanent element stays permanent.
             from_ms = max(current_ms(self._domain), clock_ms(self._domain))
             expiry_ms = max(min(from_ms + self._ttl_ms, U64_MAX), expiry_ms, 1)
         head = _Head(deleted, removed, last + 1, expiry_ms)
@@ -67,7 +72,7 @@ class ListState(_State[T]):
 
     def resume(self, timer: Timer) -> Verdict:
         """Continues to delete the entries of removed elements, and returns `Done()`. Raises
-        `ValueError` for another owner's timer.
+        `ValueError` if this list did not set the timer.
         """
         if timer.name != f"{self.name}/sweep":
             raise self._foreign(timer.name)
@@ -85,6 +90,9 @@ class ListState(_State[T]):
             yield decode(self._codec, entry.value, entry.name)
 
     def _delete_removed(self, head: _Head, timer: Timer | None) -> None:
+        """Deletes as many entries of removed elements as one call may, sets a timer for the rest,
+        and stores the head. `timer` is the current such timer, if this call is one.
+        """
         size = 0
         for count, entry in enumerate(self._entries(head.deleted, head.removed)):
             if count == _STEP_ENTRIES_MAX or size >= _STEP_BYTES_MAX:
@@ -93,12 +101,14 @@ class ListState(_State[T]):
                 return
             size += len(entry.value)
             keyed.delete(entry.name)
+
         if head.removed == head.last:
             keyed.delete(self.name)
         else:
             self._set_head(head._replace(deleted=head.removed))
 
     def _entries(self, after: int, last: int) -> Iterator[_host.Scanned]:
+        """Iterates over the entries of the elements numbered from `after + 1` to `last`."""
         prefix = self._prefix
         return keyed._read_between(prefix, prefix + padded(after), prefix + padded(last + 1))
 
@@ -106,8 +116,9 @@ class ListState(_State[T]):
         return int(self._key(self._prefix, INTEGER_KEYS, entry.name))
 
     def _expiry(self, head: _Head) -> Due | None:
-        expires = self._ttl_ms is not None and head.expiry_ms
-        return Due(self._domain, head.expiry_ms, False) if expires else None
+        if self._ttl_ms is None or not head.expiry_ms:
+            return None
+        return Due(self._domain, head.expiry_ms, False)
 
     def _head(self) -> _Head:
         data = keyed.get(self.name)

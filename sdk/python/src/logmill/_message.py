@@ -22,11 +22,13 @@ from .json import DecodeError, decode, encode
 T = TypeVar("T")
 
 UNSET: Any = object()
-"""The default of an argument for which None is a value."""
+"""The default value of an optional argument for which None is a meaningful value."""
 
 
 class _Record:
-    """The accessors of `Message` and `Output`."""
+    """The methods for reading a record's key, value and headers, shared by `Message` and
+    `Output`.
+    """
 
     __slots__ = ()
 
@@ -36,7 +38,7 @@ class _Record:
 
     @property
     def value_bytes(self) -> bytes:
-        """The value. Raises `DecodeError` for a tombstone."""
+        """The record's value. Raises `DecodeError` for a tombstone, which has none."""
         if self.value is None:
             raise DecodeError("the record has no value")
         return self.value
@@ -54,7 +56,9 @@ class _Record:
     @overload
     def json(self, type: type[T]) -> T: ...
     def json(self, type: Any = Any) -> Any:
-        """The value as by `logmill.json.decode`. Raises `DecodeError` if it is not a `type`."""
+        """Parses the record's value as JSON, with `logmill.json.decode`. Raises `DecodeError` if
+        the value is missing or is not a `type`.
+        """
         try:
             text = self.text if self.value is None else self.value.decode()
         except UnicodeDecodeError:
@@ -67,14 +71,18 @@ class _Record:
         return _text_or_none(self.key)
 
     def header(self, name: str) -> bytes | None:
-        """The value of the first header with this name; None if there is none, or it is null."""
+        """Returns the value of the first header with this name, or None if there is no such header
+        or its value is null.
+        """
         for found, value in self.headers:
             if found == name:
                 return value
         return None
 
     def header_text(self, name: str) -> str | None:
-        """The result of `header` as text; None if that is None, or not UTF-8."""
+        """Returns the value of the first header with this name as text, or None if it is missing,
+        null or not UTF-8.
+        """
         return _text_or_none(self.header(name))
 
 
@@ -85,16 +93,20 @@ class Message(_Record):
     topic: str
     partition: int
     offset: int | None
-    """None for a router, which is called before the record has an offset."""
+    """The record's offset, or None for a router, which is called before the record has one."""
     key: bytes | None
     value: bytes | None
-    """None in a tombstone."""
+    """The record's value, or None if the record is a tombstone."""
     headers: tuple[Header, ...]
-    """Pairs of a name and a value, which is None if null. Names can repeat and keep their order."""
+    """The record's headers, as pairs of a name and a value, which is None if null. Names can repeat
+    and keep their order.
+    """
     create_time_ms: int
     append_time_ms: int | None
     attempt: int
-    """1 for the first attempt at this record. Waiting for `http.fetch` begins no new attempt."""
+    """The number of the current attempt at this record, starting at 1. Waiting for `http.fetch`
+    does not begin a new attempt.
+    """
     is_last_attempt: bool
     """Whether the record becomes a dead letter if this attempt fails."""
     first_failed_time_ms: int | None
@@ -138,14 +150,14 @@ class Message(_Record):
 
     @property
     def first_failed_time(self) -> datetime | None:
-        """When the first attempt failed; None in the first."""
+        """When the first attempt at this record failed; None during the first attempt."""
         ms = self.first_failed_time_ms
         return None if ms is None else to_datetime(ms)
 
 
 class Options(NamedTuple):
-    """The fields that few outputs have, in the order of the WIT record `output`. They share one
-    slot, so that other outputs stay cheap.
+    """The optional fields of an `Output`, in the order of the WIT record `output`. Few outputs have
+    them, so they share one slot, which keeps the other outputs cheap.
     """
 
     create_time_ms: int | None = None
@@ -168,12 +180,14 @@ class Output(_Record):
     __slots__ = ("_headers", "_key", "_options", "_topic", "_value")
 
     topic: str | None
-    """An alias or topic that the deployment grants, or None for its only output."""
+    """The alias or topic to write to, which the deployment must grant. None selects its only
+    output.
+    """
     key: bytes | None
     value: bytes | None
     headers: tuple[Header, ...]
-    """Headers never delay, expire or deduplicate the output. Names that begin with `dlq-` or
-    `logmill-` are reserved.
+    """The output's headers. They never delay, expire or deduplicate the output. Names that begin
+    with `dlq-` or `logmill-` are reserved.
     """
     create_time: datetime | None
     """The output's create time. None uses `deliver_at` if that is set, or else the input's time."""
@@ -182,8 +196,8 @@ class Output(_Record):
     ttl: timedelta | None
     """The output's time to live. Queues and modules skip the output once it has expired."""
     idempotency_key: bytes | None
-    """A topic with a dedupe window stores only the first record with this key. It must not be
-    empty.
+    """The key by which a topic with a dedupe window discards duplicates: it stores only the first
+    record with this key. The key must not be empty.
     """
 
     def __init__(
@@ -242,7 +256,9 @@ class Output(_Record):
 
 
 def size_of(output: Output) -> int:
-    """The bytes of an output's topic, key, value, headers and idempotency key."""
+    """Returns the total size in bytes of an output's topic, key, value, headers and idempotency
+    key.
+    """
     size = len((output._topic or "").encode()) + len(output._key or b"") + len(output._value or b"")
     for name, value in output._headers:
         size += len(name.encode()) + len(value or b"")
@@ -252,6 +268,7 @@ def size_of(output: Output) -> int:
 
 
 def to_value(value: object, json: object) -> bytes | None:
+    """Returns a record's value, given the alternative arguments `value` and `json` of its class."""
     if json is not UNSET:
         if value is not None:
             raise TypeError("pass either a value or json, not both")

@@ -1,4 +1,4 @@
-"""The kinds of modules."""
+"""The base classes of the four kinds of modules."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
@@ -10,18 +10,18 @@ from .keyed import Timer
 
 
 class Module:
-    """What all kinds of modules have."""
+    """The common base class of all kinds of modules."""
 
     def __init__(self, config: Config) -> None:
-        """Creates an instance, before any record. An exception fails the deployment.
+        """Creates an instance of the module, before any record. An exception fails the deployment.
 
-        Any of several instances may get the next record of a key. So use attributes only for what
-        never changes, such as settings, and the state for data.
+        Any of several instances may get the next record of a key. So use attributes only for values
+        that never change, such as settings, and the state for data.
         """
 
 
 class Consumer(Module, ABC):
-    """Returns a verdict for each record of its topics."""
+    """A module that returns a verdict for each record of its topics."""
 
     @abstractmethod
     def handle(self, message: Message) -> Verdict:
@@ -32,7 +32,8 @@ class StreamModule(Consumer):
     """A consumer with state per key, timers, windows, joins and tables."""
 
     def on_timer(self, timer: Timer) -> Verdict:
-        """Handles a timer, with the entries of its key. The timer's own entry has been removed.
+        """Handles a timer that has become due. The state that it accesses is that of the timer's
+        key, from which the timer's own entry has been removed.
 
         A timer is retried, dead-lettered and redriven like a record.
         """
@@ -40,16 +41,20 @@ class StreamModule(Consumer):
 
 
 class Router(Module, ABC):
-    """Copies produced records to additional topics. The record stays in its own topic."""
+    """A module that copies produced records to additional topics. Each record also stays in its own
+    topic.
+    """
 
     @abstractmethod
     def route(self, message: Message) -> Iterable[Output]:
-        """Returns or yields the copies. An exception rejects the producer's whole batch."""
+        """Returns or yields the additional outputs for a record that is being produced. An
+        exception rejects the producer's whole batch.
+        """
 
 
 class Filter(Module, ABC):
-    """Selects the records that a subscriber gets."""
+    """A module that selects the records that a subscriber gets."""
 
     @abstractmethod
     def matches(self, message: Message) -> bool:
-        """Whether the subscriber gets this record. An exception ends the subscription."""
+        """Returns whether the subscriber gets this record. An exception ends the subscription."""

@@ -1,4 +1,8 @@
-"""The names of entries: that of their owner, a slash, and a key that sorts like its value."""
+"""The names of a stream module's state entries.
+
+A name begins with its *owner*, which is the name that the module has given to a state, window or
+join. After a slash follows a *key*, whose text sorts like its value.
+"""
 
 import typing
 from typing import Any, Protocol, runtime_checkable
@@ -10,9 +14,9 @@ from .keyed import _EVENT, TimeDomain, Timer
 
 @runtime_checkable
 class MapKey(Protocol):
-    """A key type of your own for a `MapState`: a class with these two methods.
+    """A custom key type for a `MapState`: a class with the methods `format_key` and `parse_key`.
 
-    The text becomes a part of an entry's name, so it is a stored format.
+    The key's text becomes a part of an entry's name, so it is a stored format.
     """
 
     def format_key(self) -> str:
@@ -20,7 +24,7 @@ class MapKey(Protocol):
 
     @classmethod
     def parse_key(cls, text: str, /) -> "MapKey":
-        """Reads a key from all of `text`. Raises `ValueError` if it is not one."""
+        """Parses a key from all of `text`. Raises `ValueError` if the text is invalid."""
 
 
 class KeyFormat(Protocol):
@@ -31,8 +35,9 @@ class KeyFormat(Protocol):
 
 
 class Owner:
-    """A state, window or join. Its names and its codecs' results are checked, so it may pass them
-    directly to the host.
+    """The base class of states, windows and joins, which own the entries that begin with their
+    name. Their names and their codecs' results are already checked, so they may pass them directly
+    to the host.
     """
 
     def __init__(self, name: str) -> None:
@@ -40,15 +45,19 @@ class Owner:
         if "/" in name:
             raise ValueError(f"a name must not contain `/`, got {name!r}")
         self.name = name
-        """Unique within the module. The names of its entries begin with it."""
+        """The name of this state, window or join, which must be unique within the module. The names
+        of its entries begin with it.
+        """
         self._prefix = f"{name}/"
 
     def owns(self, timer: Timer) -> bool:
-        """Whether this object set the timer."""
+        """Returns whether this state, window or join set the timer."""
         return timer.owner == self.name
 
     def _key(self, prefix: str, keys: KeyFormat, name: str) -> Any:
-        """The key in the name of an entry."""
+        """Parses the key that follows `prefix` in the entry name `name`. Raises `ValueError` if the
+        entry has another prefix, or its key is invalid.
+        """
         key = keys.parse(name[len(prefix) :]) if name.startswith(prefix) else None
         if key is None:
             raise self._foreign(name)
@@ -59,7 +68,7 @@ class Owner:
 
 
 def padded(number: int) -> str:
-    """The text of an unsigned integer of 64 bits in a name."""
+    """Formats an unsigned 64-bit integer as 20 digits, so that the texts sort like the numbers."""
     return str(number).zfill(20)
 
 
@@ -106,15 +115,20 @@ class _PairKeys:
 
     def parse(self, text: str) -> tuple[int, object] | None:
         head, slash, rest = text.partition("/")
-        first, second = INTEGER_KEYS.parse(head), self._second.parse(rest)
-        return (first, second) if slash and first is not None and second is not None else None
+        first = INTEGER_KEYS.parse(head)
+        second = self._second.parse(rest)
+        if not slash or first is None or second is None:
+            return None
+        return first, second
 
 
 INTEGER_KEYS = _IntegerKeys()
 
 
 def key_format(key_type: object) -> KeyFormat:
-    origin, parts = typing.get_origin(key_type), typing.get_args(key_type)
+    """Returns the format for a type of map keys. Raises `TypeError` for an unsupported type."""
+    origin = typing.get_origin(key_type)
+    parts = typing.get_args(key_type)
     if key_type is int:
         return INTEGER_KEYS
     if key_type is str:
@@ -130,12 +144,14 @@ def key_format(key_type: object) -> KeyFormat:
 
 
 def current_ms(domain: TimeDomain) -> int:
-    """The time of the current record or timer."""
+    """Returns the time of the current record or timer: its event time, or the processing time."""
     host = _host.current
     return host.event_time_ms() if domain is _EVENT else host.processing_time_ms()
 
 
 def clock_ms(domain: TimeDomain) -> int:
-    """The clock that makes entries due."""
+    """Returns the clock that makes entries of a domain due: the watermark or the
+    processing time.
+    """
     host = _host.current
     return host.watermark_ms() if domain is _EVENT else host.processing_time_ms()

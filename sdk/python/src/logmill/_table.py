@@ -1,4 +1,4 @@
-"""Looks up the topics that the deployment lists in `tables`."""
+"""Tables: topics whose latest value for each key a stream module can look up."""
 
 from typing import Generic, TypeVar
 
@@ -20,6 +20,8 @@ class Table(Generic[T]):
         self._codec = codec_for(type)
 
     def get(self, key: Data) -> T | None:
-        """Returns the value of a key of at most 4 KiB; None if it has none, or a tombstone."""
+        """Returns the latest value of a key, or None if the key has none or its last record is a
+        tombstone. The key may have at most 4 KiB.
+        """
         data = _host.current.table_get(self.topic, to_bytes("a table key", key))
         return None if data is None else decode(self._codec, data, self.topic, "table")

@@ -1,4 +1,8 @@
-"""Formats an exception as the text of a failed attempt. No absolute path appears in it."""
+"""Formats an exception for the module's log and as the text of a failed attempt.
+
+No absolute path appears in the result. A frame is the *author's* if it is in the module's own code,
+rather than in a dependency or the standard library. The SDK's frames are omitted.
+"""
 
 import inspect
 import linecache
@@ -11,13 +15,15 @@ from types import TracebackType
 from ._convert import printable
 
 BRIEF_BYTES_MAX = 1024
-"""The broker keeps this much of a failed attempt's text."""
+"""The most bytes of a failed attempt's text that the broker keeps."""
+# The limits on an exception's message in a brief trace, and on the line of one frame.
 _MESSAGE_BYTES_MAX = 400
 _LINE_BYTES_MAX = 200
-# A call may log 64 KiB, so a trace is bounded too.
+# A call may log 64 KiB, so a complete trace is bounded too.
 _COMPLETE_MESSAGE_BYTES_MAX = 8 << 10
 _COMPLETE_BYTES_MAX = 48 << 10
 _CAUSES_MAX = 16
+# The most notes of an exception, and the most members of an exception group, that are read.
 _ITEMS_MAX = 100
 
 _SDK = os.path.dirname(__file__) + os.sep
@@ -26,6 +32,8 @@ _STDLIB = os.path.dirname(traceback.__file__) + os.sep
 
 @dataclass(frozen=True)
 class Frame:
+    """One frame of a stack trace. Only the author's frames have their `source` line."""
+
     file: str
     line: int
     function: str
@@ -33,11 +41,11 @@ class Frame:
     is_authors: bool
 
     def is_part_of(self, caller: "Frame") -> bool:
-        """Whether this is a lambda or comprehension on its caller's line, which it would repeat."""
-        return self.function.startswith("<") and (self.file, self.line) == (
-            caller.file,
-            caller.line,
-        )
+        """Returns whether this frame is a lambda or comprehension on its caller's line, so that
+        showing it would repeat that line.
+        """
+        is_same_line = self.file == caller.file and self.line == caller.line
+        return self.function.startswith("<") and is_same_line
 
     def __str__(self) -> str:
         text = f'  File "{self.file}", line {self.line}, in {self.function}'
@@ -45,7 +53,9 @@ class Frame:
 
 
 class Trace:
-    """An exception and its causes. Without a frame of the author, the location is `handler`."""
+    """An exception and its causes, with their frames. If the exception has none of the author's
+    frames, the definition of `handler` stands in for them. Paths are shown relative to `root`.
+    """
 
     def __init__(self, error: BaseException, handler: object = None, root: str = os.curdir) -> None:
         self._root = root
@@ -58,11 +68,13 @@ class Trace:
 
     @property
     def frames(self) -> list[Frame]:
-        """Those of the exception itself, innermost last."""
+        """The frames of the exception itself, without those of its causes. The innermost
+        is last.
+        """
         return self._errors[0][1]
 
     def complete(self) -> str:
-        """The exception and then each cause, with their frames."""
+        """Formats the exception and then each cause, with their notes and frames, for the log."""
         lines = []
         for index, (error, frames) in enumerate(self._errors):
             heading = _heading(error, frames, _COMPLETE_MESSAGE_BYTES_MAX)
@@ -73,7 +85,9 @@ class Trace:
         return _shorten("\n".join(lines), _COMPLETE_BYTES_MAX + _COMPLETE_MESSAGE_BYTES_MAX)
 
     def brief(self) -> str:
-        """At most 1 KiB: the exception, its outer and inner frames, and its root cause."""
+        """Formats the exception, its outermost and innermost frames, and its root cause
+        in 1 KiB.
+        """
         heading = _heading(*self._errors[0], _MESSAGE_BYTES_MAX)
         causes = [
             f"Caused by {_heading(error, frames, _LINE_BYTES_MAX // 2)}"
@@ -97,6 +111,9 @@ class Trace:
         return found
 
     def _frame(self, path: str, line: int, function: str) -> Frame | None:
+        """Describes a frame without an absolute path. Returns None for the SDK and
+        generated code.
+        """
         if path.startswith((_SDK, "<")):
             return None
         _, packages, inside = path.rpartition(f"site-packages{os.sep}")
@@ -112,7 +129,7 @@ class Trace:
 
 
 def here(error: BaseException) -> str:
-    """The complete trace that an exception would have if the caller raised it."""
+    """Returns the complete trace that an exception would have if the caller raised it."""
     stack = None
     for frame, line in traceback.walk_stack(inspect.currentframe()):
         stack = TracebackType(stack, frame, frame.f_lasti, line)
@@ -120,7 +137,7 @@ def here(error: BaseException) -> str:
 
 
 def chain(error: BaseException) -> list[BaseException]:
-    """An exception and its causes. The members of an exception group count as causes."""
+    """Lists an exception and its causes. The members of an exception group count as causes."""
     found = [error]
     for each in found:
         context = None if each.__suppress_context__ else each.__context__
@@ -133,7 +150,9 @@ def chain(error: BaseException) -> list[BaseException]:
 
 
 def _items(error: BaseException, name: str) -> list[object]:
-    """The items of an optional attribute. A class's own `__getattr__` may raise anything."""
+    """Returns the items of an exception's optional attribute, or none if reading it fails. A
+    class's own `__getattr__` may raise anything.
+    """
     try:
         return list(islice(getattr(error, name), _ITEMS_MAX))
     except Exception:
@@ -141,6 +160,7 @@ def _items(error: BaseException, name: str) -> list[object]:
 
 
 def _heading(error: BaseException, frames: list[Frame], message_bytes_max: int) -> str:
+    """Formats an exception's type and message, and the location of the author's innermost frame."""
     try:
         message = str(error.msg) if isinstance(error, SyntaxError) else str(error)
     except BaseException:
@@ -167,13 +187,18 @@ def _fit(lines: list[str], room: int) -> list[str]:
     if _size(lines) <= room:
         return lines
     room -= _size([f"  [{len(lines)} lines omitted]"])
-    start, end = 0, len(lines)
+    # Keeps `lines[:start]` and `lines[end:]`, and takes further lines from both ends in turn.
+    start = 0
+    end = len(lines)
     while True:
         takes_inner = len(lines) - end <= start
         room -= _size([lines[end - 1 if takes_inner else start]])
         if room < 0:
             return [*lines[:start], f"  [{end - start} lines omitted]", *lines[end:]]
-        start, end = (start, end - 1) if takes_inner else (start + 1, end)
+        if takes_inner:
+            end -= 1
+        else:
+            start += 1
 
 
 def _size(lines: list[str]) -> int:

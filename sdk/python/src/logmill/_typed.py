@@ -1,4 +1,8 @@
-"""Typed state per key: a value, or a sorted map."""
+"""Typed state for each record key of a stream module: a single value, or a sorted map.
+
+Each value is stored as one *entry*, which may have a *due time* at which it expires or fires as a
+timer.
+"""
 
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -17,6 +21,8 @@ D = TypeVar("D")
 
 
 class _State(Owner, Generic[T]):
+    """The common base of value, map and list states: a codec and an optional time to live."""
+
     def __init__(
         self,
         name: str,
@@ -37,6 +43,7 @@ class _State(Owner, Generic[T]):
         return copy_default(default) if data is None else decode(self._codec, data, name)
 
     def _store(self, name: str, value: T, due: Due | None) -> T:
+        """Writes an entry, with `due` or else a renewed time to live. Returns `value`."""
         if due is not None:
             keyed.set(name, self._codec.encode(value), due)  # Checks `due`.
             return value
@@ -66,11 +73,15 @@ class ValueState(_State[T]):
         return self._load(self.name, default)
 
     def set(self, value: T, due: Due | None = None) -> None:
-        """Replaces the value. `due` is a timer or expiry that replaces the time to live."""
+        """Sets the value of the current record key. `due` is a timer or expiry that replaces the
+        time to live.
+        """
         self._store(self.name, value, due)
 
     def update(self, change: Callable[[T], T], default: T) -> T:
-        """Sets and returns the result of `change` for the value, or for `default`."""
+        """Calls `change` with the value, or with `default` if there is none. Sets the value to the
+        result, and returns it.
+        """
         return self._store(self.name, change(self._load(self.name, default)), None)
 
     def delete(self) -> None:
@@ -78,7 +89,9 @@ class ValueState(_State[T]):
         keyed.delete(self.name)
 
     def fired(self, timer: Timer) -> T:
-        """Returns the value of a timer. Raises `ValueError` if this state does not own it."""
+        """Returns the value that was stored with a timer. Raises `ValueError` if this state did not
+        set the timer.
+        """
         if timer.name != self.name:
             raise self._foreign(timer.name)
         return decode(self._codec, timer.value, timer.name)
@@ -124,7 +137,9 @@ class MapState(_State[T], Generic[K, T]):
         return True
 
     def update(self, key: K, change: Callable[[T], T], default: T) -> T:
-        """Sets and returns the result of `change` for the value of a key, or for `default`."""
+        """Calls `change` with the value of a key, or with `default` if it has none. Sets the key to
+        the result, and returns it.
+        """
         name = self._name(key)
         return self._store(name, change(self._load(name, default)), None)
 
@@ -133,11 +148,12 @@ class MapState(_State[T], Generic[K, T]):
         keyed.delete(self._name(key))
 
     def items(self, start: K | None = None, stop: K | None = None) -> Iterator[tuple[K, T]]:
-        """Iterates over the keys from `start` up to but not including `stop`, in ascending order.
-        It reads pages as it goes.
+        """Iterates over the keys and values from `start` up to but not including `stop`, in
+        ascending order. It reads pages as it goes.
         """
         after = None if start is None else self._name(start)
         end = None if stop is None else self._name(stop)
+        # A scan begins after a name, so the start needs a read of its own.
         first = []
         if after is not None and (data := keyed.get(after)) is not None:
             first.append(Entry(after, data))
@@ -147,7 +163,9 @@ class MapState(_State[T], Generic[K, T]):
             yield self._pair(entry.name, entry.value)
 
     def fired(self, timer: Timer) -> tuple[K, T]:
-        """Returns the key and value of a timer. Raises `ValueError` if this map does not own it."""
+        """Returns the map key and the value that were stored with a timer. Raises `ValueError` if
+        this map did not set the timer.
+        """
         return self._pair(timer.name, timer.value)
 
     def __contains__(self, key: K) -> bool:

@@ -1,4 +1,4 @@
-"""A consumer's decision on a record."""
+"""Verdicts: the decisions of a consumer on its records and timers."""
 
 from dataclasses import dataclass
 from datetime import timedelta
@@ -10,10 +10,11 @@ from ._message import Output
 
 
 class Verdict:
-    """`Done`, `Retry`, `DeadLetter` or `Drop`.
+    """A consumer's decision on a record or timer: `Done`, `Retry`, `DeadLetter` or `Drop`.
 
-    `first & second` combines the verdicts of two steps: done with the outputs of both, or else the
-    first that is not done, which discards the changes of both.
+    `first & second` combines the verdicts of two steps of a handler. If both are done, the result
+    is done with the outputs of both. Otherwise it is the first verdict that is not done, which
+    discards the changes of both steps.
     """
 
     __slots__ = ()
@@ -32,7 +33,9 @@ class Verdict:
 @private_slots
 @dataclass(init=False, frozen=True)
 class Done(Verdict):
-    """Handled. The outputs and all changes of the state are committed together."""
+    """The verdict for a handled record. The outputs and all state changes are committed
+    together.
+    """
 
     __slots__ = ("_outputs",)
 
@@ -51,11 +54,13 @@ DONE = Done()
 @final
 @dataclass(frozen=True, slots=True)
 class Retry(Verdict):
-    """Try again later. The record becomes a dead letter when its attempts run out."""
+    """The verdict that requests another attempt later. The record becomes a dead letter when its
+    attempts run out.
+    """
 
     reason: str
     after: timedelta | None = None
-    """How long to wait, at most 7 days; None uses the deployment's backoff."""
+    """The delay before the next attempt, at most 7 days. None uses the deployment's backoff."""
 
     def __post_init__(self) -> None:
         to_text("reason", self.reason)
@@ -66,7 +71,7 @@ class Retry(Verdict):
 @final
 @dataclass(frozen=True, slots=True)
 class DeadLetter(Verdict):
-    """Cannot be processed. The record becomes a dead letter."""
+    """The verdict for a record that cannot be processed, and becomes a dead letter at once."""
 
     reason: str
 
@@ -77,7 +82,9 @@ class DeadLetter(Verdict):
 @final
 @dataclass(frozen=True, slots=True)
 class Drop(Verdict):
-    """Of no concern to this module. The record is only counted."""
+    """The verdict that skips a record. The broker only counts it, and discards the state
+    changes.
+    """
 
     reason: str
 

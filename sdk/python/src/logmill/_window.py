@@ -1,16 +1,20 @@
-"""Tumbling, hopping and session windows, with the entries of the Rust SDK.
+"""Tumbling, hopping and session windows, which keep an aggregate of their records for each record
+key. The state entries are the same as in the Rust SDK.
 
-An open window is a timer at its last millisecond, whose value is its aggregate.
+An open window is stored as a timer at its last millisecond, whose value is its aggregate.
 
-| kind | name | value |
+| kind | name of the entry | value |
 |---|---|---|
 | tumbling | `NAME/END` | the aggregate |
-| hopping | `NAME/END` | a list of panes: the end of its last window, and its aggregate |
+| hopping | `NAME/END` | a list of panes |
 | session | `NAME/SLOT` or `NAME/last` | the start, the end and the aggregate |
+
+A *pane* is the aggregate of the records that have the same last hopping window, together with the
+end of that window. A session's *slot* is its end, rounded down to a multiple of the gap.
 
 A late record that is emitted is such a timer under `NAME/late/END`, which is due at once.
 
-No open session is later than `NAME/last`, so a record within it needs no scan. The
+No open session is later than `NAME/last`, so a record within that session needs no scan. The
 converse does not hold: the latest session may be under its slot, where a scan finds it.
 """
 
@@ -31,7 +35,8 @@ from .keyed import Due, TimeDomain, Timer
 
 T = TypeVar("T")
 
-# The largest value under `NAME/last`. Moving it to its slot counts toward the changes of a call.
+# The size of the largest session that is stored under `NAME/last`. A larger one stays under its
+# slot, because moving it there later would count toward the limit on the changes of a call.
 _LAST_BYTES_MAX = 4096
 _SESSION = b"%d|%d|%b"
 _INTEGER = codec_for(int)
@@ -47,12 +52,13 @@ class Late(Enum):
     DROP = "drop"
     """The verdict is a drop with the reason `late`."""
     EMIT = "emit"
-    """The record causes separate results, which have `is_late` set. If a join has none for it, it
-    is reported as a dead letter.
+    """The late record is processed, and causes separate results that have `is_late` set. If a join
+    has no result for the record, it becomes a dead letter.
     """
 
 
 REJECTIONS: dict[Late, Verdict] = {Late.DEAD_LETTER: DeadLetter("late"), Late.DROP: Drop("late")}
+"""The verdict for a late record under each policy that rejects it."""
 
 
 @dataclass(frozen=True)
@@ -62,22 +68,24 @@ class Window(Generic[T]):
     start_ms: int
     end_ms: int
     value: T
-    """The aggregate of its records, or the values of a `Collecting` window."""
+    """The aggregate of the window's records, or the values of a `Collecting` window."""
     is_late: bool = False
     """Whether this is a separate result of a late record; see `Late.EMIT`."""
 
     @property
     def start(self) -> datetime:
-        """Its first millisecond."""
+        """The start of the window (inclusive)."""
         return to_datetime(self.start_ms)
 
     @property
     def end(self) -> datetime:
-        """The millisecond after its last."""
+        """The end of the window (exclusive)."""
         return to_datetime(self.end_ms)
 
 
 class _Windows(Owner, Generic[T]):
+    """The settings and the storage logic that all windows with an aggregate share."""
+
     def __init__(
         self,
         name: str,
@@ -96,27 +104,35 @@ class _Windows(Owner, Generic[T]):
         self._late_prefix = f"{self.name}/late/"
 
     def _load(self, prefix: str, end_ms: int) -> tuple[str, bytes | None]:
+        """Returns the entry name of the window that ends at `end_ms`, and its value if
+        it exists.
+        """
         name = prefix + padded(end_ms)
         return name, _host.current.keyed_get(name)
 
     def _store(self, name: str, data: bytes, end_ms: int) -> Verdict:
+        """Stores an encoded value as the timer of the window that ends at `end_ms`."""
         _host.current.keyed_set(name, data, Due(self._domain, end_ms - 1, True))
         return DONE
 
     def _is_late(self, timer: Timer) -> bool:
-        """Raises `ValueError` if the timer is of another owner."""
+        """Returns whether a timer holds the separate result of a late record. Raises `ValueError`
+        if these windows did not set the timer.
+        """
         is_late = timer.name.startswith(self._late_prefix)
         self._key(self._late_prefix if is_late else self._prefix, INTEGER_KEYS, timer.name)
         return is_late
 
 
 class DisjointWindows(_Windows[T]):
-    """Windows of which exactly one contains each time."""
+    """Windows that do not overlap, so that exactly one contains each time."""
 
     def _start_ms(self, end_ms: int) -> int:
+        """Returns the start of the window that ends at `end_ms`."""
         raise NotImplementedError
 
     def _end_ms(self, time_ms: int) -> int:
+        """Returns the end of the window that contains `time_ms`."""
         raise NotImplementedError
 
     def add(self, value: T) -> Verdict:
@@ -126,26 +142,31 @@ class DisjointWindows(_Windows[T]):
         return self._update(value, None)
 
     def aggregate(self, change: Callable[[T], T], default: T) -> Verdict:
-        """Like `add`, but replaces the aggregate with the result of `change` for it, or for
-        `default` in a new window.
+        """Replaces the aggregate of the current record's window with the result of `change`, which
+        gets the aggregate, or `default` in a new window. Returns the same verdicts as `add`.
         """
         return self._update(default, change)
 
     def close(self, timer: Timer) -> Window[T]:
-        """Returns the window that a timer closes. Raises `ValueError` for another owner's timer."""
+        """Returns the window that a timer closes. Raises `ValueError` if these windows did not set
+        the timer.
+        """
         is_late = self._is_late(timer)
         end_ms = timer.at_ms + 1
         value = decode(self._codec, timer.value, timer.name)
         return Window(self._start_ms(end_ms), end_ms, value, is_late)
 
     def _update(self, value: T, change: Callable[[T], T] | None) -> Verdict:
-        """Adds `value`, or else applies `change` with `value` as its default."""
+        """Updates the current record's window. Without `change`, reduces its aggregate with
+        `value`. Otherwise applies `change` to the aggregate, which defaults to `value`.
+        """
         end_ms = self._end_ms(current_ms(self._domain))
         name, data = self._load(self._prefix, end_ms)
         if data is None and end_ms <= clock_ms(self._domain):
             if self._rejection:
                 return self._rejection
             name, data = self._load(self._late_prefix, end_ms)
+
         if change is not None:
             value = change(copy_default(value) if data is None else decode(self._codec, data, name))
         elif data is not None:
@@ -214,9 +235,11 @@ class Hopping(_Windows[T]):
         time_ms = current_ms(self._domain)
         last_ms = last_end_ms(time_ms, self._size_ms, self._slide_ms)
         data = self._codec.encode(value)
+
         end_ms = self._first_end_ms(time_ms)
         entry = self._load(self._prefix, end_ms)
         if entry[1] is None and end_ms <= (now_ms := clock_ms(self._domain)):
+            # The record's first window has closed, and perhaps others too.
             if not self._rejection:
                 for closed_ms in range(end_ms, min(last_ms, now_ms) + 1, self._slide_ms):
                     self._add_panes(
@@ -229,10 +252,11 @@ class Hopping(_Windows[T]):
         return self._add_panes(entry, end_ms, [(last_ms, data)])
 
     def close(self, timer: Timer) -> Window[T]:
-        """Returns the window that a timer closes, and passes its panes on.
+        """Returns the window that a timer closes, and passes its panes on to the next window.
 
-        Call it once for each timer and return `Done`, even without outputs: any other verdict takes
-        the panes from the following windows. Raises `ValueError` for another owner's timer.
+        Call this once for each timer and return `Done`, even without outputs. Any other verdict
+        discards that change, so the following windows would lack this window's records. Raises
+        `ValueError` if these windows did not set the timer.
         """
         is_late = self._is_late(timer)
         end_ms = timer.at_ms + 1
@@ -247,14 +271,14 @@ class Hopping(_Windows[T]):
         return Window(max(end_ms - self._size_ms, 0), end_ms, value, is_late)
 
     def _first_end_ms(self, time_ms: int) -> int:
-        """The first end of a window that is later than a time."""
+        """Returns the end of the earliest window that ends after `time_ms`."""
         return time_ms + self._slide_ms - (time_ms - self._size_ms) % self._slide_ms
 
     def _add_panes(
         self, entry: tuple[str, bytes | None], end_ms: int, added: list[tuple[int, bytes]]
     ) -> Verdict:
-        """Merges sorted panes into those of a window. It starts at the end, where a record's own
-        pane is, so that it need not parse the others.
+        """Merges sorted panes into the entry of the window that ends at `end_ms`. The search starts
+        at the last stored pane, which is usually a record's own, so the others need not be parsed.
         """
         name, stored = entry
         items = split_items(name, stored) if stored else []
@@ -292,7 +316,7 @@ class Sessions(_Windows[T]):
     ) -> None:
         super().__init__(name, type, reduce, late, domain)
         self._gap_ms = length_ms("gap", gap)
-        # Sorts after all slots, and before the results of late records.
+        # The entry name of the latest session. It sorts after all slots, and before late results.
         self._last = f"{self.name}/last"
 
     def add(self, value: T) -> Verdict:
@@ -301,25 +325,33 @@ class Sessions(_Windows[T]):
         """
         time_ms = current_ms(self._domain)
         own_end_ms = last_end_ms(time_ms, self._gap_ms, 1)
+
+        # Most records extend the latest session, which needs no scan.
         last = self._last
         if (data := _host.current.keyed_get(last)) is not None:
             start_ms, end_ms, data = _split_session(last, data)
             if start_ms <= time_ms < end_ms:
                 data = self._codec.encode(self._reduce(decode(self._codec, data, last), value))
-                return self._store_open([last], True, start_ms, max(end_ms, own_end_ms), data)
+                end_ms = max(end_ms, own_end_ms)
+                return self._store_open([last], start_ms, end_ms, data, is_latest=True)
         return self._merge(time_ms, own_end_ms, value)
 
     def close(self, timer: Timer) -> Window[T]:
-        """Returns the session that a timer closes. Raises `ValueError` for another owner's."""
+        """Returns the session that a timer closes. Raises `ValueError` if these sessions did not
+        set the timer.
+        """
         is_late = timer.name != self._last and self._is_late(timer)
         start_ms, end_ms, data = _split_session(timer.name, timer.value)
         return Window(start_ms, end_ms, decode(self._codec, data, timer.name), is_late)
 
     def _merge(self, time_ms: int, own_end_ms: int, value: T) -> Verdict:
-        """Merges a record's own session with the open ones that overlap it; at most two."""
-        start_ms, end_ms = time_ms, own_end_ms
+        """Merges a record's own session, from `time_ms` to `own_end_ms`, with the open sessions
+        that overlap it, which are at most two. Applies the `Late` policy if the record is late.
+        """
+        start_ms = time_ms
+        end_ms = own_end_ms
         merged = {}
-        is_last = True
+        is_latest = True
         slot = self._slot(time_ms)
         after = self._prefix + padded(slot - 1) if slot else None
         for name, data in keyed.entries(self._prefix, after=after):
@@ -327,29 +359,38 @@ class Sessions(_Windows[T]):
                 break
             other_start_ms, other_end_ms, data = _split_session(name, data)
             if other_start_ms >= own_end_ms:
-                is_last = False
+                is_latest = False
                 break
             if other_end_ms > time_ms:
-                start_ms, end_ms = min(start_ms, other_start_ms), max(end_ms, other_end_ms)
+                start_ms = min(start_ms, other_start_ms)
+                end_ms = max(end_ms, other_end_ms)
                 merged[name] = decode(self._codec, data, name)
             elif name == self._last:
-                self._store_open([name], False, other_start_ms, other_end_ms, data)
+                # The record begins a later session, so this one moves to its slot.
+                self._store_open([name], other_start_ms, other_end_ms, data, is_latest=False)
+
         if merged or end_ms > clock_ms(self._domain):
             data = self._codec.encode(functools.reduce(self._reduce, [*merged.values(), value]))
-            return self._store_open([*merged], is_last, start_ms, end_ms, data)
+            return self._store_open([*merged], start_ms, end_ms, data, is_latest=is_latest)
+
+        # The record joins no open session, and its own would already have closed.
         if self._rejection:
             return self._rejection
         name, stored = self._load(self._late_prefix, end_ms)
         if stored is not None:
-            value = self._reduce(decode(self._codec, _split_session(name, stored)[2], name), value)
+            _, _, earlier = _split_session(name, stored)
+            value = self._reduce(decode(self._codec, earlier, name), value)
         return self._store(name, _SESSION % (start_ms, end_ms, self._codec.encode(value)), end_ms)
 
     def _store_open(
-        self, old_names: list[str], is_last: bool, start_ms: int, end_ms: int, aggregate: bytes
+        self, old_names: list[str], start_ms: int, end_ms: int, aggregate: bytes, is_latest: bool
     ) -> Verdict:
+        """Stores an open session in place of the entries `old_names`: under `NAME/last` if it is
+        the latest and is small, and otherwise under its slot.
+        """
         data = _SESSION % (start_ms, end_ms, aggregate)
         name = self._last
-        if not is_last or len(data) > _LAST_BYTES_MAX:
+        if not is_latest or len(data) > _LAST_BYTES_MAX:
             name = self._prefix + padded(self._slot(end_ms))
         for old_name in old_names:
             if old_name != name:
@@ -363,6 +404,7 @@ class Sessions(_Windows[T]):
 
 
 def _split_session(name: str, data: bytes) -> tuple[int, int, bytes]:
+    """Splits the value of a session's entry into its start, its end and its encoded aggregate."""
     try:
         start, end, aggregate = data.split(b"|", 2)
         return int(start), int(end), aggregate
@@ -377,7 +419,9 @@ def length_ms(what: str, length: timedelta) -> int:
 
 
 def last_end_ms(time_ms: int, size_ms: int, slide_ms: int) -> int:
-    """The end of the last window that contains a time, if one begins at each `slide_ms`."""
+    """Returns the end of the last window that contains `time_ms`, if a window of `size_ms` begins
+    at each multiple of `slide_ms`.
+    """
     end_ms = time_ms - time_ms % slide_ms + size_ms
     if end_ms > U64_MAX:
         raise too_large(time_ms)
@@ -389,5 +433,6 @@ def too_large(time_ms: int) -> ValueError:
 
 
 def _split_pane(name: str, item: bytes) -> tuple[int, bytes]:
+    """Splits an encoded pane into the end of its last window, and its encoded aggregate."""
     last, aggregate = split_fields(name, item, 2)
     return decode(_INTEGER, last, name), aggregate

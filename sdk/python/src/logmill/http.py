@@ -41,7 +41,7 @@ class Secret:
     """A header value that the broker fills in, so that the module never sees it."""
 
     name: str
-    """The name under which the deployment grants it: `--secret NAME=env:VARIABLE`."""
+    """The name under which the deployment grants the secret: `--secret NAME=env:VARIABLE`."""
     prefix: str = ""
     """The text before the secret, such as `"Bearer "`."""
 
@@ -54,7 +54,7 @@ _RequestHeaders: TypeAlias = Mapping[str, str | Secret] | Iterable[tuple[str, st
 
 
 class _Body:
-    """The accessors of `Request` and `Response`."""
+    """The methods for reading a body, which `Request` and `Response` share."""
 
     __slots__ = ()
 
@@ -73,7 +73,9 @@ class _Body:
     @overload
     def json(self, type: type[T]) -> T: ...
     def json(self, type: Any = Any) -> Any:
-        """The body as by `logmill.json.decode`. Raises `DecodeError` if it is not a `type`."""
+        """Parses the body as JSON, with `logmill.json.decode`. Raises `DecodeError` if the body is
+        not a `type`.
+        """
         return decode(self.text, type)
 
 
@@ -129,8 +131,8 @@ class Response(_Body):
         return 200 <= self.status <= 299
 
     def header(self, name: str) -> str | None:
-        """The value of the header with this name in any letter case; None if there is none. The
-        values of a repeated header are joined with `", "`.
+        """Returns the value of a header, or None if the response has none of this name. The name is
+        not case-sensitive. The values of a repeated header are joined with `", "`.
         """
         wanted = name.lower()
         values = [value for found, value in self.headers if found == wanted]
@@ -154,7 +156,7 @@ class CallError(Exception):
     ) -> None:
         super().__init__(reason)
         self.reason = reason
-        """A description of the failure, for people."""
+        """A human-readable description of the failure."""
         self.status = status
         """The status of the last try; None if the receiver did not respond to it."""
         self.may_have_arrived = may_have_arrived

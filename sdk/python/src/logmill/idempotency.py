@@ -1,4 +1,8 @@
-"""Lets a consumer do something only once."""
+"""Idempotency keys, which let a consumer act only once on records that duplicate each other.
+
+A record *claims* a key, such as an order's ID. For the deployment's idempotency window, a later
+record that claims the same key learns that it is a duplicate.
+"""
 
 from dataclasses import dataclass
 
@@ -12,7 +16,7 @@ _KEY_BYTES_MAX = 1 << 10
 
 @dataclass(frozen=True, slots=True, order=True)
 class Position:
-    """The position of a record."""
+    """The position of a record in the log."""
 
     topic: str
     partition: int
@@ -24,11 +28,13 @@ class Claim:
     """The result of `claim_key`. It is true if this record has claimed the key."""
 
     seen: Position | None
-    """The record that claimed the key earlier, within the deployment's window."""
+    """The record that claimed the key earlier, within the deployment's idempotency window. None if
+    the current record is the first.
+    """
 
     @property
     def is_first(self) -> bool:
-        """Whether the key is new."""
+        """Whether the current record is the first to claim the key."""
         return self.seen is None
 
     def __bool__(self) -> bool:

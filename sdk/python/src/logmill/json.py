@@ -36,15 +36,17 @@ from uuid import UUID
 __all__ = ["DecodeError", "decode", "encode"]
 
 T = TypeVar("T")
-# A value is *plain* if it consists of the types that the parser returns. A reader converts from a
-# plain value, and a writer to one. Both are created once for each type, and those of containers
-# make no call for an item that needs no conversion.
+# A value is *plain* if it consists of the types that the JSON parser returns. A *reader* converts a
+# plain value to a declared type, its *hint*, and a *writer* converts a value to a plain one. Both
+# are created once for each type. Those of containers make no call for an item that stays as it is.
 _Reader = Callable[[Any], Any]
 _Writer = Callable[[Any], Any]
 
 
 class DecodeError(ValueError):
-    """Data does not have the expected form. Reads like `items[0].cents: expected an integer`."""
+    """Data does not have the expected form. The message begins with the location of the problem, as
+    in `items[0].cents: expected an integer`.
+    """
 
     def __init__(self, problem: str, path: str = "") -> None:
         super().__init__(problem)
@@ -81,6 +83,7 @@ def decode(data: str | bytes, type: Any = Any) -> Any:
             plain = parser.decode(text)
     except ValueError as error:
         raise DecodeError(f"invalid JSON: {error}") from None
+
     return plain if type is Any or type is plain.__class__ else _reader(type)(plain)
 
 
@@ -109,16 +112,20 @@ def encode(value: object, type: object = ...) -> bytes:
 
 
 def _find_change(written: Any, read: Any) -> str | None:
-    """The path and description of the first difference. A dataclass's `==` may ignore fields."""
+    """Compares a value with the result of reading it back. Returns the path and a description of
+    the first difference, or None. `==` would not do, since that of a dataclass may ignore fields.
+    """
     kind: Any = type(written)
     if kind in _SCALARS and written == read:
         return None
     if (names := _field_names(kind)) is not None and type(read) is kind:
         for name in names:
-            old, new = getattr(written, name), getattr(read, name, ...)
+            old = getattr(written, name)
+            new = getattr(read, name, ...)
             if old is not new and (change := _find_change(old, new)):
                 return f".{name}{change}"
         return None
+
     if isinstance(read, dict) and isinstance(written, _MAPPINGS) and written.keys() == read.keys():
         parts: Iterable[tuple[Any, object]] = written.items()
     elif _is_like_sequence(written, read):
@@ -139,7 +146,9 @@ def _is_like_sequence(written: Any, read: Any) -> bool:
 
 
 def _is_same_instant(written: object, read: object) -> bool:
-    """`==` is false across time zones during the hour in which daylight saving time ends."""
+    """Returns whether both values are datetimes for the same instant. `==` is false across time
+    zones during the hour in which daylight saving time ends.
+    """
     return isinstance(written, datetime) and isinstance(read, datetime) and not written - read
 
 
@@ -164,11 +173,14 @@ def _parse_number(text: str) -> _Number:
 
 
 def _is_too_deep(text: str) -> bool:
-    """The parser recurses in C, where a stack overflow is a trap instead of a `RecursionError`."""
+    """Returns whether a JSON text has more than `_DEPTH_MAX` levels of nesting. This is checked
+    before parsing, because the parser recurses in C, where a stack overflow is a trap instead of a
+    `RecursionError`.
+    """
     if len(text) <= _SHALLOW_CHARACTERS or text.count("[") + text.count("{") <= _DEPTH_MAX:
         return False
     unescaped = text.encode(errors="replace").replace(b"\\\\", b"").replace(b'\\"', b"")
-    # Every other part is the inside of a string.
+    # Splitting at the quotes makes every other part the inside of a string, which is skipped.
     brackets = b"".join(unescaped.translate(None, _NOT_STRUCTURE).split(b'"')[::2])
     return max(accumulate(map(_DEPTH_STEPS.__getitem__, brackets)), default=0) > _DEPTH_MAX
 
@@ -177,10 +189,11 @@ def _reject_constant(text: str) -> NoReturn:
     raise ValueError(f"{text} is not a number")
 
 
+# The two parsers. The typed one keeps the digits of each number, in case it becomes a `Decimal`.
 _UNTYPED = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_finite)
 _TYPED = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_number)
-# `JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))` would create this anew
-# for each value. It looks for no cycles, which a plain value cannot have.
+# The encoder that `JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))` would
+# create anew for each value. It does not look for cycles, which a plain value cannot have.
 _ENCODER = c_make_encoder(None, None, encode_basestring, None, ":", ",", False, False, False)
 _REPR = reprlib.Repr()
 _REPR.maxother = 80
@@ -189,9 +202,9 @@ _DEPTH_MAX = 128
 _SHALLOW_CHARACTERS = 2 * _DEPTH_MAX
 _DEPTH_STEPS = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
 _NOT_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'[]{}"')
-# Bounds the caches, since a module may create classes in each call.
+# The most classes in each cache. It needs a bound, since a module may create classes in each call.
 _CLASSES_MAX = 1024
-# `isinstance` is slow for an abstract class.
+# `dict` comes first, since `isinstance` is slow for an abstract class.
 _MAPPINGS = (dict, Mapping)
 _SCALARS = frozenset((NoneType, bool, int, float, str))
 _INTEGER_KEY = re.compile(r"-?[0-9]{1,100}")
@@ -199,7 +212,9 @@ _RFC_3339 = re.compile(r"(\d{4}-\d\d-\d\d)[Tt ](\d\d:\d\d:\d\d)(?:\.(\d+))?([Zz]
 
 
 def _is_flat(value: object) -> bool:
-    """Whether the value is a plain object of scalars, as most outputs and entries are."""
+    """Returns whether a value is a `dict` from strings to JSON scalars, as most outputs and entries
+    are. Such a value can be encoded without a conversion.
+    """
     if type(value) is not dict:
         return False
     for key, item in value.items():
@@ -209,14 +224,16 @@ def _is_flat(value: object) -> bool:
 
 
 def _to_plain(value: object) -> Any:
-    """The result shares no container with the value."""
+    """Converts a value to the types that the JSON parser returns. The result shares no container
+    with the value.
+    """
     kind: Any = type(value)
     return value if kind in _SCALARS else _writer(kind)(value)
 
 
 @lru_cache(_CLASSES_MAX)
 def _field_names(kind: type) -> tuple[str, ...] | None:
-    """None unless the class is a dataclass."""
+    """Returns the names of a dataclass's fields, or None for any other class."""
     if not dataclasses.is_dataclass(kind):
         return None
     return tuple(field.name for field in dataclasses.fields(kind))
@@ -224,6 +241,9 @@ def _field_names(kind: type) -> tuple[str, ...] | None:
 
 @lru_cache(_CLASSES_MAX)
 def _writer(kind: Any) -> _Writer:
+    """Returns the function that converts instances of a class to plain JSON values. Raises
+    `TypeError` if the class has no JSON form.
+    """
     if (names := _field_names(kind)) is not None:
         return lambda value: {
             name: item if type(item := getattr(value, name)) in _SCALARS else _to_plain(item)
@@ -263,7 +283,7 @@ def _write_time(value: date) -> str:
     return value.isoformat().replace("+00:00", "Z")
 
 
-# The first that fits a class is its writer.
+# The writers by base class. The first entry that fits a class is used.
 _WRITERS: list[tuple[type | tuple[type, ...], _Writer]] = [
     ((list, tuple), _write_array),
     (Mapping, _write_mapping),
@@ -285,26 +305,33 @@ def _to_key(key: object) -> str:
     return str(plain)
 
 
-# One for each type that the module's source names.
+# The cache of readers. It needs no bound, since it has one for each type in the module's source.
 _readers: dict[object, _Reader] = {}
 
 
 def _reader(hint: Any) -> _Reader:
+    """Returns the cached function that converts a plain JSON value to the type `hint`."""
     read = _readers.get(hint) or _readers.get((hint, repr(hint)))
     if read is None:
-        read = _readers[(hint, repr(hint)) if _is_ordered(hint) else hint] = _new_reader(hint)
+        read = _new_reader(hint)
+        key = (hint, repr(hint)) if _is_ordered(hint) else hint
+        _readers[key] = read
     return read
 
 
 def _is_ordered(hint: object) -> bool:
-    """Whether a type has alternatives. Their order matters here, but `==` ignores it."""
+    """Returns whether a type contains a union or literal with several alternatives. Their order
+    matters for reading, but `==` of types ignores it, so the type alone is no key for the cache.
+    """
     parts = [part for part in typing.get_args(hint) if part is not NoneType]
     is_choice = typing.get_origin(hint) in (typing.Union, UnionType, typing.Literal)
     return (is_choice and len(parts) > 1) or any(map(_is_ordered, parts))
 
 
 def _unconverted(hint: object) -> frozenset[object]:
-    """Classes whose plain values the reader of a type would return as they are."""
+    """Returns the classes of the plain values that the reader for `hint` returns unchanged, so that
+    a container need not call it for them.
+    """
     if hint is Any:
         return _SCALARS | {_Number, list, dict}
     if typing.get_origin(hint) in (typing.Union, UnionType) and not _is_ordered(hint):
@@ -360,6 +387,7 @@ def _expected(what: str, value: object) -> DecodeError:
 
 
 def _at(step: str | int, read: _Reader, value: object) -> Any:
+    """Reads a member or an item, and adds its name or index to the path of a `DecodeError`."""
     try:
         return read(value)
     except DecodeError as error:
@@ -377,6 +405,10 @@ def _exact_reader(kind: type, what: str) -> _Reader:
 
 
 def _parsing_reader(kinds: tuple[type, ...], what: str, parse: _Reader) -> _Reader:
+    """Returns a reader that accepts plain values of the classes `kinds`, and converts them with
+    `parse`. `what` describes the expected value in an error.
+    """
+
     def read(value: object) -> object:
         try:
             if isinstance(value, kinds) and type(value) is not bool:
@@ -504,6 +536,7 @@ def _dict_reader(key_hint: Any, item_hint: object) -> _Reader:
 
 
 def _object_reader(kind: Any) -> _Reader:
+    """Returns the reader for a dataclass or a `TypedDict`."""
     # Resolved at the first value, since a class may refer to itself or to a later one.
     members: list[tuple[str, frozenset[object], _Reader, bool]] = []
 
@@ -555,8 +588,11 @@ def _model_reader(kind: Any) -> _Reader:
 
 
 def _members(kind: Any) -> list[tuple[str, object, bool]]:
-    """The name and type of each member of a class, and whether it is required."""
+    """Lists the members of a dataclass or `TypedDict`: each name, type, and whether it is
+    required.
+    """
     scope = getattr(sys.modules.get(kind.__module__), "__dict__", {})
+    # A class that is defined in a function can still refer to itself.
     own = None if scope.get(kind.__name__) is kind else {kind.__name__: kind}
     hints = typing.get_type_hints(kind, localns=own, include_extras=True)
     if dataclasses.is_dataclass(kind):

@@ -1,6 +1,10 @@
-"""The entries of the key of the record or timer being handled, and the clocks of its lane.
+"""A stream module's raw state: the entries of the current record key, and the clocks of its lane.
 
-Only a `StreamModule` has them. If the record has no key, accessing an entry fails the attempt as
+An *entry* is a name and a value. It belongs to the key of the record or timer that is being
+handled. It may have a *due time*, at which it expires or fires as a timer. A *lane* is the share of
+a deployment's keys that is processed in one sequence; each has its own clocks.
+
+Only a `StreamModule` has entries. If the record has no key, accessing an entry fails the attempt as
 `missing-key`. It fails as `state-limit` if the key has more than 4 KiB, a name more than 1 KiB, a
 value more than 1 MiB, or the changes of one call more than 2 MiB.
 """
@@ -45,10 +49,11 @@ __all__ = [
 
 SCAN_ENTRIES_MAX = 1000
 """The most entries that a `scan` returns."""
-# Pages grow, so that a short range reads little past its end.
+# The number of entries in the first page of an iteration. Later pages are larger, so that a short
+# range reads little past its end and a long one needs few scans.
 _FIRST_PAGE = 8
-# How far in the past the first timer of a long task is set. Each further one must be later, by
-# 1 ms. While they are in the past, they fire before any record is handled or expires.
+# How far in the past the first timer of a task with several steps is set. Each further timer must
+# be later, and is so by 1 ms. While in the past, they fire before any record is handled or expires.
 _STEP_LEAD_MS = 10_000
 
 
@@ -59,21 +64,23 @@ class TimeDomain(Enum):
     EVENT = "event"
 
 
-# The interpreter has no fast path for the attributes of an enum.
+# A cached member, since the interpreter has no fast path for the attributes of an enum.
 _EVENT = TimeDomain.EVENT
 
 
 @private_slots
 @dataclass(init=False, frozen=True)
 class Due:
-    """When an entry is removed: once its clock is later than `at`, before the next record."""
+    """The due time of a state entry. Once its clock is later than `at`, the entry is removed,
+    before the next record is handled.
+    """
 
     __slots__ = ("_at_ms", "_domain", "_is_timer")
 
     domain: TimeDomain
     at_ms: int
     is_timer: bool
-    """Whether `on_timer` gets the entry then."""
+    """Whether the removed entry is passed to `on_timer`. Otherwise it just expires."""
 
     def __init__(self, domain: TimeDomain, at_ms: int, is_timer: bool) -> None:
         if not isinstance(domain, TimeDomain):
@@ -85,22 +92,24 @@ class Due:
 
     @staticmethod
     def timer(domain: TimeDomain, at: datetime | int) -> "Due":
-        """A timer. One that sets itself again on the same clock must choose a later time."""
+        """Creates the due time of a timer. A timer that sets itself again on the same clock must
+        choose a later time.
+        """
         return Due(domain, time_ms("a due time", at), True)
 
     @staticmethod
     def expiry(domain: TimeDomain, at: datetime | int) -> "Due":
-        """The end of a time to live: the entry is removed without a call."""
+        """Creates a due time at which the entry expires, without a call of the module."""
         return Due(domain, time_ms("a due time", at), False)
 
     @property
     def at(self) -> datetime:
-        """The last millisecond of the entry."""
+        """The last millisecond in which the entry exists."""
         return to_datetime(self.at_ms)
 
 
 class Entry(NamedTuple):
-    """A named value of a record key."""
+    """An entry of a stream module's state: a named value that belongs to one record key."""
 
     name: str
     value: bytes
@@ -108,7 +117,7 @@ class Entry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Timer:
-    """An entry whose due time has passed."""
+    """A timer that has fired: a state entry whose due time has passed, as passed to `on_timer`."""
 
     key: bytes
     """The record key that the entry belonged to."""
@@ -117,7 +126,7 @@ class Timer:
     domain: TimeDomain
     at_ms: int
     attempt: int = 1
-    """1 for the first attempt at this timer."""
+    """The number of the current attempt at this timer, starting at 1."""
     is_last_attempt: bool = False
     """Whether the timer becomes a dead letter if this attempt fails."""
 
@@ -128,30 +137,39 @@ class Timer:
 
     @property
     def owner(self) -> str:
-        """The name up to its first `/`: that of the state, window or join that set the timer."""
+        """The name of the state, window or join that set the timer: the part of the timer's name
+        before the first `/`.
+        """
         return self.name.partition("/")[0]
 
 
 def get(name: str) -> bytes | None:
-    """Returns the value of an entry, including changes of this call."""
+    """Returns the value of an entry of the current key, including the changes of this call, or None
+    if there is no such entry.
+    """
     return _host.current.keyed_get(to_text("an entry name", name))
 
 
 def set(name: str, value: Data, due: Due | None = None) -> None:
-    """Replaces an entry and its due time."""
+    """Creates or replaces an entry of the current key, together with its due time. Without one, the
+    entry stays until it is deleted.
+    """
     if due is not None and not isinstance(due, Due):
         raise wrong_type("due", "Due.timer(...) or Due.expiry(...)", due)
     _host.current.keyed_set(to_text("an entry name", name), to_bytes("an entry value", value), due)
 
 
 def delete(name: str) -> None:
-    """Removes an entry, which cancels its timer."""
+    """Removes an entry of the current key. If the entry is a timer, this cancels it."""
     _host.current.keyed_delete(to_text("an entry name", name))
 
 
 def scan(prefix: str = "", *, after: str | None = None, max: int = SCAN_ENTRIES_MAX) -> list[Entry]:
-    """Returns entries whose names begin with `prefix` and are greater than `after`, by name: at
-    most `max`, `SCAN_ENTRIES_MAX` or about 1 MiB. An empty list is the end.
+    """Returns one page of the current key's entries, sorted by name: those whose names begin with
+    `prefix` and are greater than `after`.
+
+    A page has at most `max` entries, at most `SCAN_ENTRIES_MAX`, and about 1 MiB. An empty page is
+    the end.
     """
     if to_unsigned("max", max, 32) == 0:
         raise ValueError("max must be at least 1, got 0")
@@ -170,12 +188,13 @@ def entries(prefix: str = "", *, after: str | None = None) -> Iterator[Entry]:
 
 
 def _read_entries(prefix: str, after: str | None) -> Iterator[_host.Scanned]:
-    """`entries` for the SDK: without checks or conversions."""
+    """Iterates over entries like `entries`, but without checking or converting any value."""
     limit = _FIRST_PAGE
     while page := _host.current.keyed_scan(prefix, after, limit):
         yield from page
-        # A short page is the last if it is far from the limit in bytes. The margin covers the
-        # record's key, which the broker may count for each entry.
+        # A short page is the last if it is far below the broker's limit in bytes, which saves
+        # scanning for an empty one. The margin of 17 KiB covers an entry's name and the record's
+        # key, which the broker may count for each entry.
         if len(page) < limit:
             size = len(page) * (17 << 10)
             for entry in page:
@@ -187,7 +206,7 @@ def _read_entries(prefix: str, after: str | None) -> Iterator[_host.Scanned]:
 
 
 def _read_between(prefix: str, after: str, before: str) -> Iterator[_host.Scanned]:
-    """The entries between two names, without those."""
+    """Iterates over the entries with `prefix` that sort strictly between `after` and `before`."""
     for entry in _read_entries(prefix, after):
         if entry.name >= before:
             return
@@ -195,7 +214,9 @@ def _read_between(prefix: str, after: str, before: str) -> Iterator[_host.Scanne
 
 
 def _next_step(timer: Timer | None) -> Due:
-    """The timer that continues a task at once, given the task's current timer."""
+    """Returns the due time of a timer that continues a task at once, before the next record.
+    `timer` is the task's current timer, or None in its first step.
+    """
     if timer:
         return Due.timer(TimeDomain.PROCESSING, timer.at_ms + 1)
     # Due entries of both clocks fire by time, and the watermark may advance between the steps.
@@ -205,23 +226,26 @@ def _next_step(timer: Timer | None) -> Due:
 
 
 def event_time() -> datetime:
-    """The event time of the record, the due time of an event-time timer, or the watermark for any
-    other timer. In a deployment without `event_time`, this is the processing time.
+    """Returns the event time of the current record. For a timer in event time, this is its due
+    time, and for any other timer the watermark. In a deployment without `event_time`, this is the
+    processing time.
     """
     return to_datetime(event_time_ms())
 
 
 def watermark() -> datetime:
-    """Records with an earlier event time are late. In a deployment without `event_time`, this is
-    the processing time.
+    """Returns the lane's watermark: records with an earlier event time are late. In a deployment
+    without `event_time`, this is the processing time.
     """
     return to_datetime(watermark_ms())
 
 
 def processing_time() -> datetime:
-    """The append time of the lane's oldest unread record, or the wall clock if there is none.
+    """Returns the lane's processing time: the append time of its oldest unread record, or the wall
+    clock if it has none.
 
-    Compute timeouts from it: unlike `clock.now`, it stays with the records during a backlog.
+    Compute timeouts from this clock. Unlike `clock.now`, it stays with the records during a
+    backlog.
     """
     return to_datetime(processing_time_ms())
 

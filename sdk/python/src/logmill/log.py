@@ -13,7 +13,7 @@ __all__ = ["Handler", "Level", "debug", "error", "info", "trace", "warn", "write
 
 
 class Level(IntEnum):
-    """The level of a line. The numbers are those of `logging`."""
+    """The severity of a log line. The numbers are those of `logging`."""
 
     TRACE = 5
     DEBUG = logging.DEBUG
@@ -23,7 +23,7 @@ class Level(IntEnum):
 
 
 def write(level: Level, text: object) -> None:
-    """Writes a line."""
+    """Writes a line with this level to the module's log."""
     _host.current.write_log(Level(level), printable(str(text)))
 
 

@@ -16,7 +16,9 @@ T = TypeVar("T")
 
 
 def get(key: str) -> bytes | None:
-    """Returns the value of a key, including changes of this call."""
+    """Returns the value of a state key, including changes of this call, or None if it is
+    not set.
+    """
     return _host.current.state_get(to_text("a state key", key))
 
 
@@ -31,13 +33,13 @@ def get_json(key: str) -> Any: ...
 @overload
 def get_json(key: str, type: type[T]) -> T | None: ...
 def get_json(key: str, type: Any = Any) -> Any:
-    """Returns the value of a key as by `logmill.json.decode`; None if there is none."""
+    """Parses the value of a state key with `logmill.json.decode`. Returns None if it is not set."""
     value = get(key)
     return None if value is None else json.decode(value, type)
 
 
 def set(key: str, value: Data) -> None:
-    """Sets a key."""
+    """Sets the value of a state key. The change is committed only if the verdict is `Done`."""
     _host.current.state_set(to_text("a state key", key), to_bytes("a state value", value))
 
 

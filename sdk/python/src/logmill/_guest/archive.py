@@ -18,16 +18,18 @@ from typing import IO, Any
 
 
 class Archive:
-    """Compressed files by absolute path. Modules are compiled in advance, so that a lazy import
-    takes little of a call's deadline.
+    """A set of compressed files in memory, by absolute path. Python modules are compiled in
+    advance, so that a lazy import takes little of a call's deadline.
     """
 
     def __init__(self, importing: Callable[[str], AbstractContextManager[None]]) -> None:
         self.importing = importing
-        """Surrounds the execution of each module."""
+        """Given a module's name, returns the context in which that module's code is executed."""
         self.files: dict[str, bytes] = {}
         self.code: dict[str, bytes] = {}
+        """The compiled code of each Python file, as compressed `marshal` data."""
         self.directories: dict[str, list[str]] = {}
+        """The sorted names in each directory."""
 
     def add_tree(self, root: str, *, skip: frozenset[str] = frozenset()) -> None:
         """Adds all files below `root`, except for those whose relative path is in `skip`."""
@@ -44,7 +46,9 @@ class Archive:
                 self._add_file(f"{directory}/{name}", data, None)
 
     def add_project(self, root: str, files: dict[str, bytes]) -> None:
-        """Adds the author's files, by their relative paths. Traces show their source lines."""
+        """Adds the files of the user's project below `root`, given by their relative paths. Stack
+        traces show their source lines.
+        """
         listed: dict[str, set[str]] = {root: set()}
         for name, data in files.items():
             path = f"{root}/{name}"
@@ -67,6 +71,9 @@ class Archive:
             raise FileNotFoundError(f"the component has no file {path}") from None
 
     def _add_file(self, path: str, data: bytes, authors_name: str | None) -> None:
+        """Adds a file, and compiles it if it is Python. `authors_name` is the relative path of a
+        file of the user's project. Of any other Python file, only the compiled code is kept.
+        """
         if path.endswith(".py"):
             try:
                 with warnings.catch_warnings():
@@ -84,7 +91,7 @@ class Archive:
 
 
 class _Finder:
-    """Finds the modules of one directory."""
+    """The import system's finder for the modules in one directory of the archive."""
 
     def __init__(self, archive: Archive, path: str) -> None:
         self._archive = archive
@@ -118,7 +125,9 @@ class _Finder:
         return namespace
 
     def iter_modules(self, prefix: str = "") -> Iterator[tuple[str, bool]]:
-        """For `pkgutil`."""
+        """Yields the name of each module in the directory and whether it is a package, for
+        `pkgutil`.
+        """
         for name in self._archive.directories[self._path]:
             if f"{self._path}/{name}/__init__.py" in self._archive.code:
                 yield prefix + name, True
@@ -142,11 +151,11 @@ class _Loader(importlib.abc.Loader):
         return code
 
     def get_data(self, path: str) -> bytes:
-        """For `pkgutil`."""
+        """Returns the contents of a file in the archive, for `pkgutil`."""
         return self._archive.read(path)
 
     def get_resource_reader(self, fullname: str) -> "_Loader":
-        """For `importlib.resources`, which then calls `files`."""
+        """Returns the object on which `importlib.resources` calls `files`, which is this loader."""
         return self
 
     def files(self) -> "_Path":
@@ -154,7 +163,7 @@ class _Loader(importlib.abc.Loader):
 
 
 class _Path:
-    """A `Traversable` of `importlib.resources`."""
+    """A path in the archive, which implements `Traversable` of `importlib.resources`."""
 
     def __init__(self, archive: Archive, path: str) -> None:
         self._archive = archive

@@ -1,4 +1,9 @@
-"""Decodes the attempts and encodes the verdicts of a batch, in the layouts of `logmill:batch`."""
+"""The encodings of the batch call, in which a module handles many attempts without returning.
+
+An *attempt* is one try at a record or a timer. The broker passes each as one buffer, and gets an
+encoded verdict back. `wit/deps/batch/batch.wit` defines both layouts. This code runs for each
+record, so it avoids function calls and attribute lookups.
+"""
 
 from collections.abc import Callable
 from struct import Struct
@@ -11,10 +16,18 @@ from ..keyed import TimeDomain, Timer
 _U32 = Struct("<I")
 _I32 = Struct("<i")
 _U64 = Struct("<Q")
-# The end of an attempt. Optional fields are read as signed, so that none is negative. The clocks
-# are skipped, since most attempts use at most one of them; `read_clock` converts it on demand.
+# The fixed-width fields at the end of an attempt. Optional fields are read as signed, so that an
+# absent one is negative. The clocks are skipped, since most attempts use at most one of them;
+# `read_clock` converts one on demand.
 _FIELDS = Struct("<HHiiIIIQQqq24x")
 _FIELDS_BYTES = _FIELDS.size
+# The first byte of an encoded verdict.
+_DONE = b"\0"
+_RETRY = b"\1"
+_DEAD_LETTER = b"\2"
+_DROP = b"\3"
+_ERROR = b"\4"
+# The length that stands for an absent topic, key or value.
 _NO_BYTES = _U32.pack(0xFFFFFFFF)
 _NO_HEADERS = _U32.pack(0)
 _NO_FLAGS = b"\0"
@@ -23,6 +36,7 @@ _HAS_CREATE_TIME = 1
 _HAS_DELIVER_AT = 2
 _HAS_TTL = 4
 _HAS_IDEMPOTENCY_KEY = 8
+# The clocks of the two kinds of attempts that are timers. Kind 0 is a record.
 _DOMAINS = {1: TimeDomain.PROCESSING, 2: TimeDomain.EVENT}
 _unpack_fields = _FIELDS.unpack_from
 _pack_u32 = _U32.pack
@@ -33,7 +47,9 @@ EVENT_TIME_AT = -24
 WATERMARK_AT = -16
 PROCESSING_TIME_AT = -8
 read_clock: Callable[[bytes, int], tuple[int]] = _U64.unpack_from
-"""Takes an encoded attempt and the position of a clock. The result's only item is the time."""
+"""Reads a clock from an encoded attempt, given its position such as `WATERMARK_AT`. The only item
+of the result is the time in milliseconds.
+"""
 
 
 def decode_attempt(data: bytes) -> Message | Timer:
@@ -51,10 +67,14 @@ def decode_attempt(data: bytes) -> Message | Timer:
         append_ms,
         failed_ms,
     ) = _unpack_fields(data, end)
+
     key_at = 0 if value_size < 0 else value_size
     name_at = key_at if key_size < 0 else key_at + key_size
     headers_at = name_at + name_size
-    value, key, name = data[:key_at], data[key_at:name_at], data[name_at:headers_at].decode()
+    value = data[:key_at]
+    key = data[key_at:name_at]
+    name = data[name_at:headers_at].decode()
+
     if kind:
         return Timer(key, name, value, _DOMAINS[kind], time_ms, attempt, is_last == 1)
     message = _new(Message)
@@ -75,11 +95,12 @@ def decode_attempt(data: bytes) -> Message | Timer:
 def encode_verdict(verdict: Verdict) -> bytes:
     if isinstance(verdict, Done):
         if not verdict._outputs:
-            return b"\0"
-        parts = [b"\0"]
+            return _DONE
+        parts = [_DONE]
         for output in verdict._outputs:
             topic = None if output._topic is None else output._topic.encode()
-            key, value = output._key, output._value
+            key = output._key
+            value = output._value
             parts += (
                 _NO_BYTES if topic is None else _pack_u32(len(topic)) + topic,
                 _NO_BYTES if key is None else _pack_u32(len(key)) + key,
@@ -91,13 +112,13 @@ def encode_verdict(verdict: Verdict) -> bytes:
         return b"".join(parts)
     if isinstance(verdict, Retry):
         after_ms = U64_MAX if verdict.after is None else duration_ms("after", verdict.after)
-        return b"\1" + _U64.pack(after_ms) + verdict.reason.encode()
+        return _RETRY + _U64.pack(after_ms) + verdict.reason.encode()
     assert isinstance(verdict, (DeadLetter, Drop))
-    return (b"\2" if isinstance(verdict, DeadLetter) else b"\3") + verdict.reason.encode()
+    return (_DEAD_LETTER if isinstance(verdict, DeadLetter) else _DROP) + verdict.reason.encode()
 
 
 def encode_error(text: str) -> bytes:
-    return b"\4" + text.encode()
+    return _ERROR + text.encode()
 
 
 def _encode_headers(headers: tuple[Header, ...]) -> bytes:

@@ -1,4 +1,6 @@
-"""The broker's functions, through the generated bindings."""
+"""Implements the SDK's calls of the broker in a component, with the bindings that componentize-py
+generates.
+"""
 
 import importlib
 from typing import Any, NoReturn
@@ -13,7 +15,9 @@ from .batch import EVENT_TIME_AT, PROCESSING_TIME_AT, WATERMARK_AT, read_clock
 
 
 class _Missing:
-    """An interface that the module's world lacks."""
+    """Stands in for a WIT interface that this kind of module lacks. Each function raises
+    an error.
+    """
 
     def __init__(self, feature: str) -> None:
         self._feature = feature
@@ -26,8 +30,8 @@ class _Missing:
 
 
 def interface(name: str, feature: str | None = None) -> Any:
-    """The bindings of an interface. If the world lacks it, each function raises an error that names
-    `feature`, which is the SDK's name for the interface.
+    """Returns the generated bindings of a WIT interface. If this kind of module lacks the
+    interface, each function raises an error that names `feature`, which is the SDK's name for it.
     """
     try:
         return importlib.import_module(f"wit_world.imports.{name}")
@@ -50,11 +54,15 @@ _VALUE_BYTES_MAX = 1 << 20
 
 
 class StateLimit(Exception):
-    """Names the entry in the log. It is never raised."""
+    """The heading of the log entry for a state key or value that is too large. It is
+    never raised.
+    """
 
 
 def _log_excess(name: str, value: bytes = b"") -> None:
-    """Logs the stack if the broker is about to stop the call, since it cannot see Python's."""
+    """Logs the Python stack if a name or value exceeds the broker's limit. The broker is about to
+    abort the call, and cannot see that stack itself.
+    """
     if (size := len(name.encode())) > _NAME_BYTES_MAX:
         text = f"a key or name must have at most {_NAME_BYTES_MAX} bytes, got {size}"
     elif len(value) > _VALUE_BYTES_MAX:
@@ -65,7 +73,7 @@ def _log_excess(name: str, value: bytes = b"") -> None:
 
 
 class Broker:
-    """Implements `Host`."""
+    """The implementation of `Host` that calls the real broker."""
 
     def __init__(self) -> None:
         self.now_ms = _host.now
@@ -73,8 +81,8 @@ class Broker:
         self.keyed_scan = _keyed.scan
         self.table_get = interface("keyed_state", "tables").lookup
         self.encoded_attempt = b""
-        """The current attempt of a batch, and empty outside of one. Reading a clock from it is much
-        faster than calling the broker.
+        """The encoded attempt that a batch call is handling, or empty outside of a batch. Reading a
+        clock from it is much faster than calling the broker.
         """
 
     def write_log(self, level: Level, text: str) -> None:

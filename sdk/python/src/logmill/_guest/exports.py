@@ -1,4 +1,6 @@
-"""The component's exports. No exception of the module leaves them, since that would be a trap."""
+"""The functions that a component exports to the broker. They catch every exception of the user's
+module, since an uncaught one would be a trap.
+"""
 
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -21,15 +23,17 @@ T = TypeVar("T")
 _broker = Broker()
 _settle = interface("batch_source").settle
 _keyed = interface("keyed_state")
-# The broker ignores the result of a run whose call is pending.
+# The verdict for a run that waits for an HTTP call or a claim. The broker ignores it.
 _PENDING_VERDICT = batch.encode_error("")
 
 
 class Exports:
-    """Implements all exported interfaces. componentize-py creates one object for each function."""
+    """Implements all exported interfaces. componentize-py creates one object for each function, so
+    the module is kept in attributes of the class.
+    """
 
     load: Any = None
-    """Imports the project, and sets `module_class`."""
+    """The function that imports the user's project, and sets `module_class`."""
     module_class: Any = None
     module: Any = None
 
@@ -50,6 +54,9 @@ class Exports:
         return _attempt(handle, lambda: _to_verdict(_call.decide(handle, message)))
 
     def handle_batch(self, attempt: bytes) -> None:
+        """Handles the encoded `attempt`, and then each one that the broker returns for a
+        verdict.
+        """
         handle = self.module.handle
         while attempt:
             _broker.encoded_attempt = attempt
@@ -94,6 +101,9 @@ class Exports:
 
 
 def _attempt(handler: object, call: Callable[[], T]) -> T:
+    """Returns the result of `call`, or converts its exception into the error of a WIT `result`.
+    `handler` is the module's method, which a trace names if it has no other location.
+    """
     try:
         return call()
     except Pending:
@@ -106,7 +116,9 @@ def _attempt(handler: object, call: Callable[[], T]) -> T:
 
 
 def _to_message(raw: Any) -> Message:
-    """Converts a record as for its first attempt, which is all that a router or filter knows."""
+    """Converts a record of the bindings to a `Message` in its first attempt. A router or filter has
+    no other attempts.
+    """
     message = Message.__new__(Message)
     message.topic = raw.topic
     message.partition = raw.partition

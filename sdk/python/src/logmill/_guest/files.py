@@ -1,4 +1,6 @@
-"""Serves the archive as a file system while `init` imports the project."""
+"""Serves the in-memory archive of files as a read-only file system while `init` imports the user's
+project, so that its top level can read its own data files.
+"""
 
 import builtins
 import errno
@@ -13,6 +15,8 @@ from .archive import Archive
 
 
 class _Files:
+    """Replacements for `open` and the functions of `os`, which read from an archive."""
+
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
 
@@ -50,10 +54,12 @@ class _Files:
         return _Entries([_Entry(os.path.join(path, name)) for name in self.listdir(path)])
 
     def _find(self, path: Any) -> str:
-        name, archive = os.path.abspath(os.fsdecode(path)), self._archive
+        """Returns the absolute form of a path in the archive, or raises `FileNotFoundError`."""
+        name = os.path.abspath(os.fsdecode(path))
+        archive = self._archive
         if name in archive.files or name in archive.code or name in archive.directories:
             return name
-        # The ancestors of the archive's directories, for resolving a path.
+        # The ancestors of the archive's directories exist too, so that paths can be resolved.
         if any(each.startswith(name.rstrip("/") + "/") for each in archive.directories):
             archive.directories[name] = []
             return name
@@ -61,7 +67,7 @@ class _Files:
 
 
 class _Entry:
-    """An `os.DirEntry`."""
+    """A stand-in for `os.DirEntry`, for a file or directory of the archive."""
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -86,7 +92,7 @@ class _Entry:
 
 
 class _Entries:
-    """The result of `os.scandir`."""
+    """A stand-in for the result of `os.scandir`: an iterator that is also a context manager."""
 
     def __init__(self, entries: list[_Entry]) -> None:
         self._entries = iter(entries)
@@ -100,12 +106,15 @@ class _Entries:
     def close(self, *exception: object) -> None:
         pass
 
-    __enter__, __exit__ = __iter__, close
+    __enter__ = __iter__
+    __exit__ = close
 
 
 @contextmanager
 def mounted(archive: Archive, directory: str) -> Iterator[None]:
-    """`directory` is the working directory."""
+    """Redirects file access to the archive within a `with` block, with `directory` as the working
+    directory.
+    """
     files = _Files(archive)
     replacements: dict[tuple[object, str], object] = {
         (builtins, "open"): files.open,

@@ -1,5 +1,8 @@
-"""Prepares the interpreter while its base is built: loads the libraries from the directory that
-`logmill.build` has staged. Each instance then imports the project from its source section.
+"""The entry point of a component, which prepares the interpreter while its base is built.
+
+A *base* is a cached component that has everything but the user's project. Importing this file loads
+the libraries from the directory that `logmill.build` has staged. Each instance later imports the
+project from the component's section `logmill:source`.
 """
 
 import gc
@@ -18,12 +21,14 @@ from .broker import interface
 from .exports import Exports
 from .files import mounted
 
+# componentize-py looks for a class with the name of each exported interface.
 Consumer = Timers = BatchHandler = Router = Filter = Exports
 
 _SITE_PACKAGES = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 _STAGE = os.path.dirname(_SITE_PACKAGES)
 _PROJECT = f"{_STAGE}/project"
-# Tools and user interfaces, which cannot work in a component.
+# The parts of the standard library that are left out: tools and user interfaces, which cannot work
+# in a component.
 _UNUSABLE = frozenset(
     {"_pyrepl", "curses", "ensurepip", "idlelib", "pydoc_data", "site-packages", "test", "tkinter"}
     | {"turtle.py", "turtledemo", "venv", "config-3.14-wasm32-wasi", "lib-dynload"}
@@ -31,7 +36,9 @@ _UNUSABLE = frozenset(
 
 
 class _UnavailableModules:
-    """The last finder: explains why a module, such as a native extension, is missing."""
+    """The import system's last finder, which raises an error that explains why a module, such as a
+    native extension, is missing.
+    """
 
     def __init__(self, problems: dict[str, str]) -> None:
         self._problems = problems
@@ -42,6 +49,7 @@ class _UnavailableModules:
 
 
 def _load() -> None:
+    """Loads the standard library and the dependencies into memory, and sets `Exports.load`."""
     with open(f"{_STAGE}/plan.json", encoding="utf-8") as file:
         plan = json.load(file)
     archive = Archive(stdlib.importing)
@@ -51,10 +59,12 @@ def _load() -> None:
     sys.path[:] = [os.path.dirname(warnings.__file__), _SITE_PACKAGES]
     sys.meta_path.append(_UnavailableModules(plan["unavailable"]))
     stdlib.install()
+
     for name in plan["libraries"]:
         # This only saves time. Importing the project reports a failure.
         with suppress(Exception):
             importlib.import_module(name)
+
     read_source = interface("host").source
 
     def load_project() -> None:
@@ -69,6 +79,7 @@ def _load() -> None:
 
 
 def _load_project(archive: Archive, source: bytes) -> None:
+    """Imports the user's project from the contents of the source section, and finds its class."""
     project = marshal.loads(source)
     archive.add_project(_PROJECT, project["files"])
     sys.path[:0] = (os.path.normpath(f"{_PROJECT}/{path}") for path in project["paths"])

@@ -1,4 +1,6 @@
-"""Connects `random`, `logging` and `print` to the current call, and replaces missing codecs."""
+"""Adapts the standard library to a component: connects `random`, `logging` and `print` to the
+current call of the module, and replaces the compression codecs that are missing.
+"""
 
 import codecs
 import io
@@ -14,6 +16,7 @@ from .. import _entropy, _host, log
 from .._convert import to_random_count
 from ..log import Level
 
+# An unfinished line of output is logged once it is longer than this.
 _LINE_CHARACTERS_MAX = 64 << 10
 
 
@@ -23,6 +26,7 @@ class _CallRandom(random.Random):
     """
 
     is_stale = True
+    """Whether the generator has to be seeded from the broker before its next use."""
     gauss_next: float | None
 
     def seed(self, a: Any = None, version: int = 2) -> None:
@@ -60,7 +64,7 @@ class _Buffer(io.BufferedIOBase):
         self._text = text
         self.name = "<log>"
         self.rest = b""
-        """The start of an incomplete character."""
+        """The bytes of an incomplete UTF-8 character at the end of the last write."""
 
     def writable(self) -> bool:
         return True
@@ -81,7 +85,9 @@ class _Buffer(io.BufferedIOBase):
 
 
 class _Lines(io.TextIOBase):
-    """Writes each line to the module's log."""
+    """A replacement for `sys.stdout` or `sys.stderr`, which writes each line to the
+    module's log.
+    """
 
     encoding = "utf-8"
 
@@ -108,13 +114,15 @@ class _Lines(io.TextIOBase):
         self._log(line)
 
     def _log(self, line: str) -> None:
-        # The builder has shown what the module prints at import.
+        # The builder has already shown what the module prints at import.
         if _is_running:
             log.write(self._level, line)
 
 
 def _missing_codec(name: str, functions: str, **others: object) -> ModuleType:
-    """The native part of a compression module. Libraries import those, whichever codec they use."""
+    """Creates a stand-in for the native part of a compression module, whose `functions` raise
+    `NotImplementedError`. Libraries import these modules even if they use another codec.
+    """
 
     def fail(*arguments: object, **options: object) -> NoReturn:
         raise NotImplementedError(f"{name} is not available in a module; use zlib or gzip")
@@ -140,13 +148,14 @@ _MISSING_CODECS = (
 _generator = _CallRandom(0)
 _streams = (_Lines(Level.INFO), _Lines(Level.WARN))
 _import_sources: list[random.Random] = []
+"""The fixed source of random bytes for each module that is being imported, innermost last."""
 _is_running = False
 _has_written = False
-"""Whether the current call has used one of the streams."""
+"""Whether the current call has written to `sys.stdout` or `sys.stderr`."""
 
 
 def install() -> None:
-    """Call it before the author's code is imported."""
+    """Installs the replacements in the standard library. Call it before user code is imported."""
     _entropy.redirect(_urandom)
     sys.modules.update({module.__name__: module for module in _MISSING_CODECS})
     for name in random.__all__:
@@ -158,7 +167,7 @@ def install() -> None:
 
 
 def start() -> None:
-    """Call it once the broker is available."""
+    """Starts passing printed lines to the module's log. Call it once the broker is available."""
     global _is_running
     _is_running = True
 
@@ -180,7 +189,9 @@ def adopt_logging() -> None:
 
 
 def end_call() -> None:
-    """Forgets what a call, or the import, has left behind."""
+    """Ends a call of the module, or its import: resets the random state and logs
+    unfinished lines.
+    """
     global _has_written
     if not _generator.is_stale:
         _generator.seed()

@@ -1,5 +1,7 @@
-"""The command line of the builder. The working directory is the package root. The interpreter with
-the dependencies takes long to build, and is kept in `LOGMILL_BASE_DIR` if that is set.
+"""The command line of the builder, whose working directory is the root of the user's package.
+
+The interpreter with the dependencies takes long to build, so it is cached in `LOGMILL_BASE_DIR` if
+that is set.
 """
 
 import argparse

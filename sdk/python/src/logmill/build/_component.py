@@ -1,4 +1,6 @@
-"""Runs componentize-py."""
+"""Runs componentize-py on a *stage*, the directory with the SDK and a project's dependencies, and
+caches the result.
+"""
 
 import os
 import subprocess
@@ -11,7 +13,8 @@ from ._patch import free_passed_bytes
 from ._stage import Stage
 from ._wasm import sized
 
-# Runs in the stage, whose root is the first entry of the guest's `sys.path`.
+# The module that componentize-py imports. It runs in the stage, whose root is the first entry of
+# the guest's `sys.path`.
 _ENTRY = """\
 import os, sys
 sys.dont_write_bytecode = True
@@ -21,12 +24,14 @@ from logmill._guest.main import BatchHandler, Consumer, Filter, Router, Timers
 
 
 def build_component(stage: Stage, bases: Path) -> bytes:
-    """Appends the section that the WIT function `host.source` returns to a *base*: a cached
-    component that has everything but the project.
+    """Returns the component for a stage. That is a *base*, which has everything but the user's
+    project, followed by the section that the WIT function `host.source` returns.
+
+    The base is read from the cache directory `bases`, or built and stored there.
     """
     path = bases / f"base-{stage.key}.wasm"
     try:
-        # The least recently modified files of the directory are evicted.
+        # Counts as a use, since the least recently modified files of the directory are evicted.
         os.utime(path)
         base = path.read_bytes()
     except FileNotFoundError:

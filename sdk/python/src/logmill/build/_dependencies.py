@@ -1,4 +1,8 @@
-"""Finds the files of the distributions that `[project] dependencies` requires."""
+"""Finds the files of the installed distributions that the project's `dependencies` require.
+
+The *component* runs Python 3.14 on WASI, while the *host* is the interpreter that runs the builder.
+Environment markers may select different dependencies for the two.
+"""
 
 import json
 import sys
@@ -37,9 +41,11 @@ _COMPONENT = {
 }
 _TARGET = f"Python {_COMPONENT['python_version']} on {_COMPONENT['sys_platform']}"
 
-# Older versions import on this Python without an error, but do not work: models have no fields.
+# The oldest working versions. Older ones import on the component's Python without an error, but do
+# not work: pydantic's models have no fields.
 _VERSIONS_MIN = {"pydantic": Version("1.10.25")}
 
+# Replacements in pure Python to suggest for common packages with native extensions.
 _VALIDATION = "pydantic<2 or a dataclass with message.json(MyClass)"
 _JSON = "logmill.json or the standard json"
 _NUMBERS = "the standard math, statistics and array"
@@ -60,26 +66,36 @@ _ALTERNATIVES = {
 
 @dataclass
 class Dependencies:
+    """The files that a project's dependencies contribute to its component and to its build."""
+
     files: dict[str, Path] = field(default_factory=dict)
-    """By their path in site-packages; without native extensions."""
+    """The files for the component, by their path in site-packages, without native extensions."""
     native: dict[str, str] = field(default_factory=dict)
-    """The error for each module that is a native extension."""
+    """The error message for importing each module that is a native extension."""
     host_files: dict[str, Path] = field(default_factory=dict)
-    """Those that only this interpreter needs for importing: backports, and what wheels replace."""
+    """The files that only the host needs to import the project: backports for an older Python, and
+    the packages that WASI wheels replace in the component.
+    """
     host_only: dict[str, str] = field(default_factory=dict)
-    """The error for each top-level module of those that the component lacks."""
+    """The error message for importing each top-level module that an environment marker excludes
+    from the component.
+    """
     wheels: list[Path] = field(default_factory=list)
-    """The WASI wheels of the project."""
+    """The WASI wheels that the project supplies for its native dependencies."""
     inputs: set[Path] = field(default_factory=set)
-    """The files, and the directories in which a new file would become one of them."""
+    """The paths whose change needs a rebuild: the files, and the directories in which a new file
+    would become one of them.
+    """
 
 
 @dataclass(frozen=True)
 class _Required:
+    """A direct or indirect requirement, with the installed distribution of its name, if any."""
+
     name: str
     requirement: Requirement
     declared: str
-    """The dependency of the project that leads to it."""
+    """The name of the project's own dependency that leads to this requirement."""
     distribution: metadata.Distribution | None
 
     def __str__(self) -> str:
@@ -88,11 +104,15 @@ class _Required:
 
 
 def collect(manifest: Path) -> Dependencies:
+    """Finds the dependencies of the project with this `pyproject.toml`. Raises `BuildError` if the
+    installed packages do not match it.
+    """
     declared, sources = _read(manifest)
     required = _resolve(declared, _COMPONENT)
     sources |= {each.name for each in required if each.requirement.url}
     wheels_directory = manifest.parent / _wheels.DIRECTORY
     wheels = _wheels.find(wheels_directory)
+
     found = Dependencies(inputs={wheels_directory})
     seen = set()
     for each in required:
@@ -115,23 +135,34 @@ def collect(manifest: Path) -> Dependencies:
             f"{_wheels.DIRECTORY} has a wheel of {unused[0]}, which the project does not require; "
             "add it to `dependencies` in pyproject.toml, or remove the wheel"
         )
+
     found.inputs.update(found.files.values(), found.wheels)
-    for each in _resolve(declared, {}):
-        if each.distribution and each.name not in seen:
-            seen.add(each.name)
-            files = _files(each.distribution, set())
-            found.host_files.update(files)
-            for top in {inside.partition("/")[0].removesuffix(".py") for inside in files}:
-                if top.isidentifier():
-                    found.host_only[top] = (
-                        f"{each} is not in the component, because an environment marker excludes "
-                        f'it for {_TARGET}; add "{each.name}" to `dependencies` without a marker'
-                    )
+    _add_host_only(found, declared, seen)
     return found
 
 
+def _add_host_only(found: Dependencies, declared: list[Requirement], seen: set[str]) -> None:
+    """Adds the dependencies that markers select for the host but not for the component. `seen` has
+    the names of those that are already added.
+    """
+    for required in _resolve(declared, {}):
+        if not required.distribution or required.name in seen:
+            continue
+        seen.add(required.name)
+        files = _files(required.distribution, set())
+        found.host_files.update(files)
+        for top in {inside.partition("/")[0].removesuffix(".py") for inside in files}:
+            if top.isidentifier():
+                found.host_only[top] = (
+                    f"{required} is not in the component, because an environment marker excludes "
+                    f'it for {_TARGET}; add "{required.name}" to `dependencies` without a marker'
+                )
+
+
 def _read(manifest: Path) -> tuple[list[Requirement], set[str]]:
-    """The project's dependencies, and the names that have a source other than the index."""
+    """Reads the project's dependencies, to which it adds `tzdata`, and the names of the packages
+    that `[tool.uv.sources]` takes from somewhere other than the index.
+    """
     try:
         tables = tomllib.loads(manifest.read_text(encoding="utf-8-sig"))
         lines = [*tables.get("project", {}).get("dependencies", []), "tzdata"]
@@ -145,7 +176,9 @@ def _read(manifest: Path) -> tuple[list[Requirement], set[str]]:
 
 
 def _resolve(declared: list[Requirement], environment: dict[str, str]) -> list[_Required]:
-    """Each requirement that applies. `environment` overrides the markers of this interpreter."""
+    """Lists the direct and indirect requirements whose markers apply. `environment` overrides the
+    marker values of this interpreter.
+    """
     pending = [(each, each.name) for each in declared if _applies(each, environment, "")]
     found = []
     seen = set()
@@ -172,7 +205,9 @@ def _applies(requirement: Requirement, environment: dict[str, str], extra: str) 
 
 
 def _check(required: _Required, sources: set[str]) -> metadata.Distribution:
-    """Returns the distribution if it is one that a new installation could select as well."""
+    """Returns the installed distribution of a requirement. Raises `BuildError` unless a fresh
+    installation of the project could select it too, and it works in a component.
+    """
     name, requirement, distribution = required.name, required.requirement, required.distribution
     if distribution is None or not _satisfies(distribution, requirement):
         extras = f"[{','.join(sorted(requirement.extras))}]" if requirement.extras else ""
@@ -206,7 +241,9 @@ def _check(required: _Required, sources: set[str]) -> metadata.Distribution:
 def _check_wheel(
     required: _Required, installed: metadata.Distribution, version: Version, wheel: Path
 ) -> Path:
-    """Unit tests and the builder's import use the installed version instead."""
+    """Returns a WASI wheel after checking that it has the installed version, which unit tests and
+    the builder's own import use in its place.
+    """
     if Version(installed.version).public != version.public:
         raise BuildError(
             f"{required} has version {installed.version}, but {_wheels.DIRECTORY}/{wheel.name} has "
@@ -223,11 +260,14 @@ def _satisfies(distribution: metadata.Distribution, requirement: Requirement) ->
 
 
 def _origin(distribution: metadata.Distribution) -> dict[str, Any]:
-    """Where it was installed from, as PEP 610 specifies. Empty for an index."""
+    """Returns where a distribution was installed from, as in PEP 610. Empty for a package index."""
     return dict(json.loads(distribution.read_text("direct_url.json") or "{}"))
 
 
 def _files(distribution: metadata.Distribution, searched: set[Path]) -> dict[str, Path]:
+    """Returns a distribution's files by their path in site-packages. Adds the directories that an
+    editable installation is read from to `searched`.
+    """
     return dict([*_installed_files(distribution), *_editable_files(distribution, searched)])
 
 

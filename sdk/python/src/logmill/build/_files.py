@@ -1,4 +1,6 @@
-"""Selects and copies the files of a package."""
+"""Selects the files of a package that go into a component, and copies them. Files that may hold
+secrets are *private*, and are left out.
+"""
 
 import re
 import shutil
@@ -13,6 +15,7 @@ _SECRET_NAME = re.compile(
     r"(([._-].*)?\.(json|ya?ml|toml|ini|cfg|conf|txt))?",
     re.IGNORECASE,
 )
+# The most files that a note for the user lists.
 _LISTED_MAX = 30
 
 
@@ -39,12 +42,14 @@ def is_private(path: Path) -> bool:
 
 
 def walk(path: Path, skip: Callable[[Path], bool] = is_private) -> Iterator[Path]:
-    """A file, or the files below a directory except for tests, caches and environments."""
+    """Yields `path` if it is a file, or else the files below it. Leaves out tests, caches, virtual
+    environments and the paths for which `skip` is true.
+    """
     return (each for each in tree(path, skip) if each.is_file())
 
 
 def tree(path: Path, skip: Callable[[Path], bool] = is_private) -> Iterator[Path]:
-    """Like `walk`, with the directories that it searches."""
+    """Yields the same files as `walk`, and also the directories that it searches."""
     if path.is_file():
         yield path
     elif path.is_dir() and not (path / "pyvenv.cfg").exists():
@@ -56,12 +61,14 @@ def tree(path: Path, skip: Callable[[Path], bool] = is_private) -> Iterator[Path
 
 
 def directories(files: Iterable[Path], root: Path) -> set[Path]:
-    """The directories below `root` that lead to the files."""
+    """Returns the directories below `root` that contain any of the files, at any depth."""
     return {parent for file in files for parent in file.parents if root in parent.parents}
 
 
 def describe_data(files: set[Path], root: Path) -> str:
-    """Lists the files that are not code, and those next to them that were left out as private."""
+    """Returns a note for the user that lists the included files that are not code, and the files
+    next to them that were left out as private.
+    """
     data = (file for file in files if file.suffix not in (".py", ".pyi", ".typed"))
     nearby = (child for directory in directories(files, root) for child in directory.iterdir())
     private = (path for path in nearby if is_private(path) and not is_hidden(path))
@@ -70,7 +77,9 @@ def describe_data(files: set[Path], root: Path) -> str:
 
 
 def _listing(heading: str, paths: Iterable[Path], root: Path) -> str:
-    links, others = [], []
+    """Formats paths under a heading, with links and their targets first. Empty without paths."""
+    links = []
+    others = []
     for path in sorted(paths):
         inside = path.relative_to(root)
         if path.resolve() == root.resolve() / inside:

@@ -1,4 +1,8 @@
-"""Imports the project in this process, with only the packages that its component will have."""
+"""Imports the user's project in this process, with only the packages that its component will have.
+
+That finds the module's class, reports most mistakes early, and reveals which of the project's own
+files the component needs. A *top* is a top-level module or package.
+"""
 
 import ast
 import importlib
@@ -20,20 +24,25 @@ from .._trace import Trace, chain
 from . import BuildError
 from ._files import directories, is_native, is_private, is_test, tree, walk
 
+# Directories of the project that a dynamic import is not assumed to load.
 _FOREIGN = ("vendor", "node_modules")
 
 
 @dataclass(frozen=True)
 class Project:
+    """The result of importing a user's project."""
+
     paths: list[Path]
-    """The project's part of `sys.path`."""
+    """The project's own directories in `sys.path`."""
     module: str
     class_name: str
     module_class: type[Module]
     preload: dict[str, str]
-    """What its functions import unconditionally, each with the `file:line` of one import."""
+    """The modules that the project imports unconditionally, also within functions, each with the
+    `file:line` of one such import.
+    """
     libraries: list[str]
-    """The modules of dependencies and the standard library that it has imported directly."""
+    """The modules of dependencies and of the standard library that the project imports directly."""
     files: set[Path]
     watched: set[Path]
     """The directories and missing paths at which a new file would become part of the component."""
@@ -41,6 +50,10 @@ class Project:
 
 @dataclass(frozen=True)
 class _Import:
+    """An `import` statement in a source file. It is conditional inside `if`, `try`, `match` or
+    `with`.
+    """
+
     module: str
     names: tuple[str, ...]
     line: int
@@ -49,7 +62,7 @@ class _Import:
 
 @dataclass
 class _Accesses:
-    """What importing the project has asked for, successfully or not."""
+    """The files, directories and modules that importing the project has tried to access."""
 
     opened: set[Path] = field(default_factory=set)
     listed: set[Path] = field(default_factory=set)
@@ -61,11 +74,17 @@ class _Accesses:
 
 
 def load(root: Path, entry: str, packages: list[Path], native: dict[str, str]) -> Project:
-    """Changes the state of the import system for the rest of the process."""
+    """Imports the project in `root`, whose `entry` is `FILE` or `FILE:CLASS`. `packages` are the
+    directories of its dependencies, and `native` has the error for each native extension.
+
+    This changes the state of the import system for the rest of the process.
+    """
     file_name, _, wanted = entry.partition(":")
     file = Path(os.path.normpath(root / file_name))
     if not file.is_file() or file.suffix != ".py" or not file.is_relative_to(root):
         raise BuildError(f"the entry must be a Python file in the package root, got {file_name}")
+
+    # The entry's module name starts at the outermost package that contains it.
     base = file.parent
     while base != root and (base / "__init__.py").is_file():
         base = base.parent
@@ -73,6 +92,7 @@ def load(root: Path, entry: str, packages: list[Path], native: dict[str, str]) -
     top = name.partition(".")[0]
     if top in sys.stdlib_module_names or top == "logmill":
         raise BuildError(f"{file_name} has the name of the module `{top}`; rename it")
+
     searched = list(dict.fromkeys([base, root / "src", root]))
     paths = [path for path in searched if path.is_dir()]
     _isolate(paths, packages)
@@ -80,11 +100,13 @@ def load(root: Path, entry: str, packages: list[Path], native: dict[str, str]) -
         with _explained(root, native):
             module = importlib.import_module(name)
         preload = _import_lazy_modules(root, native)
+
     opened = {path for path in accesses.opened if _is_own(root, path) and path.suffix != ".pyc"}
     _reject_private(root, opened)
     class_name = _find_class(module, file_name, wanted)
     reachable, names, watched = _reachable(paths, top)
     files = {file, *opened, *reachable, *map(_file_of, _own_modules(root))}
+
     watched |= directories(files, root) - set(paths)
     # A file of the project takes precedence over a dependency and the standard library.
     tops = (top for name in names | accesses.modules for top in _tops(searched, name))
@@ -118,7 +140,9 @@ def _libraries(root: Path) -> list[str]:
 
 
 def _isolate(paths: list[Path], packages: list[Path]) -> None:
-    """Hides everything else that is installed: its directories, import hooks and loaded modules."""
+    """Restricts imports to the project's `paths`, the standard library and `packages`. Hides all
+    else that is installed: its directories, import hooks and loaded modules.
+    """
     stdlib = Path(sysconfig.get_path("stdlib"))
     standard = [
         path
@@ -137,7 +161,9 @@ def _isolate(paths: list[Path], packages: list[Path]) -> None:
 
 @contextmanager
 def _recorded() -> Iterator[_Accesses]:
-    """Records accesses at import, such as reading a list of rules if it exists."""
+    """Records the accesses to files and modules within a `with` block, including failed ones, as
+    when the project reads a list of rules only if it exists.
+    """
     accesses = _Accesses()
     is_active = True
     stat = os.stat
@@ -161,7 +187,7 @@ def _recorded() -> Iterator[_Accesses]:
 
     sys.addaudithook(audit)
     sys.meta_path.insert(0, accesses)
-    # It raises no audit event.
+    # `os.stat` raises no audit event.
     os.stat = recording_stat
     try:
         yield accesses
@@ -184,7 +210,9 @@ def _reject_private(root: Path, opened: set[Path]) -> None:
 
 @contextmanager
 def _explained(root: Path, native: dict[str, str], location: str | None = None) -> Iterator[None]:
-    """Converts an exception at import. `location` is that of an import in a function."""
+    """Converts an exception from an import into a `BuildError` with advice. `location` is the
+    `file:line` of the import, if the builder runs it on behalf of a function.
+    """
     try:
         yield
     except BaseException as error:
@@ -209,7 +237,9 @@ def _explained(root: Path, native: dict[str, str], location: str | None = None) 
 
 
 def _may_be_distribution(module: str | None) -> bool:
-    """Whether a module is at the top level or in a namespace package."""
+    """Returns whether a missing module could be an installable package: one at the top level, or in
+    a namespace package.
+    """
     parent = sys.modules.get((module or "").rpartition(".")[0])
     return module is not None and not getattr(parent, "__file__", None)
 
@@ -225,7 +255,9 @@ def _native_problem(error: BaseException, native: dict[str, str]) -> str | None:
 
 
 def _import_lazy_modules(root: Path, native: dict[str, str]) -> dict[str, str]:
-    """Imports what the project's functions would, so that a mistake fails the build."""
+    """Runs the imports within the project's functions, so that a mistake fails the build. Returns
+    each module that is imported unconditionally, with the `file:line` of one such import.
+    """
     found: dict[str, str] = {}
     scanned: set[str] = set()
     while pending := [module for module in _own_modules(root) if module.__name__ not in scanned]:
@@ -268,8 +300,10 @@ def _is_own(root: Path, path: Path) -> bool:
 
 
 def _reachable(paths: list[Path], first: str) -> tuple[set[Path], set[str], set[Path]]:
-    """The files and names of the top-level modules and packages that the entry may import, and the
-    directories from which it may import any other.
+    """Follows the imports in the source code, from the top-level module `first` on.
+
+    Returns the project's files that may be imported, the names of all top-level modules that may be
+    imported, and the directories from which a dynamic import may load any other module.
     """
     files: set[Path] = set()
     watched: set[Path] = set()
@@ -289,6 +323,7 @@ def _reachable(paths: list[Path], first: str) -> tuple[set[Path], set[str], set[
 
 
 def _tops(paths: list[Path], name: str) -> list[Path]:
+    """Returns the paths at which a top-level module or package of this name could be."""
     return [top for path in paths for top in (path / name, path / f"{name}.py")]
 
 
@@ -317,6 +352,9 @@ def _imports(file: Path) -> Iterator[_Import]:
 
 
 def _find_class(module: ModuleType, file_name: str, wanted: str) -> str:
+    """Returns the name of the module class in the entry file: `wanted`, or else the only one.
+    Raises `BuildError` if there is none or several, or its `__init__` does not take a config.
+    """
     classes = {
         name: value
         for name, value in vars(module).items()
@@ -326,6 +364,7 @@ def _find_class(module: ModuleType, file_name: str, wanted: str) -> str:
     }
     concrete = {value: name for name, value in classes.items() if not inspect.isabstract(value)}
     names = list(concrete.values())
+
     if len(names) > 1:
         raise BuildError(
             f"{file_name} defines several modules: {', '.join(names)}; "
@@ -339,6 +378,7 @@ def _find_class(module: ModuleType, file_name: str, wanted: str) -> str:
         raise BuildError(
             f"{file_name} defines no subclass of Consumer, StreamModule, Router or Filter{named}"
         )
+
     try:
         inspect.signature(classes[names[0]]).bind("config")
     except TypeError:

@@ -1,6 +1,9 @@
-"""Prepares the directory from which componentize-py builds a base, and the source section.
+"""Prepares the inputs of a component: the *stage* and the source section.
 
-| path | contents |
+The stage is the directory from which componentize-py builds a *base*: a cached component with the
+interpreter and the dependencies. The user's own files are appended to a base as its source section.
+
+| path in the stage | contents |
 |---|---|
 | `site-packages/` | the project's dependencies, and the SDK |
 | `wit/` | the WIT package with its `deps/`, and the world `python-module` |
@@ -20,7 +23,7 @@ from . import BuildError, _dependencies, _project, _wheels
 from ._files import copy, describe_data, is_hidden, walk
 
 _SDK = Path(__file__).parent.parent
-# In a wheel, or else next to the sources.
+# The WIT package is inside the builder in a wheel, and otherwise next to the sources.
 _WIT = _SDK / "build/wit" if (_SDK / "build/wit").is_dir() else _SDK.parent.parent / "wit"
 
 
@@ -29,17 +32,18 @@ class Stage:
     directory: Path
     inputs: set[Path]
     """The paths that the component depends on: files, which may be missing, and directories, of
-    which the names of their entries count.
+    which only the names of the entries matter.
     """
     note: str
-    """Lines for the author, about the project's data files."""
+    """A note to print for the user, about the project's data files."""
     source: bytes
     """The project's files and what to import from them, as `marshal` data."""
     key: str
-    """Stages with the same key can share their base."""
+    """A hash of the stage's contents. Stages with the same key can share their base."""
 
 
 def prepare(root: Path, entry: str, directory: Path) -> Stage:
+    """Imports the project in `root`, and fills the empty `directory` as its stage."""
     manifest = root / "pyproject.toml"
     site_packages = directory / "site-packages"
     dependencies = _dependencies.collect(manifest)
@@ -48,6 +52,7 @@ def prepare(root: Path, entry: str, directory: Path) -> Stage:
         copy(dependencies.host_files, Path(host_packages))
         packages = [site_packages, Path(host_packages)]
         project = _project.load(root, entry, packages, dependencies.native)
+
     for wheel in dependencies.wheels:
         _wheels.unpack(wheel, site_packages)
     files = {file.relative_to(root).as_posix(): file for file in sorted(project.files)}
@@ -58,6 +63,7 @@ def prepare(root: Path, entry: str, directory: Path) -> Stage:
     copy(runtime, site_packages / "logmill")
     copy(wit, directory / "wit")
     includes = "".join(f"include {world}; " for world in _worlds(project.module_class))
+
     (directory / "wit/python.wit").write_text(f"world python-module {{ {includes}}}\n")
     source = _encode_source(root, project, files)
     unavailable = dependencies.host_only | dependencies.native
@@ -77,14 +83,16 @@ def _encode_source(root: Path, project: _project.Project, files: dict[str, Path]
         "class": project.class_name,
         "preload": project.preload,
     }
-    # Later versions depend on reference counts.
+    # Version 2 is deterministic. The output of later versions depends on reference counts.
     return marshal.dumps(source, 2)
 
 
 def _key(directory: Path, project: _project.Project, unavailable: dict[str, str]) -> str:
-    """A base has imported the libraries of the first project that needed it, and each instance
-    imports any others. That is quick for the standard library, but can take seconds for a
-    dependency. So the key covers which dependencies the project imports.
+    """Returns the cache key of the base for a stage.
+
+    A base has imported the libraries of the first project that needed it, and each instance imports
+    any others. That is quick for the standard library, but can take seconds for a dependency. So
+    the key covers which dependencies the project imports.
     """
     own = {each.stem for path in project.paths for each in path.iterdir()}
     installed = {each.stem for each in (directory / "site-packages").iterdir()}
@@ -101,6 +109,7 @@ def _key(directory: Path, project: _project.Project, unavailable: dict[str, str]
 
 
 def _worlds(module: type[Module]) -> list[str]:
+    """Returns the WIT worlds that a module's class implements."""
     kinds = [kind.__name__ for kind in (Consumer, Router, Filter) if issubclass(module, kind)]
     if len(kinds) != 1:
         raise BuildError(f"{module.__name__} must be of one kind, got {' and '.join(kinds)}")

@@ -9,12 +9,14 @@ from packaging.version import Version
 from . import BuildError
 
 DIRECTORY = "wasi-wheels"
-"""Relative to the package root."""
+"""The directory of a project's WASI wheels, relative to the package root."""
 _INTERPRETER = "cp314"
 
 
 def find(directory: Path) -> dict[str, tuple[Version, Path]]:
-    """The version and file of each distribution, by its canonical name."""
+    """Returns the version and file of each wheel in a directory, by its canonical name. Raises
+    `BuildError` for a wheel that is not for the component's Python, and for duplicates.
+    """
     found: dict[str, tuple[Version, Path]] = {}
     for file in sorted(directory.glob("*.whl")):
         shown = f"{DIRECTORY}/{file.name}"
@@ -34,7 +36,7 @@ def find(directory: Path) -> dict[str, tuple[Version, Path]]:
 
 
 def unpack(wheel: Path, site_packages: Path) -> None:
-    """componentize-py links the extensions among the files into the component."""
+    """Extracts a wheel. componentize-py then links its native extensions into the component."""
     try:
         with zipfile.ZipFile(wheel) as archive:
             archive.extractall(site_packages)

@@ -40,44 +40,49 @@ class Fetch:
 
 @dataclass
 class StoredCall:
-    """A call, and what its run had seen and claimed before it."""
+    """An HTTP call, with the time, table rows and idempotency claims that its run had before it."""
 
     fetch: Fetch
     now_ms: int
     rows: _Rows
     claims: list[str]
     result: Result | None = None
-    """None if the call has to be sent."""
+    """The call's result, or None if the call has to be sent."""
     is_pinned: bool = False
 
     def has_same_request(self, request: Request) -> bool:
-        """Compares the method, URL and body. Headers may change, as credentials do."""
+        """Returns whether a request has the same method, URL and body as this call. Headers may
+        change, as credentials do.
+        """
         own = self.fetch.request
         return (own.method, own.url, own.body) == (request.method, request.url, request.body)
 
 
 class CallHistory:
-    """What a record or timer keeps between its runs and attempts."""
+    """The HTTP calls of one record or timer, which are kept between its runs and attempts."""
 
     def __init__(self, position: Position, seed: int) -> None:
         self.position = position
         self.seed = seed
-        """The source of the random bytes of each run."""
+        """The seed of the random bytes, with which each run starts again."""
         self.calls: dict[str, StoredCall] = {}
         """The calls by their names, in the order in which they were sent."""
         self.sent: list[Fetch] = []
         """The calls that the current attempt has sent."""
         self.held_claims: set[str] = set()
-        """The claims that preceded an unsafe call. A failed attempt keeps them while a call is
-        pinned, because a duplicate of the record must not repeat the call's effect.
+        """The idempotency keys that were claimed before an unsafe call. A failed attempt keeps them
+        while a call is pinned, because a duplicate of the record must not repeat the call's effect.
         """
 
     def pinned_calls(self) -> list[StoredCall]:
         return [call for call in self.calls.values() if call.is_pinned]
 
     def begin_attempt(self) -> None:
-        """Keeps the calls up to the last pinned one. Pinned calls that have failed will be sent
-        again. After a 401, so will the safe calls, since one may have fetched an expired token.
+        """Prepares the history for a new attempt, which keeps only the calls up to the last pinned
+        one.
+
+        Pinned calls that have failed will be sent again. After a status of 401, so will the safe
+        calls, since one of them may have fetched a token that has expired.
         """
         self.sent = []
         calls = list(self.calls.values())
@@ -108,9 +113,11 @@ class Run:
         self.history = history
         self.attempt = attempt
         self.pending: StoredCall | None = None
-        """The call that has to be sent. If there is one, nothing else of this run counts."""
+        """The call that has to be sent. If there is one, all other effects of this run are
+        discarded.
+        """
         self.claims: list[str] = []
-        """The keys that this run has claimed for the first time."""
+        """The idempotency keys that this run has been the first to claim."""
         self.has_read_shared_state = False
         """Whether the run has read state that other keys could change during a call."""
         self._current_ms = current_ms
@@ -118,12 +125,16 @@ class Run:
         self._names: set[str] = set()
 
     def now_ms(self) -> int:
-        """The time that preceded the next pinned call; after the last one, the current time."""
+        """Returns the time that the handler sees: the time that an earlier run saw before the next
+        pinned call, or the current time if no pinned call is left to repeat.
+        """
         call = self._next_pinned_call()
         return self._current_ms if call is None else call.now_ms
 
     def read_row(self, table: str, key: bytes, current: bytes | None) -> bytes | None:
-        """The value that a row had before the next pinned call, or else its `current` value."""
+        """Returns the value of a table row that the handler sees: the value that an earlier run
+        read before the next pinned call, or else the `current` one.
+        """
         call = self._next_pinned_call()
         value = current if call is None else call.rows.get((table, key), current)
         self._rows[table, key] = value
@@ -160,14 +171,16 @@ class Run:
         return deliver(fetch.name, call.result)
 
     def check_completion(self) -> Failure | None:
-        """Checks a run that has ended with `Done` or `Drop`."""
+        """Returns a failure if a run that has ended with `Done` or `Drop` has omitted a pinned
+        call.
+        """
         if call := self._next_pinned_call():
             detail = f'the handler has finished without repeating pinned call "{call.fetch.name}"'
             return Failure("call-changed", detail)
         return None
 
     def _next_pinned_call(self) -> StoredCall | None:
-        """The first pinned call that this run has not repeated."""
+        """Returns the first pinned call that this run has not repeated yet."""
         for call in self.history.pinned_calls():
             if call.fetch.name not in self._names:
                 return call
@@ -191,7 +204,7 @@ class Run:
         return None
 
     def _change_problem(self, fetch: Fetch) -> str | None:
-        """Checks a call that equals no stored one."""
+        """Returns why a call that equals no stored one would change the pinned calls, or None."""
         stored = self.history.calls.get(fetch.name)
         if stored and stored.is_pinned:
             return f'pinned call "{fetch.name}" has another method, URL or body than before'

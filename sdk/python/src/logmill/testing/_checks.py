@@ -1,4 +1,8 @@
-"""The broker's checks of a verdict, its outputs and its HTTP requests, in the broker's order."""
+"""The test driver's copy of the broker's checks of a verdict, its outputs and its HTTP requests.
+
+They run in the broker's order, so that both report the same failure. The broker stores a request as
+a record, so the limits of a record also apply to requests.
+"""
 
 import re
 from collections.abc import Collection, Sequence
@@ -11,10 +15,12 @@ from .._verdict import Done, Retry, Verdict
 from ..http import Request, Secret
 from ._lane import Failure
 
+# The limit on the total size of the outputs and requests of one handler call.
 _CALL_BYTES_MAX = 34 << 20
-# Applies to the outputs and to the requests of a call separately.
+# The most outputs of one handler call, and separately the most requests.
 _CALL_RECORDS_MAX = 262_144
 _VALUE_BYTES_MAX = 16 << 20
+# The limit on the encoded size of a record without its value.
 _METADATA_BYTES_MAX = (1 << 20) + (64 << 10)
 _RECORD_OVERHEAD_BYTES = 28
 _HEADER_OVERHEAD_BYTES = 6
@@ -23,7 +29,7 @@ _HEADER_NAME_BYTES_MAX = 65_535
 _URL_BYTES_MAX = 8 << 10
 _RETRY_MS_MAX = 7 * 86_400_000
 _DELAY_MS_MAX = 365 * 86_400_000
-# Request headers that belong to the connection, or that the broker sets.
+# The request headers that a module must not set: those of the connection, and the broker's own.
 _OWN_HEADER = re.compile(
     "connection|content-length|expect|host|idempotency-key|te|trailer|transfer-encoding|upgrade"
     "|proxy-.*|http-.*"
@@ -34,13 +40,14 @@ _PORTS = {"http": 80, "https": 443}
 
 @dataclass(frozen=True)
 class Checks:
-    """The inputs of the checks of one call."""
+    """The settings against which the result of one handler call is checked."""
 
     granted: Collection[str] | None
-    """The names of the granted outputs; None if all are."""
+    """The aliases and topics that the deployment grants as outputs, or None if it grants all."""
     now_ms: int
 
     def check(self, verdict: Verdict, requests: Sequence[Request]) -> Failure | None:
+        """Returns the first failure that the broker would report for a verdict and its requests."""
         if not isinstance(verdict, Done):
             return _check_totals((), requests) or _check_retry(verdict)
         if failure := _check_totals(verdict.outputs, requests):
@@ -57,11 +64,15 @@ class Checks:
 
     def _check_grant(self, name: str | None) -> Failure | None:
         granted = self.granted
-        if granted is None or (len(granted) == 1 if name is None else name in granted):
+        if granted is None:
             return None
         if name is None:
+            if len(granted) == 1:
+                return None
             problem = "output without a topic needs exactly one grant"
         else:
+            if name in granted:
+                return None
             problem = f'output to "{name}" is not granted'
         return Failure("not-granted", f"{problem}; granted topics: {', '.join(granted)}")
 
@@ -114,7 +125,7 @@ def _size_problem(output: Output) -> str | None:
 
 
 def _record_bytes(output: Output) -> int:
-    """The encoded size of an output."""
+    """Returns the encoded size of the record that an output becomes."""
     size = _RECORD_OVERHEAD_BYTES + len(output.key or b"") + len(output.value or b"")
     for name, value in _stored_headers(output):
         size += _HEADER_OVERHEAD_BYTES + len(name.encode()) + len(value or b"")
@@ -122,7 +133,9 @@ def _record_bytes(output: Output) -> int:
 
 
 def _stored_headers(output: Output) -> list[Header]:
-    """An output's own headers, and those in which the broker stores two of its fields."""
+    """Returns an output's own headers, and those in which the broker stores its time to live and
+    its idempotency key.
+    """
     headers = list(output.headers)
     if output.ttl is not None:
         headers.append(("ttl", b"%d" % duration_ms("ttl", output.ttl)))
@@ -132,7 +145,7 @@ def _stored_headers(output: Output) -> list[Header]:
 
 
 def _to_record(request: Request, host: str | None = None) -> Output:
-    """The record that stores a request."""
+    """Returns the record in which the broker would store a request, with `host` as its key."""
     headers = [("http-method", request.method), ("http-url", request.url)]
     for name, value in request.headers:
         if isinstance(value, Secret):
@@ -143,7 +156,7 @@ def _to_record(request: Request, host: str | None = None) -> Output:
 
 
 def request_problem(request: Request) -> str | None:
-    """Why the broker would reject a request of `http.send` or `http.fetch`."""
+    """Returns why the broker would reject a request of `http.send` or `http.fetch`, or None."""
     host = _parse_host(request.url)
     if not _TOKEN.fullmatch(request.method) or request.method in ("CONNECT", "TRACE"):
         return f'bad method "{request.method}"'
@@ -162,7 +175,7 @@ def request_problem(request: Request) -> str | None:
 
 
 def _parse_host(url: str) -> str | None:
-    """The `HOST:PORT` of a URL that the broker would request."""
+    """Returns the `HOST:PORT` of a URL, or None if the broker would reject the URL."""
     if len(url.encode()) > _URL_BYTES_MAX or re.search(r"[\s\0-\x1f\x7f-\x9f]", url):
         return None
     try:

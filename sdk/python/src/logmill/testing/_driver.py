@@ -1,4 +1,9 @@
-"""Calls a module as one lane of the broker would."""
+"""The test driver, which calls a module as one lane of the broker would.
+
+A *source* is a topic that the module reads. An *attempt* is one try at a record or timer. It has
+one *run* of the handler for each HTTP call that it waits for, and a final one. An HTTP call is
+*pinned* if it may have had an effect, so that later runs must repeat it.
+"""
 
 import copy
 import random
@@ -27,8 +32,10 @@ from ._sources import EventTime, Sources, event_time_reader
 
 M = TypeVar("M", bound=Module)
 
-# Later than the event times of most tests, and the start of most windows.
+# The default start of a test. It is later than the event times of most tests, and is the start of a
+# window for most window sizes.
 _START = datetime(2030, 1, 1, tzinfo=timezone.utc)
+# The topic name in the position of a timer, which identifies it when it claims an idempotency key.
 _TIMERS_TOPIC = "test.timers"
 
 _InputId: TypeAlias = Position | Timer
@@ -37,7 +44,7 @@ _InputId: TypeAlias = Position | Timer
 
 @dataclass(frozen=True)
 class Call:
-    """An attempt at a record or timer."""
+    """One attempt at a record or timer that a `TestDriver` has made, with its result."""
 
     input: Message | Timer
     result: Verdict | Failure
@@ -89,14 +96,18 @@ class TestDriver(Generic[M]):
             raise TypeError(f"module must be the class of a module, got {module!r}")
         if to_unsigned("max_attempts", max_attempts, 32) == 0:
             raise ValueError("max_attempts must be at least 1, got 0")
+
         self._max_attempts = max_attempts
         self.host = TestHost(now=now, seed=seed)
-        """Has the log, the claims and the state; for a consumer, that of the source last read."""
+        """The driver's host, which has the module's log, claims and state. For a consumer, that is
+        the state of the source that it last read.
+        """
         self._imports = self.host._imports
         self._imports.kind = module
         self._lane = self._imports.lane
         self._lane.tables = {topic: {} for topic in tables}
         self._lane.watermark_ms = None if event_time is None else 0
+
         self._read_event_time = None if event_time is None else event_time_reader(event_time)
         self._sources = Sources(
             on, self._lane.now_ms, duration_ms("grace", grace), duration_ms("idle", idle)
@@ -104,6 +115,7 @@ class TestDriver(Generic[M]):
         self._granted = (
             None if out is None else dict.fromkeys(each.partition("=")[0] for each in out)
         )
+
         self._states: dict[str, dict[str, bytes]] = {}
         self._timers_fired = 0
         self._seeds = random.Random(seed)
@@ -111,6 +123,7 @@ class TestDriver(Generic[M]):
         """The history of each record or timer whose last attempt has failed."""
         self._outputs: list[Output] = []
         self._calls: list[Call] = []
+
         with self.host:
             self.module: M = module(Config(config or {}))
             """The module's instance."""
@@ -131,6 +144,7 @@ class TestDriver(Generic[M]):
                 table[message.key] = message.value
         if topic not in self._sources:
             return Done()
+
         message = copy.copy(message)
         message.topic = topic
         message.partition = 0
@@ -158,9 +172,9 @@ class TestDriver(Generic[M]):
         self._fire_timers()
 
     def retry(self, input: Message | Timer | None = None) -> Verdict | Failure:
-        """Makes the next attempt at the input of an earlier call, by default the latest that was
-        not done. It sees the current clocks, like a redriven dead letter, and must repeat the
-        pinned calls of earlier attempts.
+        """Makes the next attempt at the input of an earlier `Call`, by default the latest that was
+        not done. That attempt sees the current clocks, like a redriven dead letter, and must repeat
+        the pinned HTTP calls of earlier attempts.
         """
         if input is None:
             inputs = [call.input for call in self._calls if not isinstance(call.result, Done)]
@@ -199,12 +213,12 @@ class TestDriver(Generic[M]):
         return outputs
 
     def take_calls(self) -> list[Call]:
-        """Returns and clears the calls so far, in order."""
+        """Returns and clears the attempts that the driver has made, in order."""
         calls, self._calls = self._calls, []
         return calls
 
     def entries(self, key: Data) -> dict[str, bytes]:
-        """The entries of a record key, sorted by name."""
+        """Returns the values of the state entries of a record key, sorted by name."""
         return self._lane.entries_of(to_bytes("key", key))
 
     @property
@@ -218,7 +232,9 @@ class TestDriver(Generic[M]):
         return to_datetime(self._lane.clock_ms(TimeDomain.EVENT))
 
     def _wakeups_ms(self) -> list[int]:
-        """The times at which a source becomes idle, or a clock passes its earliest due time."""
+        """Returns the times at which a source becomes idle, or a clock passes its earliest due
+        time.
+        """
         now_ms = self._lane.now_ms
         due = [self._lane.first_due_ms(TimeDomain.PROCESSING)]
         event_ms = self._lane.first_due_ms(TimeDomain.EVENT)
@@ -245,6 +261,7 @@ class TestDriver(Generic[M]):
             self._calls.append(self._call_timer(*due))
 
     def _call_record(self, message: Message) -> Call:
+        """Makes one attempt at a record, and then advances its source and the watermark."""
         if isinstance(self.module, Consumer) and message.attempt >= self._max_attempts:
             message.is_last_attempt = True
         now_ms = self._lane.now_ms
@@ -254,11 +271,14 @@ class TestDriver(Generic[M]):
             return Call(
                 message, Failure("invalid-record", f"the record has no event time: {error}")
             )
+
+        # A consumer has a separate state for each source. The first gets what the test has set.
         if not isinstance(self.module, StreamModule):
             first = {} if self._states else self.host.state
             self.host.state = self._states.setdefault(message.topic, first)
         event_ms = self._lane.clock_ms(TimeDomain.EVENT) if own_ms is None else own_ms
         call = self._attempt(message, partial(Attempt, message.key, event_ms))
+
         if own_ms is not None:
             self._sources.observe(message.topic, own_ms, message.append_time_ms or 0)
         self._raise_watermark(self._sources.watermark_ms(now_ms))
@@ -296,7 +316,7 @@ class TestDriver(Generic[M]):
         return Call(input, result, tuple(self.host.requests[first_request:]), tuple(history.sent))
 
     def _history_of(self, input: Message | Timer) -> CallHistory:
-        """The history from the earlier attempts at a record or timer, or else a new one."""
+        """Returns the HTTP calls of the earlier attempts at a record or timer, or a new history."""
         id = _id_of(input)
         if input.attempt == 1 or id not in self._histories:
             if isinstance(id, Position):
@@ -329,8 +349,8 @@ class TestDriver(Generic[M]):
         history.held_claims.clear()
 
     def _run_handler(self, input: Message | Timer, run: Run) -> Verdict | Failure:
-        """Runs the handler once. Its changes and requests are undone unless it is done, and its log
-        lines too if a call is pending.
+        """Runs the handler once. Its state changes and requests are undone unless the verdict is
+        `Done`. If an HTTP call is pending, they are undone together with its log lines.
         """
         host = self.host
         state = dict(host.state)
@@ -382,7 +402,9 @@ def _id_of(input: Message | Timer) -> _InputId:
 
 
 def _method(module: Module, input: Message | Timer) -> tuple[object, Callable[[], Verdict]]:
-    """The module's method for an input, and a function that calls it."""
+    """Returns the module's method for an input, and a function that calls it and returns a
+    verdict.
+    """
     if isinstance(input, Timer):
         if not isinstance(module, StreamModule):
             raise TypeError("only a StreamModule has timers")

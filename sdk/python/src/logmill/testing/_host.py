@@ -1,4 +1,4 @@
-"""Replaces the broker's functions."""
+"""The test host, which replaces the broker's functions for a module in a unit test."""
 
 import logging
 import random
@@ -40,23 +40,25 @@ class TestHost:
         claimed: Mapping[str, Position] | None = None,
     ) -> None:
         self.state = {key: to_bytes("a state value", value) for key, value in (state or {}).items()}
-        """The current state."""
+        """The current keys and values of the module's `logmill.state`."""
         self.claimed = dict(claimed or {})
-        """The keys that earlier records have claimed."""
+        """The idempotency keys that earlier records have claimed, with the positions of those
+        records.
+        """
         self.claims: list[str] = []
-        """The keys that were claimed for the first time, in order."""
+        """The idempotency keys that the module has been the first to claim, in order."""
         self.requests: list[Request] = []
         """The requests of `http.send` so far, in order."""
         self.fetches: list[Fetch] = []
         """The calls that `http.fetch` has sent so far, in order."""
         self.log: list[tuple[Level, str]] = []
-        """The log so far."""
+        """The level and the text of each line that the module has logged."""
         self._imports = Imports(self, time_ms("now", now), seed)
         self._undo: ExitStack | None = None
 
     @property
     def now(self) -> datetime:
-        """The time. It stands still until you set it."""
+        """The time that the module sees. It stands still until you set it."""
         return to_datetime(self._imports.lane.now_ms)
 
     @now.setter
@@ -114,7 +116,9 @@ class TestHost:
 
 
 class Imports:
-    """Implements `Host`. A driver sets `kind` and `run`."""
+    """The implementation of the broker's functions behind a `TestHost`. A `TestDriver` sets `kind`
+    to the module's class, and `run` while it calls the handler.
+    """
 
     def __init__(self, host: TestHost, now_ms: int, seed: int) -> None:
         self.lane = Lane(now_ms)
@@ -129,7 +133,9 @@ class Imports:
         self.reseed(seed)
 
     def reseed(self, seed: int) -> None:
-        """Restarts all random numbers."""
+        """Restarts the broker's random bytes, and the seeds for the standard library,
+        from `seed`.
+        """
         self._random = seed
         self.stdlib_seeds = random.Random(seed)
 
@@ -140,7 +146,7 @@ class Imports:
         return self.run.now_ms() if self.run else self.lane.now_ms
 
     def random_bytes(self, count: int) -> bytes:
-        """SplitMix64, one byte per step, as in the Rust SDK."""
+        """Generates deterministic bytes with SplitMix64, one byte per step, as in the Rust SDK."""
         data = bytearray()
         for _ in range(to_random_count(count)):
             z = self._random = (self._random + 0x9E3779B97F4A7C15) & U64_MAX

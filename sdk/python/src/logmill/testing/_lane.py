@@ -1,4 +1,10 @@
-"""The entries, tables and clocks of a stream module's only lane, with the broker's limits."""
+"""The test host's imitation of a stream module's lane: its state entries, tables and clocks, with
+the broker's limits.
+
+An entry may be *due* at a time, when it expires or fires as a timer. A timer that sets another one
+in the past could loop forever. So each timer has a *depth*: the number of timers in a row before it
+that have done so.
+"""
 
 from bisect import bisect_left, bisect_right, insort
 from dataclasses import dataclass, field
@@ -10,32 +16,36 @@ from ..keyed import SCAN_ENTRIES_MAX, Due, Entry, TimeDomain, Timer
 KEY_BYTES_MAX = 4 << 10
 NAME_BYTES_MAX = 1 << 10
 _VALUE_BYTES_MAX = 1 << 20
+# The limit on the total size of the state changes of one handler call.
 _CALL_BYTES_MAX = 2 << 20
-# What a change costs besides its name and value.
+# The bytes that a state change counts toward that limit besides its key, name and value.
 _OVERHEAD_BYTES = 128
+# A page of a scan ends once it has reached this size.
 _PAGE_BYTES = 1 << 20
 # The most timers in a row that may each set the next to a time that has passed.
 _DEPTH_MAX = 65_536
-# They are not counted if, at their interval, they would reach the clock within this many steps.
+# Timers that are catching up with the clock do not count toward that limit if, at their current
+# interval, they would reach it within this many steps.
 _CATCH_UP_MAX = 1 << 24
 
 _EntryId = tuple[bytes, str]
+"""The identity of a state entry: its record key and its name."""
 
 
 @dataclass(frozen=True)
 class Failure:
-    """A failed attempt."""
+    """The cause of a failed attempt at a record or timer."""
 
     reason: str
-    """The broker's name for its cause: `error`, `missing-key`, `state-limit`, and others."""
+    """The broker's name for the cause: `error`, `missing-key`, `state-limit`, and others."""
     detail: str
-    """For `error`, the text that a dead letter would have."""
+    """A description of the cause. For `error`, this is the text that a dead letter would have."""
     exception: BaseException | None = field(default=None, compare=False, repr=False)
-    """For `error`, what the module raised."""
+    """The exception that the module raised, if the reason is `error`."""
 
 
 class Abort(BaseException):
-    """Ends a call, as the broker does. The attempt fails even if the module catches this."""
+    """Aborts the handler, as the broker does. The attempt fails even if the module catches this."""
 
 
 class _Stored(NamedTuple):
@@ -54,6 +64,7 @@ class Attempt:
     depth: int = 0
     failure: Failure | None = None
     undo: list[tuple[_EntryId, _Stored | None]] = field(default_factory=list)
+    """The previous contents of each entry that the run has changed, in the order of the changes."""
     _changes: dict[str, int] = field(default_factory=dict)
     _changed_bytes: int = 0
 
@@ -66,6 +77,9 @@ class Attempt:
             self.fail("state-limit", f"{what} must have at most {size_max} bytes, got {size}")
 
     def count_change(self, id: str, key_bytes: int, value: bytes) -> None:
+        """Counts a state change toward the limits of a call, and fails the attempt if it exceeds
+        one. A later change with the same `id` replaces the earlier one in that count.
+        """
         self.check_size("a value", len(value), _VALUE_BYTES_MAX)
         size = key_bytes + len(value) + _OVERHEAD_BYTES
         self._changed_bytes += size - self._changes.get(id, 0)
@@ -74,10 +88,12 @@ class Attempt:
 
 
 class Lane:
+    """The state entries, tables and clocks of a stream module's only lane."""
+
     def __init__(self, now_ms: int) -> None:
         self.now_ms = now_ms
         self.watermark_ms: int | None = None
-        """None without event time."""
+        """The watermark, or None if the deployment has no event time."""
         self.tables: dict[str, dict[bytes, bytes]] = {}
         self._entries: dict[_EntryId, _Stored] = {}
         self._ids: list[_EntryId] = []
@@ -94,7 +110,9 @@ class Lane:
         return self._by_due[domain][0][0] if self._by_due[domain] else None
 
     def take_timer(self) -> tuple[Timer, int] | None:
-        """Removes due entries up to the next timer, and returns that with its depth."""
+        """Removes due entries until one of them is a timer, and returns that timer with its depth.
+        Returns None once no entry is due.
+        """
         for domain, due in self._by_due.items():
             while due and due[0][0] < self.clock_ms(domain):
                 at_ms, id = due[0]
@@ -151,7 +169,9 @@ class Lane:
         return old
 
     def _depth(self, attempt: Attempt, name: str, due: Due) -> int:
-        """The depth of a timer that the call sets."""
+        """Returns the depth of a timer that the current call sets. Fails the attempt if the timer
+        would continue an endless loop.
+        """
         timer = attempt.timer
         if timer is None:
             return 0

@@ -1,4 +1,4 @@
-"""The results that a test supplies for calls."""
+"""The results that a test supplies for a module's HTTP calls."""
 
 from typing import NamedTuple, TypeAlias
 
@@ -34,7 +34,9 @@ class Responses:
         self._unused.append(_Supplied(to_text("name", pattern), _after_retries(result)))
 
     def take(self, name: str) -> Result | None:
-        """The oldest unused result for a call, or else the last used one; None if there is none."""
+        """Returns the oldest unused result that matches a call's name, or else the last matching
+        one again. Returns None if the test has supplied none.
+        """
         for index, supplied in enumerate(self._unused):
             if supplied.matches(name):
                 self._used.append(self._unused.pop(index))
@@ -46,7 +48,7 @@ class Responses:
 
 
 def describe_missing(name: str) -> str:
-    """The text with which a test fails if it has supplied no result for a call."""
+    """Returns the message with which a test fails if it has supplied no result for a call."""
     return (
         f'call "{name}" has no response; before the handler runs, supply one with '
         f'respond("{name}", Response(...)) of the driver or host'

@@ -1,4 +1,8 @@
-"""The offsets and event times of a driver's sources, and the watermark that follows from them."""
+"""The offsets and event times of a test driver's *sources*, the topics that its module reads.
+
+The watermark follows the slowest source. A source that has had no record for a while is *idle*, and
+no longer holds the watermark back.
+"""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -11,16 +15,19 @@ from ._times import parse_time_ms
 
 EventTime: TypeAlias = str | Callable[[Message], datetime | int]
 
-# An event time that is further ahead of its record's append time moves no watermark.
+# A record does not move the watermark if its event time is further ahead of its append time.
 _FUTURE_MS_MAX = 60_000
 
 
 @dataclass
 class _Source:
     active_ms: int
-    """The time of its last record that could advance the watermark, or of the start."""
+    """The append time of the source's last record that could advance the watermark, or the start of
+    the test if it has had none.
+    """
     next_offset: int = 0
     highest_ms: int | None = None
+    """The highest event time among the source's records, or None before the first."""
 
 
 class Sources:
@@ -40,27 +47,36 @@ class Sources:
         return source.next_offset - 1
 
     def observe(self, topic: str, event_ms: int, append_ms: int) -> None:
+        """Advances a source by a record with these times, unless its event time is in
+        the future.
+        """
         source = self._sources.get(topic)
         if source and event_ms <= append_ms + _FUTURE_MS_MAX:
             source.active_ms = max(source.active_ms, append_ms)
             source.highest_ms = max(source.highest_ms or 0, event_ms)
 
     def watermark_ms(self, now_ms: int) -> int:
-        """The lowest of the sources that are not idle."""
-        busy = [
+        """Returns the lowest event time that the active sources have reached, minus the grace. If
+        all sources are idle, the watermark advances with the clock.
+        """
+        active = [
             source.highest_ms or 0
             for source in self._sources.values()
             if not self._idle_ms or now_ms < source.active_ms + self._idle_ms
         ]
-        return max(min(busy) - self._grace_ms, 0) if busy else self.idle_watermark_ms(now_ms) or 0
+        if not active:
+            return self.idle_watermark_ms(now_ms) or 0
+        return max(min(active) - self._grace_ms, 0)
 
     def idle_times_ms(self) -> list[int]:
-        """When each source becomes idle."""
+        """Returns the time at which each source becomes idle, or nothing if sources never do."""
         sources = self._sources.values() if self._idle_ms else ()
         return [source.active_ms + self._idle_ms for source in sources]
 
     def idle_watermark_ms(self, now_ms: int) -> int | None:
-        """The watermark that follows the clock; None unless all are idle and one had a record."""
+        """Returns the watermark that advances with the clock while all sources are idle. Returns
+        None if a source is not idle, or none has had a record.
+        """
         since_ms = max(self.idle_times_ms(), default=None)
         highest = [
             each.highest_ms for each in self._sources.values() if each.highest_ms is not None
@@ -71,9 +87,10 @@ class Sources:
 
 
 def event_time_reader(setting: EventTime) -> Callable[[Message], int | None]:
-    """The result raises `ValueError`, `LookupError` or `TypeError` for a record without a time.
+    """Returns a function that reads a record's event time, as the deployment's `event_time` says.
 
-    It returns None for a tombstone if the time is in the value.
+    That function raises `ValueError`, `LookupError` or `TypeError` for a record without a time. It
+    returns None for a tombstone if the time is in the value.
     """
     if callable(setting):
         return lambda message: _to_ms(setting(message))
@@ -92,6 +109,7 @@ def event_time_reader(setting: EventTime) -> Callable[[Message], int | None]:
 
 
 def _follow(pointer: str, value: object) -> object:
+    """Returns the part of a JSON value at a JSON pointer, or None if an object lacks it."""
     for token in pointer.split("/")[1:]:
         if isinstance(value, list):
             value = value[int(token)]

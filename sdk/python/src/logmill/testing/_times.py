@@ -10,7 +10,9 @@ _RFC_3339 = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]\d\d:
 
 
 def parse_time_ms(data: bytes) -> int | None:
-    """Parses milliseconds since the Unix epoch, or a time in RFC 3339."""
+    """Parses a time that is written as milliseconds since the Unix epoch, or in RFC 3339. Returns
+    it in milliseconds since the epoch, or None if it is invalid.
+    """
     if number := re.fullmatch(rb"0*(\d{1,20})", data):
         ms = int(number[1])
         return ms if ms <= U64_MAX else None
