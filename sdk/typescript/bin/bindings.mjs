@@ -15,8 +15,8 @@ import { pathToFileURL } from "node:url";
  */
 
 /**
- * The script that the engine runs before the bundle. It passes the `Core` of `src/runtime/core.ts` to
- * the bundle's `connect`, which returns the exports.
+ * Returns the script that the engine runs before the bundle. That script passes the `Core` of
+ * `src/runtime/core.ts` to the bundle's `connect`, which returns the exports.
  *
  * @param {Spliced} spliced
  */
@@ -47,7 +47,7 @@ function camelCase(name) {
 /**
  * Makes the pinned version of componentize-js use the SDK's bindings, in this process.
  *
- * @param {string} directory Its package.
+ * @param {string} directory the directory of the installed componentize-js
  */
 export async function patchBindings(directory) {
   const path = join(directory, "lib", "spidermonkey-embedding-splicer.js");

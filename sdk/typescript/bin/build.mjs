@@ -19,6 +19,10 @@ import { BuildError } from "./project.mjs";
 
 const USAGE = "usage: build.mjs ENTRY[:EXPORT] --out FILE [--inputs FILE]";
 
+/**
+ * Parses the command line: the entry's `file` and export `name`, the component's path `out`, and
+ * the optional path `inputs` for the list of the build's inputs.
+ */
 function parseArguments() {
   try {
     const { positionals, values } = parseArgs({
@@ -35,6 +39,8 @@ function parseArguments() {
 }
 
 /**
+ * Writes a file, and creates its directory if needed.
+ *
  * @param {string} path
  * @param {string | Uint8Array} content
  */
@@ -46,14 +52,13 @@ async function write(path, content) {
 try {
   const { file, name, out, inputs } = parseArguments();
   const used = new Inputs();
-  // Also after a failure, for `logmill dev`.
+  // The inputs are written after a failure too, so that `logmill dev` knows which files to watch.
   const bundled = await bundle(file, name, used.plugin).finally(
     () => inputs && write(inputs, used.format()),
   );
-  const kind = await inspect(
-    bundled,
-    name === "default" ? `the default export of ${file}` : `${file}:${name}`,
-  );
+
+  const exportText = name === "default" ? `the default export of ${file}` : `${file}:${name}`;
+  const kind = await inspect(bundled, exportText);
   await write(out, await buildComponent(bundled, kind, process.env.LOGMILL_BASE_DIR));
   if (bundled.note) console.error(bundled.note);
 } catch (error) {

@@ -1,4 +1,9 @@
-/** Bundles the entry, its dependencies and the SDK's runtime into one script. */
+/**
+ * Bundles a module's entry file, its dependencies and the SDK's runtime into one script.
+ *
+ * A file is *installed* if it is under `node_modules`; the other files are the project's own. An
+ * *addon* is a Node package with native code.
+ */
 
 import { existsSync } from "node:fs";
 import { readFile } from "node:fs/promises";
@@ -24,21 +29,36 @@ import { listProperties } from "./properties.mjs";
 /** @import * as Esbuild from "esbuild" */
 /** @typedef {Awaited<ReturnType<typeof bundle>>} Bundle */
 
+/** The file name of the bundle in stack traces. */
 export const BUNDLE = "logmill-bundle.js";
+/** The file name of the generated script that imports the runtime and the module's entry. */
 const GENERATED = "logmill-entry";
-/** @type {Esbuild.BuildOptions} */
+/**
+ * The options with which esbuild bundles the `Intl` polyfills.
+ *
+ * @type {Esbuild.BuildOptions}
+ */
 const POLYFILLS = { format: "iife", minify: true, keepNames: false, sourcemap: false };
+/** The most errors that a failed build shows. */
 const ERRORS_MAX = 5;
+/** The most data files that the note after a build lists. */
 const LISTED_MAX = 30;
-/** Names that are usual for secrets. A test compares this with the pattern of the Python builder. */
+/**
+ * A pattern for the file names that are usual for secrets. A test compares it with the pattern of
+ * the Python builder.
+ */
 export const SECRET_NAME =
   String.raw`.*\.env(\..*)?|.*\.(key|pem|p8|p12|pfx|ppk|jks|keystore|tfvars|tfstate)` +
   "|id_(rsa|dsa|ecdsa|ed25519)|(.*[._-])?(credentials|secrets?|service[_-]?account)" +
   String.raw`(([._-].*)?\.(json|ya?ml|toml|ini|cfg|conf|txt))?`;
-/** Hidden names, and those of secrets. */
+/** Matches the names of hidden files and directories, and the names that are usual for secrets. */
 const PRIVATE_NAME = new RegExp(String.raw`^(\.(?!\.$).*|${SECRET_NAME})$`, "i");
 
-/** @type {[RegExp, string][]} */
+/**
+ * Patterns for Node built-ins that a module cannot have, each with advice on what to use instead.
+ *
+ * @type {[RegExp, string][]}
+ */
 const ALTERNATIVES = [
   [/^crypto/, "use the global crypto (crypto.subtle, crypto.randomUUID), or @noble/hashes"],
   [/^fs/, "a module has no files; import the data as JSON, or use the config or a table"],
@@ -46,14 +66,21 @@ const ALTERNATIVES = [
   [/^(process|os)/, "a module has no environment; use this.config"],
   [/^timers/, "use Verdict.retry, deliverAtMs or the timers of a StreamModule"],
 ];
-/** The package with browser versions of Node's built-ins, and those of them that only compute. */
+/** The package with browser versions of Node's built-ins. */
 const NODE_LIBS = "@jspm/core";
+/** Matches the Node built-ins that only compute, so that their browser versions work in a module. */
 const COMPUTING =
   /^(node:)?(assert|buffer|events|path|punycode|querystring|stream|string_decoder|url|util|zlib)$/;
+/** The general advice for an import of a built-in that a module cannot have. */
 const PORTABLE = "use a package that runs in browsers";
+/** Matches the packages that addons use to load their native code. */
 const ADDON_LOADERS = /^(bindings|node-gyp-build(-optional-packages)?|(@mapbox\/)?node-pre-gyp)$/;
 
-/** @type {Record<string, string>} */
+/**
+ * Advice on what to use instead of some popular addons, by package name.
+ *
+ * @type {Record<string, string>}
+ */
 const ADDON_ALTERNATIVES = {
   bcrypt: "use bcryptjs",
   argon2: "use @noble/hashes",
@@ -63,10 +90,12 @@ const ADDON_ALTERNATIVES = {
 };
 
 /**
- * Supplies the built-ins that only compute. Marks the rest of what needs Node as external, and collects the
- * reasons. The metafile then shows which of the author's files leads to it.
+ * Returns a plugin that handles the imports that need Node. It supplies browser versions of the
+ * built-ins that only compute. It marks other built-ins and addons as external, and records the
+ * reason, so that the metafile can show which of the project's files leads to them.
  *
- * @param {Map<string, { text: string, isAddon: boolean }>} rejected by importing file
+ * @param {Map<string, { text: string, isAddon: boolean }>} rejected gets a reason per importing
+ * file
  * @returns {Esbuild.Plugin}
  */
 function rejectNodeOnly(rejected) {
@@ -77,20 +106,25 @@ function rejectNodeOnly(rejected) {
       build.onResolve({ filter: /^@logmill\/module$/ }, () =>
         build.resolve("./index.js", { resolveDir: SDK_CODE, kind: "import-statement" }),
       );
-      // Its `process` reads this at the top level. A global would mislead other packages.
+
+      // The `process` of `@jspm/core` reads `navigator` at its top level. A global one would
+      // mislead other packages.
       build.onLoad({ filter: /[\\/]@jspm[\\/]core[\\/]/, namespace: "file" }, async ({ path }) => ({
         contents: `const navigator = { language: "en-US" }; ${await readFile(path, "utf8")}`,
       }));
+
       // In CommonJS, a built-in is its default export, which may be a function.
       build.onLoad({ filter: /./, namespace: NODE_LIBS }, ({ path }) => ({
         contents: `module.exports = require("${NODE_LIBS}/nodelibs/${path}").default;`,
         resolveDir: ROOT,
       }));
+
       build.onResolve(
         { filter: /^[^.]|\.node$/ },
         async ({ path, importer, resolveDir, kind, pluginData }) => {
           const isAddon = path.endsWith(".node") || ADDON_LOADERS.test(path);
           if (pluginData || !(isAddon || isBuiltin(path))) return undefined;
+
           // The `browser` field of a package, or a package of the same name, can replace a built-in.
           if (!isAddon && !path.startsWith("node:")) {
             const found = await build.resolve(path, {
@@ -101,11 +135,13 @@ function rejectNodeOnly(rejected) {
             });
             if (found.errors.length === 0) return undefined;
           }
+
           const name = path.replace("node:", "");
           if (COMPUTING.test(path) && findPackage(NODE_LIBS)) {
             if (kind === "require-call") return { path: name, namespace: NODE_LIBS };
             return build.resolve(`${NODE_LIBS}/nodelibs/${name}`, { resolveDir: ROOT, kind });
           }
+
           const owner = packageOf(importer);
           const who = owner ? `the package ${owner.name}` : relative(ROOT, importer);
           const alternative = ALTERNATIVES.find(([pattern]) => pattern.test(name));
@@ -132,7 +168,8 @@ function rejectNodeOnly(rejected) {
 }
 
 /**
- * Adds the nearest file of the author's that imports an installed file, directly or not.
+ * Extends an error text about the installed file at `path` with the nearest file of the project
+ * that imports it, directly or not.
  *
  * @param {string} text
  * @param {string} path
@@ -154,8 +191,9 @@ function withImporter(text, path, metafile) {
 }
 
 /**
- * Lists the project's files in the bundle that are not code. A dynamic import includes all files that
- * it could match. The paths are those of the targets of links.
+ * Returns a note that lists the project's files in the bundle that are not code, or an empty string
+ * if there are none. A dynamic import includes all files that it could match. A symbolic link is
+ * listed by its target.
  *
  * @param {Esbuild.Metafile} metafile
  * @throws {BuildError} if one may hold secrets
@@ -166,37 +204,47 @@ function describeData(metafile) {
     .filter((path) => !/\.[cm]?[jt]sx?$/.test(path) && !isInstalled(resolve(ROOT, path)))
     .filter((path) => existsSync(resolve(ROOT, path)))
     .sort();
+
   const secret = files.find((path) => path.split("/").some((name) => PRIVATE_NAME.test(name)));
   if (secret) {
     throw new BuildError(
       `the module imports ${secret}, which would put that file into the component; pass settings as config and credentials as secrets, or, if it is not secret, rename the file`,
     );
   }
+
   if (files.length === 0) return "";
   const more = files.length > LISTED_MAX ? [`and ${files.length - LISTED_MAX} more`] : [];
   const heading = "the component includes these data files, unencrypted:";
   return [heading, ...files.slice(0, LISTED_MAX), ...more].join("\n  ");
 }
 
-/** @param {Esbuild.Message} message */
+/**
+ * Formats an error or warning of esbuild, with its location and source line.
+ *
+ * @param {Esbuild.Message} message
+ */
 function formatMessage({ text, location }) {
   if (!location || location.file === GENERATED) return text;
   return `${location.file}:${location.line}:${location.column + 1}: ${text}\n    ${location.lineText.trim().slice(0, 120)}`;
 }
 
-/** @param {string[]} texts */
+/**
+ * Combines error texts into one error, which shows only the first few.
+ *
+ * @param {string[]} texts
+ */
 function toError(texts) {
   const more = texts.length > ERRORS_MAX ? `\n${texts.length - ERRORS_MAX} more errors` : "";
   return new BuildError(texts.slice(0, ERRORS_MAX).join("\nerror: ") + more);
 }
 
 /**
- * Returns two scripts without imports or exports. The `polyfills` run first, and the `code` sets
- * `$logmill.runtime` and `$logmill.module`.
+ * Bundles a module. Returns two scripts without imports or exports, and a `note` for the user. The
+ * `polyfills` run first, and the `code` sets `$logmill.runtime` and `$logmill.module`.
  *
- * @param {string} file relative to the package root
- * @param {string} name of the export
- * @param {Esbuild.Plugin} observer sees every import and file
+ * @param {string} file the entry, relative to the package root
+ * @param {string} name the name of the export that is the module's class
+ * @param {Esbuild.Plugin} observer a plugin that sees every import and file
  */
 export async function bundle(file, name, observer) {
   if (!existsSync(resolve(ROOT, file))) throw new BuildError(`the entry ${file} does not exist`);
@@ -207,6 +255,7 @@ export async function bundle(file, name, observer) {
     import { ${JSON.stringify(name)} as Module } from ${JSON.stringify(resolve(ROOT, file))};
     $logmill.module = Module;`;
   const { script, sourceMap, metafile, warnings } = await link(esbuild, entry, observer);
+
   const undeclared = findUndeclared(metafile);
   if (undeclared.length > 0) throw toError([...new Set(undeclared)].sort());
   const note = describeData(metafile);
@@ -215,16 +264,18 @@ export async function bundle(file, name, observer) {
   for (const warning of [...warnings.map(formatMessage), ...intl.warnings]) {
     console.error(`warning: ${warning}`);
   }
+
   const imports = intl.imports.map((path) => `import ${JSON.stringify(path)};`).join("");
   const polyfills = imports && (await link(esbuild, imports, observer, POLYFILLS)).script;
+
   const map = { bundle: BUNDLE, ...createLineMap(JSON.parse(sourceMap), sourceName) };
   const shared = JSON.stringify({ map, properties: listProperties(polyfills + script) });
   return { polyfills, code: `const $logmill = ${shared};\n${script}`, note };
 }
 
 /**
- * Returns a bundle as the source of a function, which passes `$logmill` to its argument before it runs the rest.
- * It adds no line, so that the line map applies.
+ * Wraps a bundle's `code` in the source of an async function, which passes `$logmill` to its
+ * argument before it runs the rest. No line is added, so the line map still applies.
  *
  * @param {string} code
  */
@@ -233,10 +284,10 @@ export function toFunction(code) {
 }
 
 /**
- * Runs esbuild.
+ * Bundles a script and its imports with esbuild. Throws a `BuildError` if any of them needs Node.
  *
  * @param {typeof Esbuild} esbuild
- * @param {string} contents the first file
+ * @param {string} contents the script's source
  * @param {Esbuild.Plugin} observer
  * @param {Esbuild.BuildOptions} [options]
  */
@@ -279,14 +330,16 @@ async function link(esbuild, contents, observer, options) {
   const reasons = [...rejected].filter(([, { isAddon }]) => isAddon === hasAddon);
   const texts = reasons.map(([path, { text }]) => withImporter(text, path, result.metafile));
   if (texts.length > 0) throw toError([...new Set(texts)].sort());
+
   const [sourceMap = "", script = ""] = [".map", ".js"].map(
-    (end) => result.outputFiles.find(({ path }) => path.endsWith(end))?.text,
+    (extension) => result.outputFiles.find(({ path }) => path.endsWith(extension))?.text,
   );
   return { script, sourceMap, metafile: result.metafile, warnings: result.warnings };
 }
 
 /**
- * The name of a source in a trace, which must not depend on the machine. Empty for the SDK.
+ * Returns the name of a source file in stack traces, which must not depend on the machine. The name
+ * is empty for the SDK's files.
  *
  * @param {string} source relative to the package root
  */

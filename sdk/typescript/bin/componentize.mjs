@@ -12,6 +12,7 @@ import { BuildError, TOOLS, WIT, findTool, importTool } from "./project.mjs";
 /** @import { Kind } from "./inspect.mjs" */
 
 const TOOL = "@bytecodealliance/componentize-js";
+/** The name of the world that the builder adds to the WIT package, for one kind of module. */
 const WORLD = "javascript-module";
 const BATCH_WORLD = "logmill:batch/batch-calls@0.1.0";
 
@@ -32,7 +33,9 @@ async function writeWit(directory, kind) {
 }
 
 /**
- * @param {string} script exports `connect`
+ * Returns a component in which the patched engine has evaluated a script.
+ *
+ * @param {string} script an ES module that exports `connect`
  * @param {Kind} kind
  * @returns {Promise<Uint8Array>}
  */
@@ -47,6 +50,7 @@ export async function componentize(script, kind) {
     );
   }
   await patchBindings(findTool(TOOL));
+
   const directory = await realpath(await mkdtemp(join(tmpdir(), "logmill-")));
   try {
     const sourcePath = join(directory, BUNDLE);
@@ -55,6 +59,7 @@ export async function componentize(script, kind) {
     await writeWit(witPath, kind);
     const enginePath = join(directory, "engine.wasm");
     await writeFile(enginePath, engine);
+
     const { component } = await tool.componentize({
       sourcePath,
       engine: enginePath,

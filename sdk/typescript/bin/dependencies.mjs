@@ -8,10 +8,11 @@ import { ROOT, ancestors, isInstalled, packageName, packageOf } from "./project.
 
 /** @import * as Esbuild from "esbuild" */
 
+/** The fields of a package.json that declare dependencies. */
 const FIELDS = ["dependencies", "devDependencies", "optionalDependencies", "peerDependencies"];
 
 /**
- * The packages that the package.json in a directory declares.
+ * Returns the names of the packages that the package.json in a directory declares, if there is one.
  *
  * @param {string} directory
  */
@@ -22,7 +23,8 @@ function readDeclared(directory) {
 }
 
 /**
- * Whether a file belongs to the package that a directory finds under a name, which may be a link.
+ * Whether `file` belongs to the package `name`, as an import in `directory` would find it. The
+ * package may be a symbolic link.
  *
  * @param {string} file
  * @param {string} name
@@ -46,6 +48,7 @@ export function findUndeclared(metafile) {
     const directory = dirname(importer);
     const parents = ancestors(directory).filter((path) => ancestors(path).includes(ROOT));
     if (parents.length === 0 || isInstalled(relative(ROOT, importer))) return [];
+
     // The builder resolves the SDK itself.
     const declared = new Set(["@logmill/module", ...parents.flatMap(readDeclared)]);
     return imports.flatMap(({ path, original = path, external }) => {

@@ -16,19 +16,39 @@ import { ROOT, ancestors, isInstalled, ownFiles, packageName } from "./project.m
  * @property {{ baseUrl?: string, paths?: Record<string, string[]> }} [compilerOptions]
  */
 
+/** The extensions that an import may resolve to if it omits or replaces the file's own. */
 const EXTENSIONS = [".tsx", ".ts", ".jsx", ".js", ".css", ".json", ".mts", ".cts"];
 const CONFIGURATIONS = ["tsconfig.json", "jsconfig.json"];
 
-/** Records what esbuild does, so that the inputs of a failed build are known as well. */
+/**
+ * The inputs of one build. They are recorded while esbuild runs, so those of a failed build are
+ * known as well.
+ */
 export class Inputs {
-  /** @type {Set<string>} */
+  /**
+   * The files that esbuild has loaded.
+   *
+   * @type {Set<string>}
+   */
   #sources = new Set();
-  /** @type {{ path: string, directory: string }[]} */
+  /**
+   * The imports in the project's own files, each with the directory that it is resolved from.
+   *
+   * @type {{ path: string, directory: string }[]}
+   */
   #imports = [];
-  /** @type {string[]} */
+  /**
+   * The directories in which an import of a template literal searches for matching files.
+   *
+   * @type {string[]}
+   */
   #searched = [];
 
-  /** @type {Esbuild.Plugin} */
+  /**
+   * The plugin that records the inputs.
+   *
+   * @type {Esbuild.Plugin}
+   */
   plugin = {
     name: "inputs",
     setup: (build) => {
@@ -49,8 +69,9 @@ export class Inputs {
   };
 
   /**
-   * One path per line. A missing path outside the package starts with `!`, which tells `logmill` that
-   * other changes to its directory, such as /tmp, do not concern the build.
+   * Returns the inputs, one path per line. A missing path outside the package starts with `!`,
+   * which tells `logmill` that other changes to its directory, such as /tmp, do not concern the
+   * build.
    */
   format() {
     const read = new Set([...this.#sources, ...ownFiles(), ...this.#searched.flatMap(directories)]);
@@ -68,15 +89,18 @@ export class Inputs {
     return [...lines].sort().join("\n") + "\n";
   }
 
+  /** Yields the paths, existing or not, that could affect how esbuild resolves the imports. */
   *#candidates() {
     const parents = new Set([...this.#sources].flatMap((source) => ancestors(dirname(source))));
     const manifests = [...parents].map((directory) => join(directory, "package.json"));
     yield* manifests.filter((path) => !isInstalled(path) || existsSync(path));
+
     const own = [...parents].filter((directory) => !isInstalled(directory));
     const configurations = readConfigurations(
       own.flatMap((directory) => CONFIGURATIONS.map((name) => join(directory, name))),
     );
     yield* configurations.keys();
+
     const aliasesOf = createAliases(configurations);
     for (const { path, directory } of this.#imports) {
       if (isPath(path)) {
@@ -86,6 +110,7 @@ export class Inputs {
         yield* packageManifests(path, directory);
       }
     }
+
     // A package.json may name a file without its extension, too.
     for (const source of [...this.#sources].filter((path) => !isInstalled(path))) {
       yield* variants(source);
@@ -94,13 +119,17 @@ export class Inputs {
   }
 }
 
-/** @param {string} specifier */
+/**
+ * Whether an import names a file by its path, and not a package.
+ *
+ * @param {string} specifier
+ */
 function isPath(specifier) {
   return /^\.\.?(\/|$)/.test(specifier) || isAbsolute(specifier);
 }
 
 /**
- * The files that an import of a path may resolve to.
+ * Returns the files that an import of a path may resolve to.
  *
  * @param {string} path
  */
@@ -111,7 +140,8 @@ function variants(path) {
 }
 
 /**
- * The places where a package is searched, up to the one that has it.
+ * Returns the package.json paths at which an import searches for its package, up to the first that
+ * exists.
  *
  * @param {string} specifier
  * @param {string} directory
@@ -119,11 +149,12 @@ function variants(path) {
 function packageManifests(specifier, directory) {
   const name = packageName(specifier);
   const all = ancestors(directory).map((path) => join(path, "node_modules", name, "package.json"));
-  return all.slice(0, all.findIndex((path) => existsSync(path)) + 1 || all.length);
+  const found = all.findIndex((path) => existsSync(path));
+  return found < 0 ? all : all.slice(0, found + 1);
 }
 
 /**
- * A directory, and those below it.
+ * Returns a directory and all directories below it, except hidden ones and `node_modules`.
  *
  * @param {string} directory
  * @returns {string[]}
@@ -159,7 +190,7 @@ function readConfigurations(files) {
 }
 
 /**
- * The files that an `extends` may refer to.
+ * Returns the files that `"extends": base` in the configuration `file` may refer to.
  *
  * @param {string} file
  * @param {string} base
@@ -179,6 +210,9 @@ function basesOf(file, base) {
 }
 
 /**
+ * Parses a JSON file that may have comments and trailing commas. Returns undefined if it is missing
+ * or invalid.
+ *
  * @param {string} file
  * @returns {Configuration | undefined}
  */
@@ -194,7 +228,11 @@ function readJsonWithComments(file) {
   }
 }
 
-/** @param {unknown} value */
+/**
+ * Returns the strings in a field that may be one string or an array.
+ *
+ * @param {unknown} value
+ */
 function strings(value) {
   return [value].flat().filter((item) => typeof item === "string");
 }

@@ -9,6 +9,7 @@ import { BuildError } from "./project.mjs";
 
 /** @typedef {"consumer" | "stream" | "router" | "filter"} Kind */
 
+/** The longest time that the top level of a module may take to load. */
 const LOAD_MS_MAX = 60_000;
 /** The globals of Node that the engine lacks. */
 const NODE_ONLY = [
@@ -22,8 +23,11 @@ const NODE_ONLY = [
 ];
 
 /**
+ * Returns the kind of module that a bundle exports. Throws a `BuildError` if the bundle fails to
+ * load, or the export is not a module.
+ *
  * @param {{ polyfills: string, code: string }} bundle
- * @param {string} what describes the export
+ * @param {string} what describes the export, for error messages
  * @returns {Promise<Kind>}
  */
 export async function inspect({ polyfills, code }, what) {
@@ -42,7 +46,11 @@ export async function inspect({ polyfills, code }, what) {
   }
 }
 
-/** @param {{ polyfills: string, code: string, what: string }} task */
+/**
+ * Runs in the worker: evaluates the bundle, and posts either its `kind` or an `error`.
+ *
+ * @param {{ polyfills: string, code: string, what: string }} task
+ */
 async function load({ polyfills, code, what }) {
   /** @type {any} */
   let shared;
@@ -52,10 +60,12 @@ async function load({ polyfills, code, what }) {
       error: `the module fails to load: ${shared?.runtime?.describe(thrown).detail ?? thrown}`,
     });
   process.on("unhandledRejection", report);
+
   // Node loads these on first use, with the globals that are deleted next.
   void [crypto.subtle, performance, Headers, Blob, AbortSignal];
   for (const name of NODE_ONLY) Reflect.deleteProperty(globalThis, name);
   Error.stackTraceLimit = 100;
+
   try {
     runInThisContext(polyfills);
     await runInThisContext(toFunction(code), { filename: BUNDLE })(
@@ -64,6 +74,7 @@ async function load({ polyfills, code, what }) {
   } catch (thrown) {
     return report(thrown);
   }
+
   try {
     parentPort?.postMessage({ kind: shared.runtime.kindOf(what, shared.module) });
   } catch (error) {

@@ -6,7 +6,7 @@
 const BASE64 = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 /**
- * Decodes the variable-length numbers of a segment.
+ * Decodes the Base64 VLQ numbers of one segment of a source map.
  *
  * @param {string} segment
  */
@@ -26,8 +26,11 @@ function decodeSegment(segment) {
 }
 
 /**
+ * Returns the line map for a source map. For each line of the bundle, it keeps only the columns at
+ * which the source file or line changes.
+ *
  * @param {{ sources: string[], mappings: string }} sourceMap
- * @param {(source: string) => string} rename
+ * @param {(source: string) => string} rename names a source file; an empty name leaves it out
  */
 export function createLineMap({ sources, mappings }, rename) {
   const files = sources.map(rename);

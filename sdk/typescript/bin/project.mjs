@@ -4,16 +4,24 @@ import { existsSync, readFileSync, readdirSync, realpathSync, statSync } from "n
 import { dirname, join, sep } from "node:path";
 import { fileURLToPath, pathToFileURL } from "node:url";
 
-/** An error whose message is all that the author needs. */
+/**
+ * A build error that is shown without a stack trace, since its message is all that the module's
+ * author needs.
+ */
 export class BuildError extends Error {}
 
+/** The root directory of the project that is being built. */
 export const ROOT = realpathSync(process.cwd());
+/** The directory of the SDK's package. */
 export const SDK = realpathSync(fileURLToPath(new URL("..", import.meta.url)));
-/** The tarball has compiled files instead of the sources. */
+/**
+ * The directory of the SDK's code: its sources in the repository, and the compiled files in the
+ * published package.
+ */
 export const SDK_CODE = join(SDK, existsSync(join(SDK, "src")) ? "src" : "dist");
 export const WIT = join(SDK, "wit");
 
-/** The versions that the SDK is tested with. */
+/** The build tools that a project must install, with the versions that the SDK is tested with. */
 export const TOOLS = { esbuild: "0.28.2", "@bytecodealliance/componentize-js": "0.23.0" };
 
 /**
@@ -40,7 +48,11 @@ export function findPackage(name) {
     .find((candidate) => existsSync(join(candidate, "package.json")));
 }
 
-/** @param {keyof typeof TOOLS} name */
+/**
+ * Returns the directory of a build tool. Throws a `BuildError` if the project has not installed it.
+ *
+ * @param {keyof typeof TOOLS} name
+ */
 export function findTool(name) {
   const directory = findPackage(name);
   if (!directory) {
@@ -51,20 +63,28 @@ export function findTool(name) {
   return directory;
 }
 
-/** @param {keyof typeof TOOLS} name */
+/**
+ * Imports a build tool from the project.
+ *
+ * @param {keyof typeof TOOLS} name
+ */
 export async function importTool(name) {
   const directory = findTool(name);
   const manifest = JSON.parse(readFileSync(join(directory, "package.json"), "utf8"));
   return import(pathToFileURL(join(directory, manifest.exports?.import ?? manifest.main)).href);
 }
 
-/** @param {string} path */
+/**
+ * Whether a path is under `node_modules`.
+ *
+ * @param {string} path
+ */
 export function isInstalled(path) {
   return path.split(sep).includes("node_modules");
 }
 
 /**
- * The installed package that a file belongs to.
+ * Returns the installed package that a file belongs to, or undefined if it is not in one.
  *
  * @param {string} path
  */
@@ -74,7 +94,7 @@ export function packageOf(path) {
 }
 
 /**
- * The name of the package in an import such as `@scope/name/file`.
+ * Returns the name of the package in an import such as `@scope/name/file`.
  *
  * @param {string} specifier
  */
@@ -82,7 +102,9 @@ export function packageName(specifier) {
   return /^(@[^/]+\/)?[^/]*/.exec(specifier)?.[0] ?? specifier;
 }
 
-/** The builder's files and the WIT, which are not part of the bundle. */
+/**
+ * Returns the builder's scripts and the WIT files, which affect a build but are not in the bundle.
+ */
 export function ownFiles() {
   const paths = [join(SDK, "bin"), WIT].flatMap((directory) => {
     const names = readdirSync(directory, { recursive: true, encoding: "utf8" });

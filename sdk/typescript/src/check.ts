@@ -1,6 +1,12 @@
-/** Checks arguments, since JavaScript callers and `any` bypass the types. */
+/**
+ * Checks the arguments that a module passes to the SDK, since JavaScript callers and `any` bypass
+ * the types. The parameter `what` names an argument in an error message.
+ */
 
-/** Node and the engine have this method, but a project's `lib` may not declare it. */
+/**
+ * A string with the method `isWellFormed`, which Node and components have, but a project's `lib`
+ * may not declare.
+ */
 export type ModernString = string & { isWellFormed(): boolean };
 
 /** Describes an unexpected value for an error message. */
@@ -20,7 +26,10 @@ export function mismatch(what: string, expected: string, value: unknown): TypeEr
   return new TypeError(`${what} must be ${expected}, got ${show(value)}`);
 }
 
-/** Accepts only strings that UTF-8 can encode; it would replace a lone surrogate. */
+/**
+ * Returns `value` if it is a string that UTF-8 can encode. Throws for a lone surrogate, which
+ * encoding would replace.
+ */
 export function checkString(what: string, value: unknown): string {
   if (typeof value !== "string") throw mismatch(what, "a string", value);
   if ((value as ModernString).isWellFormed()) return value;
@@ -50,7 +59,10 @@ export function checkChoice<T extends string>(what: string, value: T, choices: r
 
 const { toString } = Object.prototype;
 
-/** Rejects anything but an object with these fields, so that a misspelled one is not ignored. */
+/**
+ * Throws unless `value` is an object with no other fields than these, so that a misspelled field is
+ * not ignored.
+ */
 export function checkFields(what: string, value: unknown, fields: readonly string[]): void {
   // A set, an iterator or a date has no fields, so it would pass as an empty object.
   if (
@@ -59,6 +71,7 @@ export function checkFields(what: string, value: unknown, fields: readonly strin
   ) {
     throw mismatch(what, "an object", value);
   }
+
   const names = Object.keys(value as object);
   for (let index = 0; index < names.length; index++) {
     if (!fields.includes(names[index]!)) {

@@ -3,7 +3,7 @@
 import { checkString, mismatch } from "./check.js";
 import { type Schema, validate } from "./json.js";
 
-/** A setting in a test. A number or a boolean becomes text, as in the project file. */
+/** The value of a setting in a test. A number or a boolean becomes text, as in the project file. */
 export type ConfigValue = string | number | boolean;
 
 function formatValue(what: string, value: unknown): string {
@@ -44,7 +44,10 @@ export class Config implements Iterable<[string, string]> {
     throw new Error(`invalid config ${name}=${text}: expected a number`);
   }
 
-  /** Converts a setting with a function such as `BigInt`; undefined if it is not set. Throws if the function does. */
+  /**
+   * Converts a setting with a function such as `BigInt`, or returns undefined if it is not set.
+   * Throws if the function does.
+   */
   parse<T>(name: string, parser: (text: string) => T): T | undefined {
     if (typeof parser !== "function") throw mismatch("a parser", "a function", parser);
     const text = this.get(name);
@@ -56,7 +59,10 @@ export class Config implements Iterable<[string, string]> {
     }
   }
 
-  /** Validates all settings as one object of strings. Throws a `ValidationError`. */
+  /**
+   * Validates all settings as one object of strings, and returns the schema's result. Throws a
+   * `ValidationError`.
+   */
   validate<T>(schema: Schema<T>): T {
     return validate(Object.fromEntries(this.#settings), schema);
   }

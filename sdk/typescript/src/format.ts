@@ -2,13 +2,17 @@
 
 import { completeTrace } from "./runtime/trace.js";
 
+/** The most levels of nested objects and arrays that are shown. */
 const DEPTH_MAX = 4;
+/** The most items or fields of one object that are shown. */
 const ITEMS_MAX = 100;
 
+/** Formats values as one line of the log. A first string may have specifiers such as `%s`. */
 export function format(values: readonly unknown[]): string {
   const first = values[0];
   if (typeof first !== "string") return values.map(formatValue).join(" ");
   if (values.length === 1) return first;
+
   const rest = values.slice(1);
   const text = first.replace(/%[sdifjoOc%]/g, (specifier) => {
     if (specifier === "%%") return "%";

@@ -1,11 +1,17 @@
-/** The interface to the broker, implemented by the component's imports and by the test host. */
+/**
+ * The *host*: the functions that the broker offers to a module. A component implements them with
+ * its imports, and the test host imitates them.
+ */
 
 import type { Bytes, Data } from "./bytes.js";
 import type { HttpRequest } from "./http.js";
 import type { Claim, Level } from "./services.js";
 import type { Due, Entry } from "./stream/keyed.js";
 
-/** Callers have checked all arguments. A part is missing where the module cannot use it. */
+/**
+ * The broker's functions, whose callers have checked all arguments. A group of functions is
+ * undefined where the module cannot use it.
+ */
 export interface Host {
   log(level: Level, text: string): void;
   readonly call?: CallHost | undefined;
@@ -13,11 +19,13 @@ export interface Host {
   readonly stream?: StreamHost | undefined;
 }
 
+/** The functions that every kind of module has while one of its handlers runs. */
 export interface CallHost {
   nowMs(): number;
   randomBytes(count: number): Bytes;
 }
 
+/** The functions of consumers and stream modules: state, idempotency keys and HTTP. */
 export interface ConsumerHost {
   get(key: string): Bytes | undefined;
   set(key: string, value: Data): void;
@@ -27,7 +35,7 @@ export interface ConsumerHost {
   fetch(name: string, request: HttpRequest, isSafe: boolean): Progress;
 }
 
-/** The state of an HTTP call. After `pending`, the host discards the run of the handler. */
+/** The state of an HTTP call. After `pending`, the host discards the current run of the handler. */
 export type Progress = { readonly kind: "pending" } | CallResult;
 
 export type CallResult = Responded | Failed;
@@ -48,6 +56,9 @@ export interface Failed {
   readonly mayHaveArrived: boolean;
 }
 
+/**
+ * The functions that only stream modules have: the entries of the current key, tables and clocks.
+ */
 export interface StreamHost {
   get(name: string): Bytes | undefined;
   set(name: string, value: Data, due: Due | undefined): void;
@@ -59,9 +70,10 @@ export interface StreamHost {
   processingTimeMs(): number;
 }
 
+/** The host that the SDK's functions call. It is replaced for each call of a handler. */
 export let currentHost: Host = { log() {} };
 
-/** Returns the previous host. */
+/** Makes `next` the current host, and returns the previous one. */
 export function replaceHost(next: Host): Host {
   const previous = currentHost;
   currentHost = next;
@@ -80,6 +92,10 @@ export function streamHost(what: string): StreamHost {
   return currentHost.stream ?? missing(what, "a StreamModule");
 }
 
+/**
+ * Throws the error for using the feature `what` where it is unavailable. `user` names the kinds of
+ * modules that have it.
+ */
 function missing(what: string, user: string): never {
   const text = currentHost.call
     ? `only ${user} can use ${what}`

@@ -14,7 +14,7 @@ export interface Secret {
   readonly prefix?: string | undefined;
 }
 
-/** The optional parts of a request. */
+/** The headers and the body of an HTTP request, which are all optional. */
 export interface RequestOptions {
   headers?: HeadersInit<string | Secret> | undefined;
   body?: Data | undefined;
@@ -22,7 +22,7 @@ export interface RequestOptions {
   json?: unknown;
 }
 
-/** The optional parts of a call. */
+/** The options of `http.fetch`. */
 export interface FetchOptions extends RequestOptions {
   /**
    * Whether the request has no effect on its receiver, so that the broker may repeat or change it
@@ -31,7 +31,7 @@ export interface FetchOptions extends RequestOptions {
   safe?: boolean | undefined;
 }
 
-/** A request that a module has sent. */
+/** An HTTP request that a module has made. */
 export interface HttpRequest {
   readonly method: string;
   readonly url: string;

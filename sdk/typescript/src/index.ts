@@ -1,7 +1,8 @@
 /** Write Logmill modules in TypeScript or JavaScript. The package's README is the manual. */
 
-// The engine has no compiler, and implements iterators, `map` and `flat` in JavaScript. So code that
-// runs for each record loops with an index, and keeps its chains of calls short.
+// The JavaScript engine of a component has no compiler, and implements iterators, `map` and `flat`
+// in JavaScript. So code that runs for each record loops with an index, and keeps its chains of
+// calls short.
 
 export type { Data } from "./bytes.js";
 export { Config } from "./config.js";

@@ -1,4 +1,10 @@
-/** Reads and writes JSON, optionally with a validator. */
+/**
+ * Reads and writes JSON, optionally with a validator.
+ *
+ * `JSON.parse` and `JSON.stringify` silently change some values, such as infinite numbers, dates
+ * and sets. These functions reject such values instead. They run for each record in an interpreter,
+ * so each slow check follows a cheap test that usually rules it out.
+ */
 
 import { isPromise, mismatch, show } from "./check.js";
 
@@ -18,7 +24,7 @@ interface Issue {
   readonly path?: readonly (PropertyKey | { readonly key: PropertyKey })[] | undefined;
 }
 
-/** A value does not match its schema. */
+/** The error for a value that does not match its schema. */
 export class ValidationError extends Error {
   override readonly name = "ValidationError";
   /** The validator's findings. */
@@ -53,10 +59,16 @@ export function parse(text: string): unknown {
   return value;
 }
 
-/** A longer text is not worth the memory for a copy. */
+/**
+ * The length of the longest text whose value `mayHaveInfinity` serializes again. For a longer one,
+ * the copy is not worth its memory.
+ */
 const COPIED_TEXT_MAX = 64 << 10;
 
-/** An infinite number is written as `null`, and native code writes a value faster than a script visits it. */
+/**
+ * Returns false if the value that was parsed from `text` certainly has no infinite number. Such a
+ * number is written as `null`, and native code writes a value faster than a script can visit it.
+ */
 function mayHaveInfinity(text: string, value: unknown): boolean {
   try {
     return (
@@ -70,7 +82,10 @@ function mayHaveInfinity(text: string, value: unknown): boolean {
   }
 }
 
-/** A reviver is several times slower, and a search of the text would match hexadecimal IDs. */
+/**
+ * Returns whether all numbers in a parsed value are finite. A reviver for `JSON.parse` would be
+ * several times slower, and a search of the text would match hexadecimal IDs.
+ */
 function hasFiniteNumbers(value: unknown): boolean {
   const pending: object[] = [[value]];
   for (let count = 1; count > 0;) {
@@ -79,7 +94,7 @@ function hasFiniteNumbers(value: unknown): boolean {
       const item = items[index];
       if (typeof item === "string") continue;
       if (typeof item === "number") {
-        // This is NaN for an infinite number, and saves a call.
+        // `item - item` is NaN for an infinite number. This saves a call of `Number.isFinite`.
         if (item - item !== 0) return false;
       } else if (item && item !== true) {
         pending[count++] = item;
@@ -94,13 +109,16 @@ export function stringify(value: unknown): string {
   if (typeof value === "number" && Number.isFinite(value)) return `${value}`;
   const text = JSON.stringify(value) as string | undefined;
   if (text === undefined) throw new TypeError(`${show(value)} has no JSON form`);
-  // A replacer is slow, so it only runs if the text has what a lost value turns into.
+  // A replacer is slow, so it only runs if the text contains what a lost value turns into.
   const isSuspect = text.includes("{}") || text.includes("null") || text.includes('{"0":');
   if (isSuspect && !isPlain(value)) JSON.stringify(value, rejectLossy);
   return text;
 }
 
-/** Like `stringify`, for a value that is about to be stored. See `checkRestored`. */
+/**
+ * Serializes a value that is about to be stored. Throws unless reading the result with `schema`
+ * would return an equal value.
+ */
 export function stringifyStored(value: unknown, schema: Schema<unknown> | undefined): string {
   if (schema === undefined && isPlain(value)) return JSON.stringify(value);
   const text = stringify(value);
@@ -108,20 +126,24 @@ export function stringifyStored(value: unknown, schema: Schema<unknown> | undefi
   return text;
 }
 
-/** Also stops at a cycle. */
+/** The deepest nesting at which a value counts as plain. The limit also stops at a cycle. */
 const PLAIN_DEPTH_MAX = 32;
 
-/** Whether JSON is certain to restore a value, so that it needs none of the slower checks. */
+/**
+ * Returns whether JSON is certain to restore a value, so that it needs none of the slower checks.
+ */
 function isPlain(value: unknown, depth = 0): boolean {
   if (typeof value === "number") return Number.isFinite(value);
   if (typeof value !== "object") return typeof value === "string" || typeof value === "boolean";
   if (value === null) return true;
   if (depth === PLAIN_DEPTH_MAX || "toJSON" in value) return false;
+
   const isArray = Array.isArray(value);
   if (Object.getPrototypeOf(value) !== (isArray ? Array.prototype : Object.prototype)) return false;
   const values: unknown[] = Object.values(value);
   // JSON omits symbols, hidden fields, and the fields of an array.
   if (values.length !== (isArray ? value : Reflect.ownKeys(value)).length) return false;
+
   const items: unknown[] = isArray ? value : values;
   for (let index = items.length; index-- > 0;) {
     const item = items[index];
@@ -131,7 +153,10 @@ function isPlain(value: unknown, depth = 0): boolean {
   return true;
 }
 
-/** `value` is the result of `toJSON`, which is null for an invalid date. */
+/**
+ * A replacer for `JSON.stringify` that throws for a value that JSON would lose. `value` is the
+ * result of `toJSON`, which is null for an invalid date.
+ */
 function rejectLossy(this: Record<string, unknown>, key: string, value: unknown): unknown {
   const isInvalidDate = value === null && this[key] instanceof Date;
   if (isInvalidDate || isLossy(value, Array.isArray(this))) {
@@ -141,9 +166,13 @@ function rejectLossy(this: Record<string, unknown>, key: string, value: unknown)
   return value;
 }
 
+/**
+ * Returns whether JSON would silently turn a value into another. `isItem` says whether the value is
+ * in an array.
+ */
 function isLossy(value: unknown, isItem: boolean): boolean {
   if (typeof value === "number") return !Number.isFinite(value);
-  // An object omits such a field, but an array has null instead.
+  // An object omits such a field, but an array gets null instead.
   if (value === undefined || typeof value === "function") return isItem;
   if (typeof value !== "object" || value === null || Array.isArray(value)) return false;
   const type = Object.prototype.toString.call(value);
@@ -164,17 +193,22 @@ export function checkRestored(written: unknown, read: unknown): void {
 
 type Fields = Record<PropertyKey, unknown>;
 
-/** The path and description of the first difference. */
+/**
+ * Compares a value with the result of reading it back. Returns the path and a description of the
+ * first difference, or undefined.
+ */
 function findChange(written: unknown, read: unknown): string | undefined {
   if (written === read) return undefined;
   if (!isObject(written) || !isObject(read) || classOf(written) !== classOf(read)) {
     return `: ${show(written)} would be read as ${show(read)}`;
   }
+
   // The content of an object such as a date is not in its fields.
   if (typeof written.toJSON === "function" && written.toJSON === read.toJSON) {
     const change = findChange(stringify(written), stringify(read));
     if (change !== undefined) return change;
   }
+
   // Listing the keys of an array would create a string for each item.
   const hasOnlyItems = Array.isArray(written) && Object.values(written).length === written.length;
   const keys = hasOnlyItems ? undefined : Reflect.ownKeys(written);

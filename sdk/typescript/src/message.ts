@@ -5,8 +5,8 @@ import { checkFields, mismatch } from "./check.js";
 import { type Schema, parse, stringify, validate } from "./json.js";
 
 /**
- * A name and its value. Names can repeat and keep their order. Only Kafka clients can distinguish a
- * null value from an empty one.
+ * A record's header: a name and its value. Names can repeat and keep their order. Only Kafka
+ * clients can distinguish a null value from an empty one.
  */
 export type Header = readonly [name: string, value: Bytes | null];
 
@@ -20,7 +20,7 @@ export interface MessageInit {
   partition?: number | undefined;
   offset?: number | undefined;
   key?: Data | undefined;
-  /** Without this and `json`, the record is a tombstone. */
+  /** The record's value. Without this and `json`, the record is a tombstone. */
   value?: Data | undefined;
   /** The value, to be written as JSON. */
   json?: unknown;
@@ -51,21 +51,24 @@ const FIELDS = [
 export class Message {
   declare readonly topic: string;
   declare readonly partition: number;
-  /** Undefined for a router, which is called before the record has an offset. */
+  /** The record's offset; undefined for a router, which is called before the record has one. */
   declare readonly offset: number | undefined;
   declare readonly key: Bytes | undefined;
-  /** Undefined in a tombstone. */
+  /** The record's value; undefined if the record is a tombstone. */
   declare readonly value: Bytes | undefined;
   declare readonly headers: readonly Header[];
   /** When the producer created the record. */
   declare readonly createTimeMs: number;
   /** When the broker appended the record; undefined for a router. */
   declare readonly appendTimeMs: number | undefined;
-  /** 1 for the first attempt. Waiting for the response to `http.fetch` does not begin a new one. */
+  /**
+   * The number of the current attempt at this record, starting at 1. Waiting for the response to
+   * `http.fetch` does not begin a new attempt.
+   */
   declare readonly attempt: number;
   /** Whether the deployment's attempts are used up if this one fails. False for a router or filter. */
   declare readonly isLastAttempt: boolean;
-  /** When the first attempt failed; undefined in the first. */
+  /** When the first attempt at this record failed; undefined during the first attempt. */
   declare readonly firstFailedTimeMs: number | undefined;
 
   /** Creates a record for a test. */
@@ -89,13 +92,13 @@ export class Message {
       init.firstFailedTimeMs ?? (this.attempt > 1 ? this.createTimeMs : undefined);
   }
 
-  /** Returns the value. Throws in a tombstone. */
+  /** Returns the record's value. Throws if the record is a tombstone. */
   valueBytes(): Bytes {
     if (this.value === undefined) throw new TypeError("the record has no value");
     return this.value;
   }
 
-  /** Returns the value as text. Throws in a tombstone, or if it is not UTF-8. */
+  /** Returns the record's value as text. Throws if it is a tombstone, or is not UTF-8. */
   text(): string {
     return toText("the value", this.valueBytes());
   }
@@ -129,6 +132,7 @@ export class Message {
   }
 }
 
+/** Converts headers in either form to a new array of pairs. Throws for any other value. */
 export function headerPairs<V>(headers: HeadersInit<V> | undefined): (readonly [string, V])[] {
   if (headers === undefined) return [];
   const expected = "an object, or pairs of a name and a value";
@@ -143,13 +147,20 @@ export function headerPairs<V>(headers: HeadersInit<V> | undefined): (readonly [
   return pairs;
 }
 
-/** Rejects `{ json: undefined }`, which would become a tombstone or an empty body. */
+/**
+ * Throws for `{ json: undefined }`, which would silently become a tombstone or an empty body.
+ * `other` is the name of the alternative field, such as `value`.
+ */
 export function checkJsonField(what: string, fields: { json?: unknown }, other: string): void {
   if (fields.json === undefined && "json" in fields && !(other in fields)) {
     throw new TypeError(`json is undefined in ${what}; omit the field to send no ${other}`);
   }
 }
 
+/**
+ * Returns `value`, or else `json` as text. Throws if both are set; `field` names the first in that
+ * error.
+ */
 export function valueOrJson(
   field: string,
   value: Data | undefined,

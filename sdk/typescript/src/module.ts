@@ -1,4 +1,4 @@
-/** The four kinds of modules. */
+/** The base classes of the four kinds of modules. */
 
 import { show } from "./check.js";
 import { Config } from "./config.js";
@@ -8,8 +8,11 @@ import type { Timer } from "./stream/keyed.js";
 import type { Verdict } from "./verdict.js";
 
 /**
+ * The common base class of all kinds of modules.
+ *
  * The broker creates an instance before any record. If that throws, the deployment fails. Any of
- * several instances may get the next record of a key, so use fields only for what never changes.
+ * several instances may get the next record of a key, so use fields only for values that never
+ * change.
  */
 export abstract class Module {
   /** The deployment's configuration. Initializers of fields can use it. */
@@ -20,7 +23,7 @@ export abstract class Module {
   }
 }
 
-/** Returns a verdict for each record of its topics. */
+/** A module that returns a verdict for each record of its topics. */
 export abstract class Consumer extends Module {
   /** Handles one record. An exception is a failed attempt, and the instance is kept. */
   abstract handle(message: Message): Verdict | Promise<Verdict>;
@@ -29,32 +32,39 @@ export abstract class Consumer extends Module {
 /** A consumer with state per key, timers and tables. */
 export abstract class StreamModule extends Consumer {
   /**
-   * Handles a timer, with the entries of its key. The timer's own entry has been removed. A timer
-   * is retried, dead-lettered and redriven like a record.
+   * Handles a timer that has become due. The state that it accesses is that of the timer's key,
+   * from which the timer's own entry has been removed. A timer is retried, dead-lettered and
+   * redriven like a record.
    */
   onTimer(timer: Timer): Verdict | Promise<Verdict> {
     throw new Error(`timer "${timer.name}" fired, but onTimer is not implemented`);
   }
 }
 
-/** Copies produced records to additional topics. */
+/** A module that copies produced records to additional topics. */
 export abstract class Router extends Module {
-  /** Returns the copies of a record. An exception rejects the producer's whole batch. */
+  /**
+   * Returns the additional outputs for a record that is being produced. An exception rejects the
+   * producer's whole batch.
+   */
   abstract route(message: Message): readonly Output[] | Promise<readonly Output[]>;
 }
 
-/** Selects the records that a subscriber gets. */
+/** A module that selects the records that a subscriber gets. */
 export abstract class Filter extends Module {
   /** Returns whether the subscriber gets the record. An exception closes the subscription. */
   abstract matches(message: Message): boolean | Promise<boolean>;
 }
 
-/** The class of a module. */
+/** The constructor of a module of any kind. */
 export type ModuleClass = new (config: Config) => Consumer | Router | Filter;
 
 export type Kind = "consumer" | "stream" | "router" | "filter";
 
-/** Throws unless the value is the class of a module. */
+/**
+ * Returns the kind of a module's class. Throws if the value is no such class; `what` names it in
+ * the error.
+ */
 export function kindOf(what: string, value: unknown): Kind {
   const prototype: unknown = typeof value === "function" ? value.prototype : undefined;
   if (prototype instanceof StreamModule) return "stream";

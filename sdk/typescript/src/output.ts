@@ -9,26 +9,38 @@ export interface Output {
   /** An alias or topic that the deployment grants. Omit it for the deployment's only output. */
   topic?: string | undefined;
   key?: Data | undefined;
-  /** Without this and `json`, the record is a tombstone. */
+  /** The record's value. Without this and `json`, the record is a tombstone. */
   value?: Data | undefined;
   /** The value, to be written as JSON. Unless the output has a `value`, it must not be set to undefined. */
   json?: unknown;
   /**
-   * Headers never delay, expire or deduplicate the output; the fields below do. Names that begin with
-   * `dlq-` or `logmill-` are reserved for the broker, and rejected.
+   * The record's headers. They never delay, expire or deduplicate the output; the fields below do.
+   * Names that begin with `dlq-` or `logmill-` are reserved for the broker, and rejected.
    */
   headers?: HeadersInit | undefined;
-  /** Delays delivery until this Unix time, at most 365 days after the call. */
+  /**
+   * Delays delivery until this time, in milliseconds since the Unix epoch. It may be at most 365
+   * days after the call.
+   */
   deliverAtMs?: number | undefined;
-  /** The create time, as a Unix time. By default `deliverAtMs`, or else the time of the input. */
+  /**
+   * The create time, in milliseconds since the Unix epoch. By default `deliverAtMs`, or else the
+   * time of the input.
+   */
   createTimeMs?: number | undefined;
-  /** The time to live, after which queues and modules skip the output. It is not inherited from the input. */
+  /**
+   * The time to live in milliseconds, after which queues and modules skip the output. It is not
+   * inherited from the input.
+   */
   ttlMs?: number | undefined;
-  /** A topic with a dedupe window stores only the first record with this key. It must not be empty. */
+  /**
+   * The key by which a topic with a dedupe window discards duplicates: it stores only the first
+   * record with this key. The key must not be empty.
+   */
   idempotencyKey?: Data | undefined;
 }
 
-/** An output whose fields are valid, with `json` in its value. */
+/** An output whose fields have been checked, and whose `json` has been converted to its `value`. */
 export interface CheckedOutput {
   readonly topic: string | undefined;
   readonly key: Data | undefined;
@@ -81,7 +93,7 @@ export function checkOutput(output: Output): CheckedOutput {
   return checked;
 }
 
-/** Checks the result of a router. */
+/** Checks the result of a router, which must be an array of outputs. */
 export function checkRoutes(outputs: unknown): CheckedOutput[] {
   if (!Array.isArray(outputs))
     throw mismatch("the result of route", "an array of outputs", outputs);
@@ -90,7 +102,9 @@ export function checkRoutes(outputs: unknown): CheckedOutput[] {
   return checked;
 }
 
-/** The bytes of an output's topic, key, value, headers and idempotency key. */
+/**
+ * Returns the total size in bytes of an output's topic, key, value, headers and idempotency key.
+ */
 export function outputBytes({ topic, key, value, headers, idempotencyKey }: CheckedOutput): number {
   let bytes = byteLength(topic) + byteLength(key) + byteLength(value);
   if (idempotencyKey !== undefined) bytes += byteLength(idempotencyKey);

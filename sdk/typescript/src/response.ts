@@ -40,7 +40,7 @@ export class HttpResponse {
     return toText("the body", this.body);
   }
 
-  /** Parses the body, as `Message.json` does. */
+  /** Parses the body as JSON, as `Message.json` does. */
   json<T = unknown>(schema?: Schema<T>): T {
     return validate(parse(this.text()), schema);
   }
@@ -56,12 +56,12 @@ export interface CallErrorOptions {
 }
 
 /**
- * A call has no response: its tries ran out, the response was too large, or it was rejected after a try
- * that may have arrived.
+ * The error of an HTTP call that has no response: its tries ran out, the response was too large, or
+ * the call was rejected after a try that may have arrived.
  */
 export class CallError extends Error {
   override readonly name = "CallError";
-  /** The cause of the failure, described for people. */
+  /** A human-readable description of the failure. */
   readonly reason: string;
   /** The status of the last try; undefined if the receiver did not respond to it. */
   readonly status: number | undefined;

@@ -1,4 +1,7 @@
-/** The log, the clock, random numbers, state and claims. */
+/**
+ * The broker's services for a module: its log, the clock, random numbers, state and idempotency
+ * keys.
+ */
 
 import { type Bytes, type Data, byteLength, checkData, toText } from "./bytes.js";
 import { checkInteger, checkString } from "./check.js";
@@ -6,7 +9,7 @@ import { format } from "./format.js";
 import { callHost, consumerHost, currentHost } from "./host.js";
 import { type Schema, parse, stringifyStored, validate } from "./json.js";
 
-/** The level of a line in the log. */
+/** The severity of a line in the module's log. */
 export type Level = "trace" | "debug" | "info" | "warn" | "error";
 
 function writer(level: Level): (...values: unknown[]) => void {
@@ -22,7 +25,7 @@ export const log = {
   error: writer("error"),
 };
 
-/** The time of the call. `Date` shows it too. */
+/** The current time, as the broker provides it to a handler. `Date` has the same time. */
 export const clock = {
   /** Returns milliseconds since the Unix epoch. During an attempt, the time moves only when `http.fetch` returns. */
   nowMs(): number {
@@ -66,11 +69,12 @@ export const random = {
 };
 
 /**
- * A consumer's keys and values; each lane has its own. Changes are committed with the verdict done,
- * and discarded otherwise. A key has at most 1 KiB and a value at most 1 MiB.
+ * A consumer's state: keys and values that are kept from record to record. Each partition of each
+ * source topic has its own. Changes are committed with the verdict done, and discarded otherwise. A
+ * key has at most 1 KiB and a value at most 1 MiB.
  */
 export const state = {
-  /** Returns the value of a key, including changes of this call. */
+  /** Returns the value of a key, including changes of this call, or undefined if it is not set. */
   get(key: string): Bytes | undefined {
     return consumerHost("state").get(checkString("a state key", key));
   },
@@ -81,13 +85,15 @@ export const state = {
     return value && toText("the state value", value);
   },
 
-  /** Parses the value of a key, as `Message.json` does. */
+  /**
+   * Parses the value of a key as JSON, as `Message.json` does. Returns undefined if it is not set.
+   */
   getJson<T = unknown>(key: string, schema?: Schema<T>): T | undefined {
     const text = state.getText(key);
     return text === undefined ? text : validate(parse(text), schema);
   },
 
-  /** Sets a key. */
+  /** Sets the value of a key. */
   set(key: string, value: Data): void {
     consumerHost("state").set(checkString("a state key", key), checkData("a state value", value));
   },
@@ -103,20 +109,23 @@ export const state = {
   },
 };
 
-/** The position of a record. */
+/** The position of a record in the log. */
 export interface Position {
   readonly topic: string;
   readonly partition: number;
   readonly offset: number;
 }
 
-/** Whether an idempotency key is new, or else the record that claimed it within the deployment's window. */
+/**
+ * The result of claiming an idempotency key: either the current record is the first, or `seen` is
+ * the record that claimed the key within the deployment's idempotency window.
+ */
 export type Claim =
   { readonly isFirst: true } | { readonly isFirst: false; readonly seen: Position };
 
 const CLAIM_KEY_BYTES_MAX = 1 << 10;
 
-/** Lets a consumer do something only once. */
+/** Idempotency keys, which let a consumer act only once on records that duplicate each other. */
 export const idempotency = {
   /**
    * Claims a key of 1 byte to 1 KiB for this record. The claim is committed with the verdict done or

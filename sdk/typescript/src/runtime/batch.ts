@@ -1,4 +1,9 @@
-/** The attempts and verdicts of the batch call, in the layouts that `wit/deps/batch/batch.wit` defines. */
+/**
+ * The encodings of the batch call, in which a module handles many attempts without returning.
+ *
+ * An *attempt* is one try at a record or a timer. The broker passes each as one buffer. The module
+ * *settles* it by passing back an encoded verdict. `wit/deps/batch/batch.wit` defines both layouts.
+ */
 
 import type { Host } from "../host.js";
 import { type Header, Message } from "../message.js";
@@ -21,25 +26,33 @@ import {
   view,
 } from "./memory.js";
 
-/** The size of the fields at the end of an attempt. */
+/** The size of the fixed-width fields at the end of an encoded attempt. */
 const FIELDS_BYTES = 80;
+// The kinds of attempts. The remaining one, 1, is a timer in processing time.
 const RECORD = 0;
 const EVENT_TIMER = 2;
-/** Follows the kinds of verdicts. */
+/** The first byte of an encoded error, which follows the numbers of the kinds of verdicts. */
 const ERROR = 4;
 
-/** The flags of an output's optional fields. */
+// The flags of an output's optional fields.
 const HAS_CREATE_TIME = 1;
 const HAS_DELIVER_AT = 2;
 const HAS_TTL = 4;
 const HAS_IDEMPOTENCY_KEY = 8;
 
-/** An aligned copy of the fields. An index is much faster than a method of a `DataView`. */
+/**
+ * An aligned copy of the current attempt's fixed-width fields, since an index is much faster than a
+ * method of a `DataView`. The index of a field is its offset in `batch.wit` divided by 4, or by 8 in
+ * `wideFields`. An optional time is absent if its upper half is `NONE`.
+ */
 const fields = new Int32Array(FIELDS_BYTES / 4);
 const fieldBytes = new Uint8Array(fields.buffer);
 const wideFields = new BigUint64Array(fields.buffer);
 
-/** Returns a host that reads the clocks from the fields of the current attempt, which saves an import. */
+/**
+ * Returns a host that reads the clocks from the fields of the current attempt, which saves calling
+ * the broker.
+ */
 export function withAttemptClocks(host: Host): Host {
   if (!host.stream) return host;
   return {
@@ -53,7 +66,10 @@ export function withAttemptClocks(host: Host): Host {
   };
 }
 
-/** Converts and frees an attempt. It skips the checks of the constructors. */
+/**
+ * Decodes the attempt at `address`, and frees its memory. For speed, this bypasses the constructors
+ * and their checks.
+ */
 export function takeAttempt(address: Address, length: number): Message | Timer {
   const end = address + length - FIELDS_BYTES;
   fieldBytes.set(new Uint8Array(memory, end, FIELDS_BYTES));
@@ -62,10 +78,12 @@ export function takeAttempt(address: Address, length: number): Message | Timer {
   const valueBytes = fields[1]!;
   const keyBytes = fields[2]!;
   const nameBytes = fields[3]!;
+
   let at = address;
   const value = valueBytes === NONE ? undefined : heap.slice(at, (at += valueBytes));
   const key = keyBytes === NONE ? undefined : heap.slice(at, (at += keyBytes));
   const name = readText(at, nameBytes);
+
   const input: unknown =
     kind === RECORD
       ? {
@@ -108,7 +126,7 @@ function readHeaders(at: Address, end: Address): Header[] {
   return headers;
 }
 
-/** Puts the argument of `settle` into the buffer. */
+/** Encodes a verdict into the shared buffer, as the argument of `settle`. */
 export function putVerdict(verdict: Verdict): void {
   beginVerdict(VERDICTS[verdict.kind]);
   if (verdict.kind !== "done") {
@@ -143,6 +161,7 @@ export function putVerdict(verdict: Verdict): void {
   }
 }
 
+/** Encodes the error of a failed attempt into the shared buffer, as the argument of `settle`. */
 export function putError(detail: string): void {
   beginVerdict(ERROR);
   append(detail);

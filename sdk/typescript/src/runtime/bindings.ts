@@ -1,4 +1,10 @@
-/** The arguments and results of a component's exports, in the layouts of the canonical ABI. */
+/**
+ * Converts the arguments and results of a component's exports, which have the memory layouts of the
+ * component model's canonical ABI.
+ *
+ * The numeric offsets follow from the types in `wit/module.wit`. A function named `take…` converts
+ * a value from the broker and frees its memory, and `store…` writes a value at the address `at`.
+ */
 
 import type { Data } from "../bytes.js";
 import { Config } from "../config.js";
@@ -22,10 +28,10 @@ import {
   view,
 } from "./memory.js";
 
-/** The cases of a `verdict`. */
+/** The numbers of the cases of the WIT variant `verdict`. */
 export const VERDICTS = { done: 0, retry: 1, "dead-letter": 2, drop: 3 };
 
-/** The sizes of an `output` and a `header`. */
+// The sizes of the WIT records `output` and `header`.
 const OUTPUT_BYTES = 112;
 const HEADER_BYTES = 20;
 
@@ -54,7 +60,10 @@ export function takeMessage(at: Address): Message {
   } as unknown as Message;
 }
 
-/** Converts the argument of `route` or `matches`. Further arguments may follow it. */
+/**
+ * Converts the argument of `route` or `matches`: a `message` that is passed as separate numbers
+ * rather than in memory. Further arguments may follow it.
+ */
 export function takeFlatMessage(flat: readonly [...FlatMessage, ...unknown[]]): Message {
   return {
     __proto__: Message.prototype,

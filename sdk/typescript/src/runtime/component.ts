@@ -1,4 +1,7 @@
-/** The exports of a component. No exception may reach the engine, which would trap on it. */
+/**
+ * The functions that a component exports to the broker. They catch every exception, since the
+ * JavaScript engine would trap on it.
+ */
 
 import type { Config } from "../config.js";
 import type { Host } from "../host.js";
@@ -33,15 +36,20 @@ import {
 import { SUSPENDED, createRunner } from "./promises.js";
 import { describe } from "./trace.js";
 
-/** The offset of the value in a `result`. A verdict has a `u64`, and therefore a wider alignment. */
+/** The offset of the value in a WIT `result`, after the byte that distinguishes success from error. */
 const VALUE_OFFSET = 4;
+/** The offset of a verdict in a WIT `result`. A verdict has a `u64`, and so a wider alignment. */
 const VERDICT_OFFSET = 8;
 
-/** Returns the core functions of all worlds. */
+/**
+ * Returns the exports for all kinds of modules, as functions with the raw signatures of the
+ * canonical ABI.
+ */
 export function createExports(moduleClass: ModuleClass, core: Core) {
   const kind = kindOf("the module", moduleClass);
   const handling = toHost(core);
   const batching = withAttemptClocks(handling);
+  // The host outside of a handler, as in a constructor, where a module can only log.
   const idle: Host = { log: handling.log };
   const run = createRunner(core.runEventLoop, idle);
   let module: object;
@@ -59,7 +67,10 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
     return detail;
   }
 
-  /** Writes a `result`: the value that `store` writes, or its exception. */
+  /**
+   * Writes a WIT `result` to the address `result`: the value that `store` writes at `offset`, or
+   * else the text of its exception.
+   */
   function respond(result: Address, offset: number, store: (at: Address) => void): void {
     enter(core);
     storeBoolean(result, false);
@@ -71,7 +82,7 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
     }
   }
 
-  /** Returns an export whose only parameter is a message. */
+  /** Returns the export for a router's or filter's handler, whose only parameter is a message. */
   function toFlatExport<Result>(
     handler: Handler<Message, Result>,
     store: (at: Address, value: Result) => void,
@@ -133,6 +144,7 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
         } catch (thrown) {
           putError(report(thrown));
         }
+
         const next = settle(buffer + firstBytes, bufferBytes - firstBytes);
         trimBuffer();
         refresh();

@@ -1,24 +1,28 @@
 /**
- * What the engine gives the runtime: its memory, and the imports of the WIT packages as core functions.
- * `bin/bindings.mjs` collects them.
+ * The *core*: the memory and the raw imported functions that the JavaScript engine of a component
+ * gives to the SDK's runtime. `bin/bindings.mjs` collects them.
  *
  * The signatures and layouts are those of the canonical ABI:
  * https://github.com/WebAssembly/component-model/blob/main/design/mvp/CanonicalABI.md
+ *
  * Nothing converts or checks an argument: a number must be a 32-bit integer.
  */
 
 /** A position in the component's memory. */
 export type Address = number;
 
-/** A `string` or `list`. */
+/** The two arguments as which a WIT `string` or `list` is passed. */
 type List = [address: Address, length: number];
 type OptionalList = [isSome: number, address: Address, length: number];
 type Lifetime = [kind: number, clock: number, at: bigint];
 
-/** A `request`: its method, URL, headers and body. */
+/** The arguments as which a WIT `request` is passed: its method, URL, headers and body. */
 export type FlatRequest = [...List, ...List, ...List, ...List];
 
-/** A `message` has 16 flat values, which is the most that a function gets without memory. */
+/**
+ * The 16 arguments as which a WIT `message` is passed. More than 16 would be passed in memory
+ * instead.
+ */
 // prettier-ignore
 export type FlatMessage = [
   topic: Address, topicBytes: number,
@@ -31,11 +35,20 @@ export type FlatMessage = [
   hasAppendTime: number, appendTime: bigint,
 ];
 
-/** A world lacks some interfaces. The caller frees an import's result, and each list in it. */
+/**
+ * A component's memory and raw imports. An interface is undefined if this kind of module lacks it.
+ * The caller of an import frees its result, and each list in it.
+ */
 export interface Core {
-  /** An earlier buffer stays valid when the memory grows, but keeps its length. */
+  /**
+   * The component's linear memory. An earlier `buffer` stays valid when the memory grows, but keeps
+   * its length.
+   */
   memory: { readonly buffer: ArrayBuffer };
-  /** The engine frees what is left of these allocations once the broker has an export's result. */
+  /**
+   * Allocates memory if `old` is 0, and otherwise resizes that allocation. The engine frees the
+   * remaining allocations once the broker has an export's result.
+   */
   realloc(old: Address, oldBytes: number, alignment: number, bytes: number): Address;
   free(address: Address): void;
   /** Runs promise jobs and the engine's tasks until none is left. */

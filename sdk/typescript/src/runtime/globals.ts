@@ -8,7 +8,10 @@ import { currentHost } from "../host.js";
 import { log, random } from "../services.js";
 import { type Replacement, replaceLocaleMethods } from "./locale.js";
 
-/** Outside a handler, the time is 0: libraries read it while they load. */
+/**
+ * Returns the broker's time, or 0 outside of a handler, since libraries read the time while they
+ * load.
+ */
 function nowMs(): number {
   return currentHost.call?.nowMs() ?? 0;
 }
@@ -33,11 +36,17 @@ function replaceDate(): Replacement[] {
   ];
 }
 
-/** Outside a handler, `Math.random` is a fixed sequence: libraries call it while they load. */
+/**
+ * Returns a replacement for `Math.random` that uses the broker's random bytes. Outside of a
+ * handler, it follows a fixed sequence, since libraries call it while they load.
+ */
 function createMathRandom(): () => number {
   let seed = 1;
-  return () =>
-    currentHost.call ? random.float() : (seed = (seed * 48_271) % 0x7fff_ffff) / 0x7fff_ffff;
+  return () => {
+    if (currentHost.call) return random.float();
+    seed = (seed * 48_271) % 0x7fff_ffff;
+    return seed / 0x7fff_ffff;
+  };
 }
 
 function getRandomValues<T>(array: T): T {
@@ -56,7 +65,10 @@ function unavailable(name: string, alternative: string): () => never {
   };
 }
 
-/** Returns a function that restores the globals. */
+/**
+ * Replaces the globals for time, randomness, locales, logging and I/O. Returns a function that
+ * restores them.
+ */
 export function replaceGlobals(): () => void {
   const wait = "use Verdict.retry, deliverAtMs or the timers of a StreamModule";
   return replaceProperties([
@@ -78,7 +90,7 @@ export function replaceGlobals(): () => void {
   ]);
 }
 
-/** Returns a function that restores the properties. */
+/** Sets properties of objects, and returns a function that restores their previous definitions. */
 export function replaceProperties(replacements: readonly Replacement[]): () => void {
   const originals = replacements.map(([target, name, value]) => {
     const original = Object.getOwnPropertyDescriptor(target, name);

@@ -7,9 +7,13 @@ import { type CheckedOutput, checkRoutes } from "../output.js";
 import type { Timer } from "../stream/keyed.js";
 import { type Verdict, verdictChecker } from "../verdict.js";
 
+/** One method of a module, such as `handle`: how to call it, and how to check its result. */
 export interface Handler<Input, Result> {
   call(module: object, input: Input): unknown;
-  /** Gets the result of `call`, or the value of its promise. */
+  /**
+   * Checks and converts the result of `call`, or the value of its promise. Throws if it has the
+   * wrong type.
+   */
   check(result: unknown): Result;
 }
 
@@ -42,7 +46,10 @@ export function neverSettled(): Error {
 
 const METHODS = { consumer: "handle", stream: "handle", router: "route", filter: "matches" };
 
-/** Throws unless an instance has the method of its kind. It may be a field, which the class lacks. */
+/**
+ * Returns a module's instance, or throws if it lacks the method that its kind needs. The class
+ * cannot be checked instead, since the method may be a field.
+ */
 export function checkInstance<M extends object>(kind: keyof typeof METHODS, module: M): M {
   if (typeof Reflect.get(module, METHODS[kind]) === "function") return module;
   throw new TypeError(`${module.constructor.name} must have the method ${METHODS[kind]}`);

@@ -1,4 +1,10 @@
-/** Implements the host with the imports of a component. */
+/**
+ * Implements the SDK's calls of the broker with the raw imports of a component.
+ *
+ * Arguments are copied into the shared buffer of `memory.ts`. Results have the memory layouts of
+ * the canonical ABI, whose offsets follow from the types in `wit/module.wit`. A function named
+ * `take…` converts a result and frees its memory.
+ */
 
 import { type Bytes, type Data, byteLength } from "../bytes.js";
 import type { ConsumerHost, Host, Progress, StreamHost } from "../host.js";
@@ -30,19 +36,22 @@ import { completeTrace } from "./trace.js";
 const NAME_BYTES_MAX = 1 << 10;
 const VALUE_BYTES_MAX = 1 << 20;
 const LEVELS = { trace: 0, debug: 1, info: 2, warn: 3, error: 4 };
-/** The size of a `tuple<string, header-value>`. */
+/** The size of a request's header, which is a `tuple<string, header-value>` in WIT. */
 const HEADER_BYTES = 28;
 
-/** The cases of a `lifetime`. */
+// The cases of the WIT variant `lifetime`.
 const PERMANENT = 0;
 const EXPIRES = 1;
 const TIMER = 2;
 
-/** The first two cases of a `progress`. */
+// The cases of the WIT variant `progress`. The third is a failed call.
 const PENDING = 0;
 const RESPONDED = 1;
 
-/** Puts the key or name of an access into the buffer, and returns its length. */
+/**
+ * Replaces the buffer's content with a state key or entry name, and returns its length in bytes.
+ * Logs the stack if the name or `value` exceeds the broker's limit.
+ */
 type PutName = (name: string, value?: Data) => number;
 
 export function toHost(core: Core): Host {
@@ -51,7 +60,10 @@ export function toHost(core: Core): Host {
     core.host.log(LEVELS[level], buffer, length);
   };
 
-  /** Logs the stack if the broker is about to stop the call, since it cannot see it. */
+  /**
+   * Logs the JavaScript stack if data exceeds a limit. The broker is about to abort the call, and
+   * cannot see that stack itself.
+   */
   function logExcess(what: string, data: Data, bytesMax: number): void {
     const bytes = byteLength(data);
     if (bytes <= bytesMax) return;
@@ -161,7 +173,10 @@ function toStreamHost({ keyedState: keyed }: Core, putName: PutName): StreamHost
   };
 }
 
-/** Appends a request to the buffer, and passes it to an import. */
+/**
+ * Appends a request to the buffer, and passes it to the import `call`. Its headers get allocations
+ * of their own, which are freed afterward.
+ */
 function callWithRequest<T>(
   { method, url, headers, body }: HttpRequest,
   call: (...request: FlatRequest) => T,
@@ -202,7 +217,10 @@ function takeResult<T>(result: Address, take: (at: Address) => T): T {
   return value;
 }
 
-/** Like `takeResult`, for an `option<list<u8>>`. */
+/**
+ * Converts and frees the result of an import that returns an `option<list<u8>>`. It equals
+ * `takeResult` with one call less.
+ */
 function takeValue(result: Address): Bytes | undefined {
   refresh();
   const value = heap[result]

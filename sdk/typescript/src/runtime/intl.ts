@@ -1,6 +1,6 @@
 /**
- * Follows the polyfills of `Intl` in a bundle. For a locale without data they would use English, although a
- * unit test in Node has all locales.
+ * Makes the polyfills of `Intl` throw for a locale without data. They would silently use English,
+ * although a unit test in Node has all locales. In a bundle, this file follows the polyfills.
  */
 
 interface Formatter {
@@ -21,15 +21,19 @@ for (const name of Object.getOwnPropertyNames(members)) {
     );
   };
   members[name] = new Proxy(formatter, {
-    construct: (target, args, newTarget) => (
-      check(args),
-      Reflect.construct(target, args, newTarget)
-    ),
-    apply: (target, self, args) => (check(args), Reflect.apply(target, self, args)),
+    construct(target, args, newTarget) {
+      check(args);
+      return Reflect.construct(target, args, newTarget);
+    },
+    apply(target, self, args) {
+      check(args);
+      return Reflect.apply(target, self, args);
+    },
   });
 }
 
-// Libraries hide the exceptions of a polyfill that does not work. This also fills its caches before the first call.
+// Tests the polyfill, since libraries would hide its exceptions. This also fills its caches before
+// the first call.
 if (members.DateTimeFormat) {
   const options = { timeZone: "America/New_York", timeZoneName: "longOffset" } as const;
   const text = new Intl.DateTimeFormat("en-US", options).format(0);

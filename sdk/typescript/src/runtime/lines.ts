@@ -1,21 +1,32 @@
-/** Maps positions in the bundle to the source files. `bin/lines.mjs` writes the map. */
+/**
+ * Maps positions in the *bundle*, the single script that the builder makes of a module, to its
+ * source files. `bin/lines.mjs` writes the map.
+ */
 
 import type { Locator } from "./trace.js";
 
 export interface LineMap {
   /** The file name of the bundle. */
   readonly bundle: string;
-  /** Relative to the package root; empty for files of the SDK. */
+  /**
+   * The paths of the source files, relative to the package root. Those of the SDK's files are
+   * empty.
+   */
   readonly files: readonly string[];
-  /** The bundle's lines, separated by `;`. Each has segments `COLUMN,FILE,LINE`, separated by spaces. */
+  /**
+   * The origins of the bundle's lines, separated by `;`. Each line has segments `COLUMN,FILE,LINE`,
+   * separated by spaces, where `FILE` is an index into `files`.
+   */
   readonly lines: string;
 }
 
 export function createLocator(map: LineMap): Locator {
   let lines: string[] | undefined;
   return (file, line, column) => {
-    // `Error.prototype.stack` has already mapped its frames.
+    // A frame that is not in the bundle has already been mapped by `Error.prototype.stack`.
     if (!file.endsWith(map.bundle)) return map.files.includes(file) ? { file, line } : undefined;
+
+    // Finds the last segment of the line that starts before the column.
     lines ??= map.lines.split(";");
     let found;
     for (const text of lines[line - 1]?.split(" ") ?? []) {

@@ -1,8 +1,16 @@
-/** The engine has no locale or Unicode data. It would ignore a locale, and Node would apply one. */
+/**
+ * Replaces the built-in methods that depend on a locale or on Unicode data, which a component
+ * lacks. A component would ignore a locale and Node would apply it, so both get the same simple
+ * behavior, and throw for a locale.
+ */
 
+/** A property to replace: its object, its name and its new value. */
 export type Replacement = [target: object, name: string, value: unknown];
 
-/** Replaces a method whose arguments from index `localeIndex` on are the locale and the options. */
+/**
+ * Returns the replacement for a locale-dependent method, which calls `method` instead. It throws if
+ * it gets a locale or options, which are the arguments at `localeIndex` and after it.
+ */
 function withoutLocale<This>(
   target: This & object,
   name: string,
@@ -22,7 +30,8 @@ function withoutLocale<This>(
 }
 
 function compare(self: unknown, other: unknown): number {
-  const [a, b] = [`${self}`, `${other}`];
+  const a = `${self}`;
+  const b = `${other}`;
   return a < b ? -1 : a > b ? 1 : 0;
 }
 
@@ -36,7 +45,10 @@ function join(array: ArrayLike<{ toLocaleString(): string } | undefined>): strin
   return Array.from(array, (item) => item?.toLocaleString()).join();
 }
 
-/** ASCII text is the same in every form. */
+/**
+ * Replaces `String.prototype.normalize`. It accepts only ASCII text, which is the same in every
+ * form.
+ */
 function normalize(this: unknown, form = "NFC"): string {
   if (!/^NFK?[CD]$/.test(form)) throw new RangeError("the form must be NFC, NFD, NFKC or NFKD");
   const text = `${this}`;

@@ -1,6 +1,10 @@
 /**
- * Runs a method and all its promises to their end, so that none continues in the next attempt, and
- * finds the exceptions that nothing catches. In a test, Node reports those.
+ * Runs a module's method and all its promises to their end in a component, so that none continues
+ * in the next attempt. It also finds the rejections that nothing handles; in a test, Node reports
+ * those.
+ *
+ * A *run* is one execution of a handler. It is *suspended* if it has to wait for an HTTP call or an
+ * idempotency claim. The broker then discards its result, and calls the handler again later.
  */
 
 import { isPromise, mismatch } from "../check.js";
@@ -8,9 +12,10 @@ import { type Host, replaceHost } from "../host.js";
 import { type Handler, neverSettled } from "./handlers.js";
 import { completeTrace } from "./trace.js";
 
-/** Ends a run with a pending HTTP call or claim. An `Error` would cost a stack trace. */
+/** The value that is thrown to end a suspended run. An `Error` would cost a stack trace. */
 export const SUSPENDED = Symbol("suspended");
 
+/** The promises of the current run that were rejected and have no handler, if any. */
 let unhandled: Set<Promise<unknown>> | undefined;
 let isSuspended = false;
 
@@ -22,9 +27,13 @@ export function suspendRun(): void {
   isSuspended = true;
 }
 
+/**
+ * Starts collecting unhandled rejections, and replaces `queueMicrotask`. Call it once, before user
+ * code runs.
+ */
 export function trackRejections(): void {
-  // The engine sets this when a promise is rejected without a handler, and when it gets one later.
-  // See `bin/engine.mjs`.
+  // The patched engine sets this property when a promise is rejected without a handler, and when it
+  // gets one later. See `bin/engine.mjs`.
   Object.defineProperty(Promise.prototype, "$logmillHandled", {
     configurable: true,
     set(this: Promise<unknown>, isHandled: number) {
@@ -44,7 +53,10 @@ export function trackRejections(): void {
  * Promises that outlast the method get the host `idle`.
  */
 export function createRunner(runEventLoop: () => void, idle: Host) {
-  /** A synchronous `await`. */
+  /**
+   * Runs the event loop until it is empty, and returns the promise's value or throws its reason,
+   * like a synchronous `await`.
+   */
   function wait(promise: PromiseLike<unknown>): unknown {
     let outcome: { value: unknown } | { reason: unknown } | undefined;
     let isWaiting = true;
@@ -53,10 +65,13 @@ export function createRunner(runEventLoop: () => void, idle: Host) {
         (value) => void (outcome = { value }),
         (reason: unknown) => void (outcome = { reason }),
       )
-      // A later attempt may settle a promise that is stuck in this one.
-      .then(() => void (isWaiting && replaceHost(idle)));
+      .then(() => {
+        // A later attempt may settle a promise that is stuck in this one, and must keep its host.
+        if (isWaiting) replaceHost(idle);
+      });
     runEventLoop();
     isWaiting = false;
+
     if (isSuspended) throw SUSPENDED;
     if (!outcome) throw neverSettled();
     if ("reason" in outcome) throw outcome.reason;
@@ -79,6 +94,7 @@ export function createRunner(runEventLoop: () => void, idle: Host) {
     unhandled = undefined;
     isSuspended = false;
     replaceHost(host);
+
     let result;
     try {
       result = handler.call(module, input);
@@ -92,6 +108,7 @@ export function createRunner(runEventLoop: () => void, idle: Host) {
       }
       throw isSuspended ? SUSPENDED : thrown;
     }
+
     finish();
     if (isSuspended) throw SUSPENDED;
     return handler.check(result);

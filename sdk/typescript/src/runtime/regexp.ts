@@ -3,13 +3,17 @@
  * literal with one into a call of `RegExp`, and lists the characters in `bin/properties.mjs`.
  */
 
-/** The ranges of characters, by escape. */
+/** The ranges of characters that each escape stands for, as the content of a character class. */
 export type Properties = Readonly<Partial<Record<string, string>>>;
 
+/** Matches a property escape, any other escape, or a bracket of a character class. */
 const TOKEN = /\\[pP]\{[^}]*\}|\\.|[[\]]/gs;
 const CACHED_MAX = 256;
 
-/** Replaces the escapes of a pattern with the flag `u` or `v`. Only with `v` do classes nest. */
+/**
+ * Replaces each property escape in a pattern with its ranges of characters. The pattern must have
+ * the flag `u` or `v`; only with `v` can classes nest.
+ */
 export function expand(pattern: string, flags: string, properties: Properties): string {
   const canNest = flags.includes("v");
   let isInClass = false;
@@ -26,9 +30,10 @@ export function expand(pattern: string, flags: string, properties: Properties): 
   });
 }
 
+/** Replaces the global `RegExp` with one that expands these property escapes. */
 export function addPropertyEscapes(properties: Properties): void {
   const Native = RegExp;
-  // A literal in a function would be expanded and parsed in each call.
+  // Without a cache, a literal in a function would be expanded and parsed in each call.
   const cached = new Map<string, RegExp>();
   function convert(args: unknown[]): unknown[] {
     const [pattern, flags] = args;

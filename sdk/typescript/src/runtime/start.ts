@@ -1,6 +1,6 @@
 /**
- * The first file of a bundle: prepares the globals before the author's code loads, and offers the
- * runtime to the code that the builder puts around the bundle.
+ * The first file of a module's bundle. It prepares the globals before the user's code loads, and
+ * offers the SDK's runtime to the code that the builder puts around the bundle.
  */
 
 import { kindOf } from "../module.js";
@@ -11,7 +11,10 @@ import { trackRejections } from "./promises.js";
 import { type Properties, addPropertyEscapes } from "./regexp.js";
 import { describe, parseStack, setLocator } from "./trace.js";
 
-/** Defined by the builder, on the first line of the bundle. */
+/**
+ * The data that the builder passes to the runtime, and back. It is defined on the first line of the
+ * bundle.
+ */
 declare const $logmill: { map: LineMap; properties: Properties; runtime?: object };
 
 setLocator(createLocator($logmill.map));

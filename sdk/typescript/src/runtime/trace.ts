@@ -1,16 +1,22 @@
-/** Describes a thrown value: its type, message, location, stack and causes. */
+/**
+ * Describes a thrown value: its type, message, location, stack and causes.
+ *
+ * The module's log gets the *complete* trace. A failed attempt gets the *detail*, which is
+ * shortened to the 1 KiB that the broker keeps.
+ */
 
 import { byteLength } from "../bytes.js";
 import { inspect } from "../format.js";
 
-/** The broker keeps this much of an error. */
+/** The most bytes of a failed attempt's error that the broker keeps. */
 const DETAIL_BYTES_MAX = 1024;
+// The limits in the detail on the error's message, on the message of each cause, and on a type.
 const MESSAGE_BYTES_MAX = 400;
 const CAUSE_BYTES_MAX = 150;
 const TYPE_BYTES_MAX = 80;
-/** For the messages of an error and all its causes. A call may log 64 KiB. */
+/** The limit on the messages of an error and all its causes in the log. A call may log 64 KiB. */
 const LOG_MESSAGES_BYTES_MAX = 32 << 10;
-/** Also stops at a cycle of causes. */
+/** The most causes of an error that are shown. The limit also stops at a cycle of causes. */
 const CAUSES_MAX = 8;
 
 /** A line of a source file, whose path is relative to the package root. */
@@ -29,16 +35,20 @@ export function setLocator(locator: Locator): void {
 }
 
 interface Frame extends Location {
-  /** Of the function. */
+  /** The name of the frame's function, or empty if it has none. */
   readonly name: string;
+  /** The frame's line in a printed stack. */
   readonly text: string;
 }
 
-/** An error, or one of its causes. */
+/** The part of a trace that describes one error: the thrown one, or one of its causes. */
 interface Section {
   readonly type: string;
   readonly message: string;
-  /** Empty, or the innermost frame of the author's code in parentheses. */
+  /**
+   * The location of the innermost frame in the user's code, in parentheses, or empty if there is no
+   * frame.
+   */
   readonly where: string;
   readonly frames: string[];
 }
@@ -76,12 +86,14 @@ function toSection(thrown: unknown): Section {
       frames: [],
     };
   }
+
   // The stack begins with the message, whose lines may look like frames.
   const stack = String(error.stack ?? "").replace(`: ${error.message}\n`, "\n");
   const frames = parseStack(stack);
   // Unlike V8, SpiderMonkey begins the stack in the constructors of the error's own classes.
   while (frames[0] && isConstructorOf(error, frames[0].name)) frames.shift();
   const first = frames.find((frame) => !frame.file.includes("node_modules/")) ?? frames[0];
+
   // Most subclasses of Error don't set a name.
   const type = error.name && error.name !== "Error" ? error.name : error.constructor?.name;
   return {
@@ -101,6 +113,7 @@ function isConstructorOf(error: object, name: string): boolean {
   return false;
 }
 
+/** Describes a thrown value, and then each of its causes. */
 function toSections(thrown: unknown): Section[] {
   const sections: Section[] = [];
   try {
@@ -144,6 +157,7 @@ function shorten(text: string, bytesMax: number): string {
   return `${line.slice(0, read)}...`;
 }
 
+/** Keeps about `kept` frames, mostly inner ones, and replaces the others with a note. */
 function omitMiddle(frames: string[], kept: number): string[] {
   if (frames.length <= kept + 1) return frames;
   const outer = Math.floor(kept / 3);
@@ -151,6 +165,10 @@ function omitMiddle(frames: string[], kept: number): string[] {
   return [...frames.slice(0, kept - outer), omitted, ...frames.slice(frames.length - outer)];
 }
 
+/**
+ * Renders a trace in at most `DETAIL_BYTES_MAX` bytes: shortens its messages, then omits more and
+ * more frames, and finally causes.
+ */
 function fit(complete: Section[]): string {
   const sections = complete.map((section, index) => ({
     ...section,
@@ -170,7 +188,10 @@ function fit(complete: Section[]): string {
   }
 }
 
-/** Shortens only a message that would push the frames out of the log. */
+/**
+ * Renders a trace for the log. It shortens only a message that would push the frames out of the
+ * log.
+ */
 function renderComplete(sections: Section[]): string {
   const bytesMax = Math.floor(LOG_MESSAGES_BYTES_MAX / sections.length);
   return render(

@@ -1,9 +1,14 @@
 /**
- * As-of joins, stored as in the Rust SDK.
+ * As-of joins, which pair each *left* record with the *right* record of the same key that was
+ * current at its event time. The state entries are the same as in the Rust SDK.
  *
- * A left record waits as the timer `NAME/left/TIME/TOPIC/PARTITION/OFFSET`, at its event time. A right
- * record is a *version*, named by the time of the next: `NAME/right/END`, or `NAME/right/last`. So the
- * first name after a time is its version. A version expires at its end, after the timers before that.
+ * A left record waits until the watermark has passed it, as the timer
+ * `NAME/left/TIME/TOPIC/PARTITION/OFFSET`.
+ *
+ * A right record is stored as a *version*, which is current from its own event time until that of
+ * the next version. Its entry is named after that end: `NAME/right/END`, or `NAME/right/last` for
+ * the latest. So the first name that sorts after a time is the version of that time. A version
+ * expires at its end, after the timers before that time have fired.
  */
 
 import type { Bytes, Data } from "../bytes.js";
@@ -19,16 +24,18 @@ import { Due, type Timer, keyed } from "./keyed.js";
 import { MapKey, Owner, foreignEntry } from "./name.js";
 import { type Late, checkLate, nameAt, rejectLate } from "./window.js";
 
+/** A stored right record, with the range of event time in which it is current. */
 interface Version {
   readonly startMs: number;
-  /** Undefined for the latest. */
+  /** The event time of the next version, or undefined for the latest version. */
   readonly endMs: number | undefined;
   readonly offset: number;
-  /** Whether its key never had an earlier one. */
+  /** Whether the key never had an earlier version. Otherwise, a missing earlier one has expired. */
   readonly isFirst: boolean;
   readonly data: Data;
 }
 
+/** The codec of a stored version: its start, its offset, whether it is the first, and its value. */
 const VERSION = tuple(Codec.json<number>(), Codec.json<number>(), Codec.json<boolean>(), ENCODED);
 
 /**
@@ -77,25 +84,32 @@ export class AsOfJoin<L, R> extends Owner {
     return done([]);
   }
 
-  /** Like `left`, for the right side. Of records with equal times, that with the highest offset applies. */
+  /**
+   * Stores a value for the current record on the right side, and returns the same verdicts as
+   * `left`. Among right records with equal event times, the one with the highest offset applies.
+   */
   right(message: Message, value: R): Verdict {
     const startMs = keyed.eventTimeMs();
     const offset = checkInteger("the record's offset", message.offset);
     const data = encode(this.#right, this.name, value);
+
     const old = this.#find(startMs);
     if (!old) {
       this.#store({ startMs, endMs: undefined, offset, isFirst: true, data });
     } else if (old.startMs < startMs) {
+      // The new version splits the one that was current at its time.
       this.#store({ startMs, endMs: old.endMs, offset, isFirst: false, data });
       this.#store({ ...old, endMs: startMs });
     } else if (old.startMs === startMs) {
       if (old.offset <= offset) this.#store({ ...old, offset, data });
     } else if (old.startMs <= keyed.watermarkMs()) {
+      // The new version precedes all stored ones, and the watermark has reached its end.
       return this.#reject();
     } else {
       this.#store({ startMs, endMs: old.startMs, offset, isFirst: true, data });
       this.#store({ ...old, isFirst: false });
     }
+
     const watermarkMs = keyed.watermarkMs();
     if (startMs < watermarkMs) {
       log.warn(
@@ -115,6 +129,7 @@ export class AsOfJoin<L, R> extends Owner {
     return this.#pair(key, decode(this.#left, name, value), atMs, false);
   }
 
+  /** Pairs a left record with the version of its event time, and returns the verdict. */
   #pair(key: Bytes, left: L, leftTimeMs: number, isLate: boolean): Verdict {
     const version = this.#find(leftTimeMs);
     let output: Output | undefined;
@@ -122,8 +137,10 @@ export class AsOfJoin<L, R> extends Owner {
       const right = decode(this.#right, this.#nameOf(version), version.data as Bytes);
       output = this.#emit({ key, left, right, leftTimeMs, rightTimeMs: version.startMs, isLate });
     } else if (version && !version.isFirst) {
+      // The version of that time has expired.
       return this.#reject();
     }
+
     if (output === undefined) output = this.#unmatched?.({ key, left, leftTimeMs, isLate });
     if (output === undefined) return isLate ? this.#reject() : done([]);
     return done([checkOutput(output)]);
@@ -133,7 +150,10 @@ export class AsOfJoin<L, R> extends Owner {
     return rejectLate(this.#late === "emit" ? "dead-letter" : this.#late);
   }
 
-  /** The first version that ends after a time. */
+  /**
+   * Returns the earliest stored version that ends after `atMs`, if any. That version is current at
+   * this time, unless it also starts later.
+   */
   #find(atMs: number): Version | undefined {
     const entry = keyed.scan(this.#versions, { after: nameAt(this.#versions, atMs), max: 1 })[0];
     if (!entry) return undefined;

@@ -4,39 +4,44 @@ import { checkChoice, checkString, mismatch, show } from "../check.js";
 import { DisjointWindows, type Grid, type WindowOptions, tooLarge } from "./window.js";
 
 const DAY_MS = 86_400_000;
-/** The start of the year 2400, up to which all SDKs have the rules of the time zones. */
+/**
+ * The start of the year 2400. Later times are rejected, because not all SDKs have time zone rules
+ * for them.
+ */
 const TIME_END_MS = 13_569_465_600_000;
 const MONTHS = { month: 1, quarter: 3, year: 12 };
 
 /** The length of a calendar window. A week begins on Monday. */
 export type Period = "day" | "week" | "month" | "quarter" | "year";
 
-/** A time zone database, which the engine lacks: `moment.tz` of the package `moment-timezone`. */
+/**
+ * A time zone database, which a component lacks. Pass `moment.tz` of the package `moment-timezone`.
+ */
 export interface TimeZones {
   zone(name: string): Zone | null;
 }
 
 interface Zone {
   readonly name: string;
-  /** The minutes by which the zone is behind UTC at a time. */
+  /** Returns the minutes by which the zone is behind UTC at a time. */
   utcOffset(atMs: number): number;
 }
 
 /** The options of calendar windows. */
 export interface CalendarOptions {
   period: Period;
-  /** An IANA name, such as `Europe/Berlin`. */
+  /** The IANA name of the time zone, such as `Europe/Berlin`. */
   zone: string;
   zones: TimeZones;
 }
 
 export const CALENDAR_FIELDS = ["period", "zone", "zones"];
 
-/** Divides time into the periods of a time zone. */
+/** A division of time into the days, weeks or other periods of one time zone. */
 export class Periods implements Grid {
   readonly #period: Period;
   readonly #zone: Zone;
-  /** The period that was used last. */
+  // The start and end of the period that was last looked up, which most records are in.
   #startMs = 0;
   #endMs = 0;
 
@@ -58,7 +63,7 @@ export class Periods implements Grid {
     if (atMs >= TIME_END_MS) throw tooLarge(atMs);
     if (atMs < this.#startMs || atMs >= this.#endMs) {
       const local = new Date(atMs + this.#offsetMs(atMs));
-      // It is in the next period if the clocks were set back across midnight.
+      // The time is in the next period if the clocks were set back across midnight.
       const ahead = this.#boundMs(local, 1) <= atMs ? 1 : 0;
       this.#startMs = this.#boundMs(local, ahead);
       this.#endMs = this.#boundMs(local, ahead + 1);
@@ -71,7 +76,11 @@ export class Periods implements Grid {
     return this.#startMs;
   }
 
-  /** The start of the period that is `ahead` of that of a local date; at least 0. */
+  /**
+   * Returns the start of the period that is `ahead` periods after the one that contains a local
+   * date, in milliseconds since the Unix epoch, or 0 if that is before the epoch. The UTC fields of
+   * `local` have the local date.
+   */
   #boundMs(local: Date, ahead: number): number {
     const midnight = firstDay(this.#period, local, ahead);
     const before = this.#offsetMs(midnight - DAY_MS);
@@ -87,12 +96,19 @@ export class Periods implements Grid {
   }
 }
 
-/** The start, in UTC, of the period that is `ahead` of that of a date. */
+/**
+ * Returns midnight UTC of the first day of the period that is `ahead` periods after the one that
+ * contains `date`.
+ */
 function firstDay(period: Period, date: Date, ahead: number): number {
-  const [year, month, day] = [date.getUTCFullYear(), date.getUTCMonth(), date.getUTCDate()];
+  const year = date.getUTCFullYear();
+  const month = date.getUTCMonth();
+  const day = date.getUTCDate();
   if (period === "day") return Date.UTC(year, month, day + ahead);
-  if (period === "week")
-    return Date.UTC(year, month, day - ((date.getUTCDay() + 6) % 7) + 7 * ahead);
+  if (period === "week") {
+    const daysSinceMonday = (date.getUTCDay() + 6) % 7;
+    return Date.UTC(year, month, day - daysSinceMonday + 7 * ahead);
+  }
   return Date.UTC(year, month - (month % MONTHS[period]) + ahead * MONTHS[period]);
 }
 
@@ -103,7 +119,7 @@ function firstDay(period: Period, date: Date, ahead: number): number {
 export class Calendar<T> extends DisjointWindows<T> {
   protected readonly grid: Grid;
 
-  /** Throws if the zone is unknown. */
+  /** Declares calendar windows. Throws if the time zone is unknown. */
   constructor(name: string, options: WindowOptions<T> & CalendarOptions) {
     super(name, options, CALENDAR_FIELDS, (codec) => codec);
     this.grid = new Periods(options);

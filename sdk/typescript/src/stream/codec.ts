@@ -1,4 +1,4 @@
-/** Converts typed values to the bytes of entries, and back. */
+/** Converts typed values to the bytes of a stream module's state entries, and back. */
 
 import { type Bytes, type Data, checkData, toBytes, toText } from "../bytes.js";
 import { checkString, isWellFormed, mismatch } from "../check.js";
@@ -13,10 +13,10 @@ import {
 } from "../json.js";
 import { type Due, ENTRIES, checkDue } from "./keyed.js";
 
-/** Stores values of a type in entries, or reads them from a table. */
+/** An encoding with which values of a type are stored in entries, or read from a table. */
 export interface Codec<T> {
   encode(value: T): Data;
-  /** Throws if the bytes are not the encoding of a value. */
+  /** Decodes a value. Throws if the bytes are not the encoding of one. */
   decode(bytes: Bytes): T;
 }
 
@@ -26,9 +26,12 @@ export interface Codec<T> {
  * schema restores it.
  */
 export interface CodecOptions<T> {
-  /** Validates each value that is read, and that a value can be read before it is stored. */
+  /**
+   * A validator for each value that is read. Before a value is stored, it also checks that the
+   * value can be read back.
+   */
   schema?: Schema<T> | undefined;
-  /** Replaces the default encoding. */
+  /** An encoding that replaces the default one. */
   codec?: Codec<T> | undefined;
 }
 
@@ -37,7 +40,10 @@ const JSON_CODEC: Codec<unknown> = {
   decode: decoder(parse),
 };
 
-/** Decodes text, with a shortcut for counts, sums and times. */
+/**
+ * Returns a `decode` function that passes the text to `parseText`, with a shortcut for plain
+ * numbers, such as counts, sums and times.
+ */
 function decoder(parseText: (text: string) => unknown): Codec<unknown>["decode"] {
   return (bytes) => {
     const text = toText("the value", bytes);
@@ -49,13 +55,13 @@ function decoder(parseText: (text: string) => unknown): Codec<unknown>["decode"]
 
 /** The provided codecs. */
 export const Codec = {
-  /** A string as its UTF-8. */
+  /** Stores a string as its UTF-8. */
   text: {
     encode: (value) => checkString("the value", value),
     decode: (bytes) => toText("the value", bytes),
   } satisfies Codec<string> as Codec<string>,
 
-  /** Bytes as they are. */
+  /** Stores bytes as they are. */
   bytes: {
     encode(value) {
       if (!(value instanceof Uint8Array)) throw mismatch("the value", "a Uint8Array", value);
@@ -64,7 +70,7 @@ export const Codec = {
     decode: (bytes) => bytes,
   } satisfies Codec<Uint8Array> as Codec<Uint8Array>,
 
-  /** An integer of any size in decimal. */
+  /** Stores an integer of any size in decimal. */
   bigint: {
     encode(value) {
       if (typeof value !== "bigint") throw mismatch("the value", "a bigint", value);
@@ -77,15 +83,21 @@ export const Codec = {
     },
   } satisfies Codec<bigint> as Codec<bigint>,
 
-  /** JSON, in which a string has quotes. */
+  /**
+   * Returns a codec that stores any value as JSON. Unlike with the default, a string has quotes.
+   */
   json<T>(): Codec<T> {
     return JSON_CODEC as Codec<T>;
   },
 };
 
-/** How each JSON text begins. Most other strings need no attempt to parse them. */
+/**
+ * Matches the start of every JSON text. Most other strings do not match, and so need no attempt to
+ * parse them.
+ */
 const JSON_START = /^\s*(?:[-\d"[{]|true|false|null)/;
 
+/** Parses a text as JSON, or returns it unchanged if it is not JSON. */
 function parseOrKeep(text: string): unknown {
   try {
     // An object needs no regular expression.
@@ -105,6 +117,10 @@ const DEFAULT: Codec<unknown> = {
 
 export const CODEC_FIELDS = ["schema", "codec"];
 
+/**
+ * Returns the codec that a user's options select. It rejects values that could not be read back,
+ * and applies the schema, if any.
+ */
 export function chooseCodec<T>(options: CodecOptions<T>, fallback = DEFAULT as Codec<T>): Codec<T> {
   const { schema, codec = fallback } = options;
   const isJson = codec === DEFAULT || codec === JSON_CODEC;
@@ -131,7 +147,10 @@ export function chooseCodec<T>(options: CodecOptions<T>, fallback = DEFAULT as C
   };
 }
 
-/** Decodes a value, and names its entry or table in an error. */
+/**
+ * Decodes a stored value. An error names its origin: the `place`, such as `entry` or `table`, and
+ * its `name`.
+ */
 export function decode<T>(codec: Codec<T>, name: string, bytes: Bytes, place = "entry"): T {
   try {
     return codec.decode(bytes);
@@ -140,13 +159,16 @@ export function decode<T>(codec: Codec<T>, name: string, bytes: Bytes, place = "
   }
 }
 
-/** The caller has checked the name. */
+/**
+ * Reads and decodes an entry of the current key, or returns undefined if there is none. The caller
+ * must have checked the name.
+ */
 export function load<T>(codec: Codec<T>, name: string): T | undefined {
   const bytes = (currentHost.stream ?? streamHost(ENTRIES)).get(name);
   return bytes && decode(codec, name, bytes);
 }
 
-/** Encodes a value, and names its entry in an error. */
+/** Encodes the value of an entry. An error includes the entry's `name`. */
 export function encode<T>(codec: Codec<T>, name: string, value: T): Data {
   try {
     return checkData("an encoded value", codec.encode(value));
@@ -155,7 +177,10 @@ export function encode<T>(codec: Codec<T>, name: string, value: T): Data {
   }
 }
 
-/** The caller has checked the name. */
+/**
+ * Encodes and writes an entry of the current key, with an optional timer or expiry. The caller must
+ * have checked the name.
+ */
 export function store<T>(codec: Codec<T>, name: string, value: T, due: Due | undefined): void {
   const data = encode(codec, name, value);
   const checked = due === undefined ? due : checkDue(due);

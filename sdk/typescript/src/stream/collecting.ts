@@ -1,16 +1,20 @@
 /**
- * Windows that keep each of their values as an entry, stored as in the Rust SDK.
+ * Collecting windows, which keep each of their values, an *element*, as a state entry of its own.
+ * The entries are the same as in the Rust SDK:
  *
  * - `NAME/values/TIME/NUMBER` is an element: its delay, and the value.
- * - `NAME/END` is the timer of a window, with its start. That of a session is one of `Sessions`.
- * - `NAME/open/END` keeps the elements of a hopping window until its timer is done.
+ * - `NAME/END` is the timer of a window, with its start. A session has the timer of `Sessions`
+ *   instead.
+ * - `NAME/open/END` is a *hold*, which keeps the elements of a hopping window until its timer is
+ *   done.
  * - `NAME/late/END/NUMBER` is the timer of a late result: the start, and the value.
  * - `NAME/sweep/END/TIME/NUMBER` is a timer that deletes the rest of a selection.
  *
- * **Elements are deleted only when the timers of all their windows are done**, so a redriven timer finds
- * them. Meanwhile, other windows may get elements in the same range of time. An element's *arrival*, its
- * time plus its delay, tells them apart: it is before the end of each of its windows, and not before
- * that of any window that it has missed.
+ * **Elements are deleted only when the timers of all their windows are done**, so a redriven timer
+ * still finds them. Meanwhile, other windows may get elements in the same range of time. An
+ * element's *arrival*, which is its time plus its delay, tells them apart. The arrival is before
+ * the end of each window that the element belongs to, and not before the end of any window that it
+ * was too late for.
  */
 
 import type { Bytes } from "../bytes.js";
@@ -42,16 +46,19 @@ import {
   rejectLate,
 } from "./window.js";
 
-/** The most hopping windows that contain a time. One call may have to open them all. */
+/** The most hopping windows that may contain the same time. One call may have to open them all. */
 const OVERLAP_MAX = 2000;
-/** A call stops deleting after this many bytes, which leaves most of its changes to the module. */
+/**
+ * A call stops deleting elements after this many bytes, which leaves most of the broker's limit on
+ * its changes to the module.
+ */
 const STEP_BYTES_MAX = 256 << 10;
-/** What the broker counts for a change besides its key, name and value. */
+/** The bytes that the broker counts for a state change, besides its record key, name and value. */
 const OVERHEAD_BYTES = 128;
 const TIME_DIGITS = 20;
 const DIGIT_ZERO = 0x30;
 
-/** The first and the last arrival, inclusive. */
+/** A range of arrivals: the earliest and the latest, both inclusive. */
 type Arrivals = [firstMs: number, lastMs: number];
 
 const TIME = Codec.json<number>();
@@ -60,14 +67,23 @@ const SWEEP = tuple(TIME, ARRIVALS);
 const DELAYED = tuple(TIME, Codec.bytes);
 const checkResult = verdictChecker("the result of emit");
 
-/** The elements after a name and before a time, with these arrivals. */
+/** A set of stored elements, such as those of one window. */
 interface Selection {
-  /** A time alone sorts before all names with that time. */
+  /**
+   * Only elements whose entry names sort after this name are selected. A time alone sorts before all
+   * names with that time.
+   */
   readonly after: string;
+  /** Only elements with an earlier time are selected. */
   readonly endMs: number;
+  /** Only elements whose arrival is in this range are selected. */
   readonly arrivals: Arrivals;
 }
 
+/**
+ * The way in which collecting windows divide time. Fixed windows are tumbling if their slide equals
+ * their size.
+ */
 type Shape =
   | { kind: "fixed"; sizeMs: number; slideMs: number }
   | { kind: "sessions"; gapMs: number; timers: Sessions<Arrivals> }
@@ -94,7 +110,10 @@ export class Collecting<T> extends Owner {
   readonly #domain: TimeDomain;
   readonly #late: Late;
   readonly #codec: Codec<T>;
-  /** A delay or a start, and a value. */
+  /**
+   * The codec of a value with a number before it: the delay of an element, or the start of a late
+   * result's window.
+   */
   readonly #timed: Codec<[number, T]>;
 
   private constructor(name: string, options: CollectingOptions<T>, shape: Shape) {
@@ -106,7 +125,7 @@ export class Collecting<T> extends Owner {
     this.#timed = tuple(TIME, this.#codec);
   }
 
-  /** Declares windows like `Tumbling`. */
+  /** Declares windows of a fixed size that do not overlap, like those of `Tumbling`. */
   static tumbling<T>(
     name: string,
     options: CollectingOptions<T> & { sizeMs: number },
@@ -115,7 +134,7 @@ export class Collecting<T> extends Owner {
     return Collecting.hopping(name, { ...options, slideMs: options.sizeMs });
   }
 
-  /** Declares windows like `Hopping`. The size must be 1 to 2,000 slides. */
+  /** Declares overlapping windows, like those of `Hopping`. The size must be 1 to 2,000 slides. */
   static hopping<T>(
     name: string,
     options: CollectingOptions<T> & { sizeMs: number; slideMs: number },
@@ -128,7 +147,7 @@ export class Collecting<T> extends Owner {
     return new Collecting(name, options, { kind: "fixed", sizeMs, slideMs });
   }
 
-  /** Declares windows like `Sessions`. Merging two moves no values. */
+  /** Declares session windows, like those of `Sessions`. Merging two sessions moves no values. */
   static sessions<T>(
     name: string,
     options: CollectingOptions<T> & { gapMs: number },
@@ -139,7 +158,7 @@ export class Collecting<T> extends Owner {
     return new Collecting(name, options, { kind: "sessions", gapMs, timers });
   }
 
-  /** Declares windows like `Calendar`. */
+  /** Declares windows that follow the calendar of a time zone, like those of `Calendar`. */
   static calendar<T>(name: string, options: CollectingOptions<T> & CalendarOptions): Collecting<T> {
     checkOptions(name, options, CALENDAR_FIELDS);
     return new Collecting(name, options, { kind: "calendar", periods: new Periods(options) });
@@ -159,12 +178,15 @@ export class Collecting<T> extends Owner {
   }
 
   /**
-   * Calls `emit` with the window that a timer closes, and returns its verdict, which the handler must
-   * return. The values are ordered by time and then arrival, and read page by page until `emit` returns.
+   * Calls `emit` with the window that a timer closes, and returns its verdict, which the handler
+   * must return. The values are ordered by time and then arrival, and read page by page until
+   * `emit` returns.
    *
-   * If the verdict is done, it deletes them. A large window takes further timers for that, for which this
-   * returns done without calling `emit`. Throws if these windows did not set the timer, and for a drop,
-   * which would keep the values forever.
+   * If that verdict is done, the values are deleted. For a large window, the deletion continues in
+   * further timers. For those, this method returns done without calling `emit`.
+   *
+   * Throws if these windows did not set the timer, or if `emit` returns a drop, which would keep
+   * the values forever.
    */
   close(timer: Timer, emit: (window: Window<Iterable<T>>) => Verdict): Verdict {
     const { name } = timer;
@@ -179,19 +201,24 @@ export class Collecting<T> extends Owner {
       const [startMs, value] = decode(this.#timed, name, timer.value);
       return checkResult(emit({ startMs, endMs, value: [value], isLate: true }));
     }
+
     const { startMs, value: arrivals } = this.#fired(timer);
     const selection = { after: nameAt(this.#values, startMs), endMs, arrivals };
     const access = { isOpen: true };
     const value = { [Symbol.iterator]: () => this.#read(selection, access) };
     const verdict = checkResult(emit({ startMs, endMs, value, isLate: false }));
     access.isOpen = false;
+
     if (verdict.kind === "drop")
       throw new Error("a drop would keep the window's values; return done instead");
     if (verdict.kind === "done") this.#delete(this.#release(selection), timer);
     return verdict;
   }
 
-  /** Sets the timers of a record's windows. Returns its arrival, or undefined if all have closed. */
+  /**
+   * Sets the timers of the current record's windows. Returns the arrival of its element, or
+   * undefined if all those windows have closed.
+   */
   #open(atMs: number, value: T): number | undefined {
     const shape = this.#shape;
     if (shape.kind === "fixed") {
@@ -209,21 +236,25 @@ export class Collecting<T> extends Owner {
     return undefined;
   }
 
+  /** Implements `#open` for windows of a size and a slide, the last of which ends at `lastMs`. */
   #openUpTo(lastMs: number, sizeMs: number, slideMs: number, atMs: number, value: T) {
     const nowMs = clockMs(this.#domain);
     let arrivalMs = atMs;
     let endMs = lastMs - Math.floor((lastMs - atMs - 1) / slideMs) * slideMs;
-    for (; endMs <= nowMs && !keyed.get(nameAt(this.#timers, endMs)); endMs += slideMs) {
+    while (endMs <= nowMs && !keyed.get(nameAt(this.#timers, endMs))) {
       this.#addLate(Math.max(endMs - sizeMs, 0), endMs, value);
       if (endMs === lastMs) return undefined;
       arrivalMs = endMs;
+      endMs += slideMs;
     }
-    // An element that is in both the first window and the last has opened them all.
+
+    // An earlier element that is in both the first open window and the last has opened them all.
     if (endMs < lastMs) {
       const after = nameAt(this.#values, lastMs - sizeMs);
       const next = keyed.scan(this.#values, { after, max: 1 })[0];
       if (next && next.name < nameAt(this.#values, endMs)) return arrivalMs;
     }
+
     for (; endMs <= lastMs; endMs += slideMs) {
       const name = nameAt(this.#timers, endMs);
       if (keyed.get(name)) continue;
@@ -233,18 +264,25 @@ export class Collecting<T> extends Owner {
     return arrivalMs;
   }
 
+  /**
+   * Sets a timer that emits one value as a late result of a closed window, if the policy is `emit`.
+   */
   #addLate(startMs: number, endMs: number, value: T): void {
     if (this.#late !== "emit") return;
     const due = Due.timer(this.#domain, endMs - 1);
     store(this.#timed, freeName(this.#lateResults, endMs), [startMs, value], due);
   }
 
+  /** Returns the start of the window that a timer closes, and the arrivals of its elements. */
   #fired(timer: Timer): Pick<Window<Arrivals>, "startMs" | "value"> {
     if (this.#shape.kind === "sessions") return this.#shape.timers.close(timer);
     requireKey(MapKey.integer, this.#timers, timer.name);
     return { startMs: decode(TIME, timer.name, timer.value), value: [0, timer.atMs] };
   }
 
+  /**
+   * Yields the values of a selection. Throws once `access` is closed, since they are deleted then.
+   */
   *#read({ after, endMs, arrivals }: Selection, access: { isOpen: boolean }): Iterator<T> {
     const entries = access.isOpen ? new Cursor(this.#values, after) : undefined;
     const end = nameAt(this.#values, endMs);
@@ -256,8 +294,12 @@ export class Collecting<T> extends Owner {
       throw new Error("the values of a window can only be read until emit returns");
   }
 
-  /** The encoded value of an element, if it has one of these arrivals. */
+  /**
+   * Returns the encoded value in an element's entry, or undefined if its arrival is outside of
+   * `arrivals`.
+   */
   #select({ name, value }: Entry, arrivals: Arrivals): Bytes | undefined {
+    // Most elements have no delay, so their entry begins with "0|" and needs no decoding.
     const fields = value[0] === DIGIT_ZERO ? undefined : decode(DELAYED, name, value);
     const at = this.#values.length;
     const arrivalMs = +name.slice(at, at + TIME_DIGITS) + (fields ? fields[0] : 0);
@@ -265,7 +307,10 @@ export class Collecting<T> extends Owner {
     return fields ? (fields[1] as Bytes) : value.slice("0|".length);
   }
 
-  /** Ends the hold of a window on its elements, and returns those that no other needs. */
+  /**
+   * Deletes the hold of a hopping window, and returns those of its elements that no other window
+   * needs. For any other window, returns all its elements.
+   */
   #release(window: Selection): Selection {
     if (this.#shape.kind !== "fixed" || this.#shape.slideMs === this.#shape.sizeMs) return window;
     const { sizeMs, slideMs } = this.#shape;
@@ -288,7 +333,7 @@ export class Collecting<T> extends Owner {
     return { after: nameAt(this.#values, previousMs), endMs: toMs, arrivals: [0, endMs + sizeMs] };
   }
 
-  /** Deletes as many elements as one call may, and sets a timer for the rest. */
+  /** Deletes as many of the selected elements as one call may, and sets a timer for the rest. */
   #delete({ after, endMs, arrivals }: Selection, timer: Timer): void {
     const entries = new Cursor(this.#values, after);
     const end = nameAt(this.#values, endMs);
@@ -313,14 +358,20 @@ function mergeArrivals(a: Arrivals, b: Arrivals): Arrivals {
 }
 
 /**
- * The name with the first unused number for a time. A search, unlike a counter, needs no write, and
- * makes names independent of the order of records with different times.
+ * Returns the entry name in `section` with the first unused number for a time.
+ *
+ * The used numbers start at 1 and have no gaps, so a binary search finds it. A search, unlike a
+ * counter, needs no write, and makes names independent of the order of records with different
+ * times.
  */
 function freeName(section: string, atMs: number): string {
   const prefix = `${nameAt(section, atMs)}/`;
   let used = 0;
   let free = 1;
-  for (; keyed.get(nameAt(prefix, free)); free *= 2) used = free;
+  while (keyed.get(nameAt(prefix, free))) {
+    used = free;
+    free *= 2;
+  }
   while (free - used > 1) {
     const middle = Math.floor((used + free) / 2);
     if (keyed.get(nameAt(prefix, middle))) used = middle;

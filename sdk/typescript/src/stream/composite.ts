@@ -12,6 +12,7 @@ const ITEM_END = 0x3b;
 const ESCAPE = 0x5c;
 const ENCODED = "an encoded value";
 
+/** Returns the codec of a tuple whose fields have these codecs. */
 export function tuple<T extends unknown[]>(...codecs: { [I in keyof T]: Codec<T[I]> }): Codec<T> {
   const last = codecs.length - 1;
   return {
@@ -53,7 +54,10 @@ export function list<T>(codec: Codec<T>): Codec<T[]> {
   };
 }
 
-/** The offset of the item that ends at `end` in an encoded list. */
+/**
+ * Returns the offset at which the item that ends before the offset `end` starts, in an encoded
+ * list.
+ */
 export function itemStart(bytes: Bytes, end: number): number {
   let index = end - 1;
   while (index > 0 && (index = bytes.lastIndexOf(ITEM_END, index - 1)) >= 0) {
@@ -68,13 +72,14 @@ function isEscaped(bytes: Bytes, index: number): boolean {
   return count % 2 === 1;
 }
 
-/** Escapes a part, and appends the separator. */
+/** Escapes an encoded field or item, and appends the separator. */
 function terminate(part: Data, separator: string): Data {
   if (typeof part === "string") {
     if (part.includes("\\")) part = part.replaceAll("\\", "\\\\");
     if (part.includes(separator)) part = part.replaceAll(separator, `\\${separator}`);
     return part + separator;
   }
+
   const end = separator.charCodeAt(0);
   if (!part.includes(end) && !part.includes(ESCAPE)) return concat([part, separator]);
   const escaped = new Uint8Array(2 * part.length + 1);
@@ -88,16 +93,21 @@ function terminate(part: Data, separator: string): Data {
   return escaped.slice(0, length);
 }
 
-/** Reads what `terminate` wrote. */
+/**
+ * Reads and unescapes the field or item at the reader's offset, and advances past its separator
+ * `end`.
+ */
 function take(reader: { bytes: Bytes; offset: number }, end: number): Bytes {
   const { bytes, offset } = reader;
   let index = bytes.indexOf(end, offset);
   while (index > 0 && isEscaped(bytes, index)) index = bytes.indexOf(end, index + 1);
   if (index < 0) throw new SyntaxError(`expected \`${String.fromCharCode(end)}\``);
   reader.offset = index + 1;
+
   const part = bytes.slice(offset, index);
   let escape = part.indexOf(ESCAPE);
   if (escape < 0) return part;
+  // Removes each backslash, by moving the bytes up to the next one forward.
   let length = escape;
   while (escape < part.length) {
     const found = part.indexOf(ESCAPE, escape + 2);

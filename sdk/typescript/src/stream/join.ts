@@ -1,16 +1,21 @@
 /**
- * Interval joins, stored as in the Rust SDK.
+ * Interval joins, which pair the *left* and *right* records of a key that are close in event time.
+ * The state entries are the same as in the Rust SDK.
  *
- * Each record is stored as `NAME/SIDE/TIME/TOPIC/PARTITION/OFFSET`, and scans the other side. If one
- * call cannot finish the scan, the timer `NAME/resume/SIDE/…` continues it, and the stored record notes
- * the last name that its scan has passed. **Of two records, the one whose scan passes the other second
- * emits their pair.** So each pair is emitted once, even if records arrive between the steps of a scan.
+ * Each record is stored as the entry `NAME/SIDE/TIME/TOPIC/PARTITION/OFFSET`, and *scans* the
+ * entries of the other side for its partners. If one call cannot finish the scan, the timer
+ * `NAME/resume/SIDE/…` continues it in further *steps*. Meanwhile, the stored record has a
+ * *cursor*: the last name that its scan has passed. **Of two records, the one whose scan passes the
+ * other second emits their pair.** So each pair is emitted once, even if records arrive between the
+ * steps of a scan.
  *
- * A late record without an output sets the timer `NAME/unpaired/SIDE/…`, which reports it as a dead
- * letter, and notes that name, which sorts after those of all records. A later pair cancels the timer.
+ * A late record without an output is *unpaired*. It sets the timer `NAME/unpaired/SIDE/…`, which
+ * reports it as a dead letter, and has that name as its cursor, which sorts after the names of all
+ * records. A later pair cancels the timer.
  *
- * In a left join, a left record without an output sets the timer `NAME/unmatched/TIME/…` instead, late or
- * not. That has its own copy of the value, for a redrive. Any pair of the record cancels it.
+ * In a left join, a left record without an output sets the timer `NAME/unmatched/TIME/…` instead,
+ * late or not. That timer has its own copy of the value, for a redrive. Any pair of the record
+ * cancels it.
  */
 
 import { type Bytes, type Data, toBytes } from "../bytes.js";
@@ -32,12 +37,14 @@ import { Cursor, Due, type Timer, keyed, nextStep } from "./keyed.js";
 import { MapKey, Owner, requireKey } from "./name.js";
 import { type Late, checkLate, rejectLate } from "./window.js";
 
-/** The most stored records that one call pairs. */
+/** The most stored records of the other side that one step of a scan reads. */
 const STEP_RECORDS_MAX = 1000;
-/** A call stops once it has read and produced this many bytes, to stay well within its limits. */
+/**
+ * A step ends once it has read and produced this many bytes, to stay well within a call's limits.
+ */
 const STEP_BYTES_MAX = 1 << 20;
 
-/** The event time and the position of a record. */
+/** The format of a record's event time and position, with which its entry names end. */
 const ID = MapKey.pair(MapKey.string);
 
 /** Two records with the same key that a join has matched. */
@@ -52,7 +59,7 @@ export interface Pair<L, R> {
   readonly isLate: boolean;
 }
 
-/** A left record for which a join has no output. If it is late, a partner may have expired. */
+/** A left record that has no pair with an output. If it was late, a partner may have expired. */
 export type Unmatched<L> = Omit<Pair<L, unknown>, "right" | "rightTimeMs">;
 
 /** The options of an `IntervalJoin`. */
@@ -64,13 +71,15 @@ export interface JoinOptions<L, R> {
   /** Returns the output for a pair, or undefined to skip it. */
   emit: (pair: Pair<L, R>) => Output | undefined;
   /**
-   * Makes it a left join. It is called once for each left record that has no pair with an output, when
-   * the watermark has passed the last time that it can match.
+   * Makes the join a left join. This function is called once for each left record that has no pair
+   * with an output, when the watermark has passed the last time that the record can match.
    */
   unmatched?: ((record: Unmatched<L>) => Output | undefined) | undefined;
   /**
-   * The default is `dead-letter`. A record is late if it is behind the watermark, unless the other side
-   * never expires. With `emit`, it is paired with the records that are still stored, and with later
+   * The policy for late records; the default is `dead-letter`. A record is late if it is behind the
+   * watermark, unless the other side never expires.
+   *
+   * With `emit`, a late record is paired with the records that are still stored, and with later
    * ones. If that gives no output, it is reported as the dead letter `late`: at once, or by a timer
    * when no further partner can arrive. A left join emits such a left record as unmatched instead.
    */
@@ -79,42 +88,49 @@ export interface JoinOptions<L, R> {
   right?: CodecOptions<R> | undefined;
 }
 
+/** The settings of a join's left or right side. */
 interface Side {
-  /** The prefixes of the names of its records, and of the timers that continue their scans. */
+  /** The start of the entry names of this side's records. */
   readonly records: string;
+  /** The start of the names of the timers that continue the scans of this side's records. */
   readonly timers: string;
-  /** The prefix of the timers that report its late records without an output. */
+  /** The start of the names of the timers that report this side's late records without an output. */
   readonly unpaired: string;
-  /** How much later than its records their partners may be. */
+  /** How much later than a record of this side its partners may be. */
   readonly reachMs: number;
   readonly codec: Codec<unknown>;
 }
 
-/** A value that the codec of its side has encoded. */
+/** The codec for a value that is already encoded, which it leaves as it is. */
 export const ENCODED: Codec<Data> = { encode: (data) => data, decode: (bytes) => bytes };
-/** The cursor of a record's scan, and its value. Later, the cursor is empty or names a timer. */
+/**
+ * The codec of a stored record: the cursor of its scan, and its value. After the scan, the cursor is
+ * empty, or the name of the timer of an unpaired record.
+ */
 const RECORD = tuple<[cursor: string, data: Data]>(Codec.text, ENCODED);
+/** The codec of the timer that emits a left record as unmatched. */
 const UNMATCHED = tuple<[isLate: boolean, data: Data]>(Codec.json(), ENCODED);
+/** The codec of the timer that continues a scan. The lateness is `false`, `true` or `unpaired`. */
 const TIMER = tuple<[lateness: string, cursor: string, data: Data]>(
   Codec.text,
   Codec.text,
   ENCODED,
 );
 
-/** A record that scans the other side. */
+/** A record's scan of the other side, at the start of one step. */
 interface Scan {
   readonly key: Bytes;
   readonly id: [timeMs: number, position: string];
-  /** The name of its entry. */
+  /** The name of the record's entry. */
   readonly name: string;
-  /** Its encoded value, which `emit` cannot change. */
+  /** The record's encoded value. Each pair decodes its own copy, since `emit` may change it. */
   readonly data: Data;
   readonly isLate: boolean;
-  /** Whether it is late, and earlier steps of the scan had no output. */
+  /** Whether the record is late, and the earlier steps of its scan had no output. */
   readonly isUnpaired: boolean;
   /** The last name that the scan has passed. */
   readonly cursor: string;
-  /** The due time of the timer that continues the scan. */
+  /** The due time of the timer that continues the scan; undefined in the first step. */
   readonly resumedAtMs?: number;
 }
 
@@ -193,14 +209,18 @@ export class IntervalJoin<L, R> extends Owner {
     return this.#begin(this.#left, message, value);
   }
 
-  /** Like `left`, for the right side. */
+  /**
+   * Stores a value for the current record on the right side, and returns the same verdicts as
+   * `left`. Call it at most once for each record.
+   */
   right(message: Message, value: R): Verdict {
     return this.#begin(this.#right, message, value);
   }
 
   /**
-   * Returns done with the outputs of a record's further pairs, or of an unmatched one. For the timer of a
-   * late record that got no output, returns the dead letter `late`.
+   * Handles one of this join's timers. Returns done with the outputs of a record's further pairs,
+   * or with the output for an unmatched left record. For a late record that got no output, returns
+   * the dead letter `late`.
    */
   resume(timer: Timer): Verdict {
     if (timer.name.startsWith(`${this.name}/unpaired/`)) return rejectLate("dead-letter");
@@ -228,7 +248,10 @@ export class IntervalJoin<L, R> extends Owner {
     return done(output === undefined ? [] : [checkOutput(output)]);
   }
 
-  /** Cancels the timer of the left record with this name. Returns the size of that change. */
+  /**
+   * Cancels the timer that would emit the left record with the entry name `left` as unmatched.
+   * Returns the bytes that this adds to the call's changes, or 0 if there is no such timer.
+   */
   #cancelUnmatched(key: Bytes, left: string): number {
     const name = this.#unmatchedPrefix + left.slice(this.#left.records.length);
     if (!keyed.get(name)) return 0;
@@ -240,11 +263,13 @@ export class IntervalJoin<L, R> extends Owner {
     return side === this.#left ? this.#right : this.#left;
   }
 
+  /** Runs the first step of the scan of the current record, which is on the `own` side. */
   #begin(own: Side, message: Message, value: unknown): Verdict {
     const other = this.#opposite(own);
     const timeMs = keyed.eventTimeMs();
     const isLate = other.reachMs !== Infinity && timeMs < keyed.watermarkMs();
     if (isLate && this.#late !== "emit") return rejectLate(this.#late);
+
     const id: Scan["id"] = [timeMs, `${message.topic}/${message.partition}/${message.offset}`];
     const name = own.records + ID.format(id);
     const data = encode(own.codec, name, value);
@@ -260,6 +285,7 @@ export class IntervalJoin<L, R> extends Owner {
       // A time alone sorts before all names with that time.
       cursor: other.records + MapKey.integer.format(Math.max(timeMs - other.reachMs, 0)),
     });
+
     if (isOuter && verdict.kind === "done" && verdict.outputs.length === 0) {
       const due = Due.timer("event", timeMs + own.reachMs);
       store(UNMATCHED, this.#unmatchedPrefix + ID.format(id), [isLate, data], due);
@@ -267,12 +293,16 @@ export class IntervalJoin<L, R> extends Owner {
     return verdict;
   }
 
-  /** Pairs a record with as many of the other side as one call may, and stores it. */
+  /**
+   * Runs one step of a scan: pairs a record of the `own` side with as many records of the other
+   * side as one call may. Stores the record, and sets a timer if the scan is unfinished.
+   */
   #step(own: Side, scan: Scan): Verdict {
     const other = this.#opposite(own);
     const { name } = scan;
     const lastMs = scan.id[0] + own.reachMs;
     const expiry = Number.isSafeInteger(lastMs) ? Due.expiry("event", lastMs) : undefined;
+
     const outputs: CheckedOutput[] = [];
     let { cursor } = scan;
     let count = 0;
@@ -281,31 +311,33 @@ export class IntervalJoin<L, R> extends Owner {
     for (let entry; (entry = entries.next());) {
       const [otherMs] = requireKey(ID, other.records, entry.name);
       if (otherMs > lastMs) break;
+
+      // The step is full, so a timer continues the scan.
       if (count++ === STEP_RECORDS_MAX || bytes >= STEP_BYTES_MAX) {
         store(RECORD, name, [cursor, scan.data], expiry);
-        store(
-          TIMER,
-          own.timers + ID.format(scan.id),
-          [
-            scan.isUnpaired && outputs.length === 0 ? "unpaired" : String(scan.isLate),
-            cursor,
-            scan.data,
-          ],
-          nextStep(scan.resumedAtMs),
-        );
+        const lateness = scan.isUnpaired && outputs.length === 0 ? "unpaired" : String(scan.isLate);
+        const timer = own.timers + ID.format(scan.id);
+        store(TIMER, timer, [lateness, cursor, scan.data], nextStep(scan.resumedAtMs));
         return done(outputs);
       }
-      const [passed, data] = decode(RECORD, entry.name, entry.value);
+
+      // If the partner's own scan has yet to pass this record, that scan will emit the pair.
+      const [partnerCursor, data] = decode(RECORD, entry.name, entry.value);
       const partner = decode(other.codec, entry.name, data as Bytes);
-      const output =
-        passed === "" || passed >= name ? this.#pair(own, scan, partner, otherMs) : undefined;
-      if (output) outputs.push(output);
-      if (output && passed.startsWith(other.unpaired)) keyed.delete(passed);
-      if (output && this.#unmatched)
-        bytes += this.#cancelUnmatched(scan.key, own === this.#left ? name : entry.name);
-      bytes += entry.value.length + (output ? outputBytes(output) : 0);
+      const isSecond = partnerCursor === "" || partnerCursor >= name;
+      const output = isSecond ? this.#pair(own, scan, partner, otherMs) : undefined;
+      if (output) {
+        outputs.push(output);
+        bytes += outputBytes(output);
+        if (partnerCursor.startsWith(other.unpaired)) keyed.delete(partnerCursor);
+        if (this.#unmatched) {
+          bytes += this.#cancelUnmatched(scan.key, own === this.#left ? name : entry.name);
+        }
+      }
+      bytes += entry.value.length;
       cursor = entry.name;
     }
+
     cursor = "";
     if (scan.isUnpaired && outputs.length === 0) {
       // A dead letter discards the call's changes, also those of `emit`.

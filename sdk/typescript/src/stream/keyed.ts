@@ -1,4 +1,10 @@
-/** The entries of the key of the record or timer being handled, and the clocks of its lane. */
+/**
+ * A stream module's raw state: the entries of the current record key, and the clocks of its lane.
+ *
+ * An *entry* is a name and a value. It belongs to the key of the record or timer that is being
+ * handled. It may have a *due time*, at which it expires or fires as a timer. A *lane* is the share
+ * of a deployment's keys that is processed in one sequence; each has its own clocks.
+ */
 
 import { type Bytes, type Data, checkData, toBytes, toText, tryText } from "../bytes.js";
 import { checkChoice, checkFields, checkInteger, checkString, mismatch } from "../check.js";
@@ -13,12 +19,15 @@ export function checkDomain(domain: TimeDomain): TimeDomain {
   return checkChoice("a time domain", domain, DOMAINS);
 }
 
-/** When an entry is removed: once its clock is later than `atMs`, before the next record is handled. */
+/**
+ * The due time of a state entry. Once its clock is later than `atMs`, the entry is removed, before
+ * the next record is handled.
+ */
 export interface Due {
   readonly domain: TimeDomain;
-  /** The last millisecond of the entry. */
+  /** The last millisecond in which the entry exists, since the Unix epoch. */
   readonly atMs: number;
-  /** Whether `onTimer` gets the entry then. */
+  /** Whether the removed entry is passed to `onTimer`. Otherwise it just expires. */
   readonly isTimer: boolean;
 }
 
@@ -30,24 +39,27 @@ export function checkDue({ domain, atMs, isTimer }: Due): Due {
 
 /** Creates due times. */
 export const Due = {
-  /** A timer. One that sets itself again on the same clock must choose a later time. */
+  /**
+   * Creates the due time of a timer. A timer that sets itself again on the same clock must choose a
+   * later time.
+   */
   timer(domain: TimeDomain, atMs: number): Due {
     return { domain, atMs, isTimer: true };
   },
 
-  /** The end of a time to live: the entry is removed without a call. */
+  /** Creates a due time at which the entry expires: it is removed without a call of the module. */
   expiry(domain: TimeDomain, atMs: number): Due {
     return { domain, atMs, isTimer: false };
   },
 };
 
-/** A named value of a record key. */
+/** An entry of a stream module's state: a named value that belongs to one record key. */
 export interface Entry {
   readonly name: string;
   readonly value: Bytes;
 }
 
-/** An entry whose due time has passed. */
+/** A timer that has fired: a state entry whose due time has passed, as passed to `onTimer`. */
 export class Timer {
   /** The record key that the entry belonged to. */
   readonly key: Bytes;
@@ -56,7 +68,7 @@ export class Timer {
   readonly domain: TimeDomain;
   /** The due time, in milliseconds since the Unix epoch. */
   readonly atMs: number;
-  /** 1 for the first attempt. */
+  /** The number of the current attempt at this timer, starting at 1. */
   readonly attempt: number;
   /** Whether the deployment's attempts are used up if this one fails. */
   readonly isLastAttempt: boolean;
@@ -79,7 +91,10 @@ export class Timer {
     this.isLastAttempt = init.isLastAttempt ?? false;
   }
 
-  /** The name up to its first `/`: that of the state, window or join that set the timer. */
+  /**
+   * The name of the state, window or join that set the timer: the part of the timer's name before
+   * the first `/`.
+   */
   get owner(): string {
     return this.name.split("/", 1)[0]!;
   }
@@ -97,8 +112,12 @@ export class Timer {
 
 /** The most entries that a `scan` returns. */
 export const SCAN_ENTRIES_MAX = 1000;
-/** Pages grow, so that a short range reads little past its end. */
+/**
+ * The number of entries in the first page of an iteration. Later pages are larger, so that a short
+ * range reads little past its end and a long one needs few scans.
+ */
 const FIRST_PAGE = 8;
+/** The name of this feature in the error for a module that cannot use it. */
 export const ENTRIES = "the entries of a key";
 
 /**
@@ -108,25 +127,32 @@ export const ENTRIES = "the entries of a key";
  * more than 2 MiB. Times are milliseconds since the Unix epoch.
  */
 export const keyed = {
-  /** Returns the value of an entry, including changes of this call. */
+  /**
+   * Returns the value of an entry, including changes of this call, or undefined if there is no such
+   * entry.
+   */
   get(name: string): Bytes | undefined {
     return streamHost(ENTRIES).get(checkString("a name", name));
   },
 
-  /** Replaces an entry and its due time. */
+  /**
+   * Creates or replaces an entry, together with its due time. Without one, the entry stays until it
+   * is deleted.
+   */
   set(name: string, value: Data, due?: Due): void {
     const checked = due === undefined ? due : checkDue(due);
     streamHost(ENTRIES).set(checkString("a name", name), checkData("a value", value), checked);
   },
 
-  /** Removes an entry, which cancels its timer. */
+  /** Removes an entry. If the entry is a timer, this cancels it. */
   delete(name: string): void {
     streamHost(ENTRIES).delete(checkString("a name", name));
   },
 
   /**
-   * Returns entries whose names begin with `prefix` and are greater than `after`, sorted by name: at
-   * most `max`, 1,000 or about 1 MiB. An empty array is the end.
+   * Returns one page of entries, sorted by name: those whose names begin with `prefix` and are
+   * greater than `after`. A page has at most `max` entries, at most 1,000, and about 1 MiB. An
+   * empty page is the end.
    */
   scan(
     prefix = "",
@@ -155,7 +181,10 @@ export const keyed = {
     return streamHost("event time").eventTimeMs();
   },
 
-  /** Records with an earlier event time are late. Without `event_time`, this is the processing time. */
+  /**
+   * Returns the lane's watermark: records with an earlier event time are late. In a deployment
+   * without `event_time`, this is the processing time.
+   */
   watermarkMs(): number {
     return streamHost("the watermark").watermarkMs();
   },
@@ -177,7 +206,10 @@ function scan(prefix: string, after: string | undefined, max: number): Entry[] {
   );
 }
 
-/** Reads entries page by page, at a fraction of the cost of a generator. */
+/**
+ * An iterator over the entries with a prefix, which reads them page by page. It costs a fraction of
+ * a generator.
+ */
 export class Cursor {
   readonly #prefix: string;
   #page: Entry[];
@@ -189,7 +221,7 @@ export class Cursor {
     this.#page = scan(prefix, after, FIRST_PAGE);
   }
 
-  /** Returns undefined at the end. */
+  /** Returns the next entry, or undefined at the end. */
   next(): Entry | undefined {
     const page = this.#page;
     if (this.#index < page.length) return page[this.#index++];
@@ -202,8 +234,9 @@ export class Cursor {
 }
 
 /**
- * Whether a page is short and far from the limit in bytes, which saves the scan for an empty one. The
- * margin covers the record's key, which the broker may count for each entry.
+ * Returns whether a page is certainly the last of its scan, which saves scanning for an empty one.
+ * That is so if it has fewer than `max` entries, and is far below the broker's limit in bytes. The
+ * margin of 16 KiB covers the record's key, which the broker may count for each entry.
  */
 function isLastPage(page: Entry[], max: number): boolean {
   if (page.length >= max) return false;
@@ -214,23 +247,29 @@ function isLastPage(page: Entry[], max: number): boolean {
   return bytes < 512 << 10;
 }
 
-/** The time of the current record or timer in a domain. */
+/** Returns the time of the current record or timer: its event time, or the processing time. */
 export function timeMs(domain: TimeDomain): number {
   return domain === "event" ? keyed.eventTimeMs() : keyed.processingTimeMs();
 }
 
-/** The clock that makes the entries of a domain due. */
+/**
+ * Returns the clock that makes the entries of a domain due: the watermark or the processing time.
+ */
 export function clockMs(domain: TimeDomain): number {
   return domain === "event" ? keyed.watermarkMs() : keyed.processingTimeMs();
 }
 
 /**
- * How far in the past the first timer of a long task is set. Each further one must be later, by 1 ms.
- * While they are in the past, they fire before any record is handled or expires.
+ * How far in the past the first timer of a task with several steps is set. Each further timer must
+ * be later, and is so by 1 ms. While they are in the past, they fire before any record is handled
+ * or expires.
  */
 const STEP_LEAD_MS = 10_000;
 
-/** The timer that continues a task at once, given the due time of the task's current timer. */
+/**
+ * Returns the due time of a timer that continues a task at once, before the next record. `timerMs`
+ * is the due time of the task's current timer, or undefined in its first step.
+ */
 export function nextStep(timerMs: number | undefined): Due {
   if (timerMs !== undefined) return Due.timer("processing", timerMs + 1);
   // Due entries of both clocks fire by time, and the watermark may advance between the steps.

@@ -1,8 +1,11 @@
 /**
- * A list per key, stored as in the Rust SDK.
+ * A list for each record key, in the state of a stream module. The entries are the same as in the
+ * Rust SDK.
  *
- * Its elements are `NAME/NUMBER`, from 1, and the entry `NAME` has their range. Removing elements moves
- * the start of that range. The timer `NAME/sweep` deletes the entries that one call cannot.
+ * Each element is the entry `NAME/NUMBER`, numbered from 1. The entry `NAME` is the list's *head*,
+ * which has the range of the numbers in use. *Removing* elements only moves the start of that
+ * range. Their entries are *deleted* afterward, as many as one call may, and the rest by the timer
+ * `NAME/sweep`.
  */
 
 import { checkFields, checkInteger } from "../check.js";
@@ -14,16 +17,20 @@ import { MapKey, Owner, foreignEntry, requireKey } from "./name.js";
 import { type StateOptions, type Ttl, checkTtl, expiry } from "./typed.js";
 import { nameAt } from "./window.js";
 
-/** The most entries that one call deletes. With the longest key, that is about half of its changes. */
+/**
+ * The most entries that one call deletes. With the longest record key, that is about half of the
+ * broker's limit on the changes of a call.
+ */
 const STEP_ENTRIES_MAX = 256;
+/** A call stops deleting once it has read this many bytes of values. */
 const STEP_BYTES_MAX = 4 << 20;
 
-/** The numbers of the last elements that were deleted, removed and added. */
+/** The numbers of a list's last elements that were deleted, removed and added, or 0 for none. */
 interface Head {
   deleted: number;
   removed: number;
   last: number;
-  /** Of the last element; 0 if it is permanent. */
+  /** The time at which the last element and the head expire, or 0 if they never do. */
   expiryMs: number;
 }
 
@@ -53,9 +60,11 @@ export class ListState<T> extends Owner implements Iterable<T> {
   /** Appends an element. */
   push(value: T): void {
     const head = this.#head();
+    // A list that has a permanent element stays permanent.
     const ttl = head.last === 0 || head.expiryMs > 0 ? this.#ttl : undefined;
     head.expiryMs = ttl ? Math.max(expiry(ttl).atMs, head.expiryMs, 1) : 0;
-    store(this.#codec, nameAt(this.#prefix, ++head.last), value, this.#expiry(head));
+    head.last++;
+    store(this.#codec, nameAt(this.#prefix, head.last), value, this.#expiry(head));
     this.#setHead(head);
   }
 
@@ -85,13 +94,19 @@ export class ListState<T> extends Owner implements Iterable<T> {
     this.keepLast(0);
   }
 
-  /** Continues to delete the entries of removed elements. Throws if this list did not set the timer. */
+  /**
+   * Continues to delete the entries of removed elements. Throws if this list did not set the timer.
+   */
   resume(timer: Timer): Verdict {
     if (timer.name !== this.#timer) throw foreignEntry(this.name, timer.name);
     this.#deleteRemoved(this.#head(), timer.atMs);
     return done([]);
   }
 
+  /**
+   * Deletes as many entries of removed elements as one call may, sets a timer for the rest, and
+   * stores the head. `timerMs` is the due time of the current such timer, if this call is one.
+   */
   #deleteRemoved(head: Head, timerMs: number | undefined): void {
     let count = 0;
     let bytes = 0;
@@ -108,6 +123,7 @@ export class ListState<T> extends Owner implements Iterable<T> {
     else this.#setHead({ ...head, deleted: head.removed });
   }
 
+  /** Yields the entries of the elements numbered from `after + 1` to `last`. */
   *#entries(after: number, last: number): Generator<Entry, undefined> {
     const entries = new Cursor(this.#prefix, nameAt(this.#prefix, after));
     const end = nameAt(this.#prefix, last);

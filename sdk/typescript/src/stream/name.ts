@@ -1,13 +1,18 @@
-/** The names of entries: that of their owner, a slash, and a key that sorts like its value. */
+/**
+ * The names of a stream module's state entries.
+ *
+ * A name begins with its *owner*, which is the name that the module has given to a state, window or
+ * join. After a slash follows a *key*, whose text sorts like its value.
+ */
 
 import { checkInteger, checkString, mismatch } from "../check.js";
 import type { Timer } from "./keyed.js";
 
-/** Writes the keys of a `MapState` as a part of an entry's name. */
+/** The conversion of a `MapState`'s keys to a part of an entry's name, and back. */
 export interface MapKey<K> {
-  /** The texts of two keys must sort like the keys. */
+  /** Returns a key's text. The texts of two keys must sort like the keys. */
   format(key: K): string;
-  /** Returns undefined if the text is not a key. */
+  /** Parses a key. Returns undefined if the text is not one. */
   parse(text: string): K | undefined;
 }
 
@@ -16,7 +21,7 @@ const string: MapKey<string> = {
   parse: (text) => text,
 };
 
-/** The zeros before each number of digits. */
+/** The leading zeros that pad a number to 20 digits, by its own number of digits. */
 const PADDING = Array.from({ length: 20 }, (_, digits) => "0".repeat(20 - digits));
 const DIGITS = /^\d+$/;
 
@@ -31,10 +36,10 @@ const integer: MapKey<number> = {
 /** The provided types of keys. */
 export const MapKey = {
   string,
-  /** A non-negative integer, padded to 20 digits. */
+  /** Keys that are non-negative integers. They are padded to 20 digits. */
   integer,
 
-  /** An integer and another key, separated by `/`. */
+  /** Returns the type of keys that are pairs of an integer and another key, separated by `/`. */
   pair<K>(second: MapKey<K>): MapKey<[number, K]> {
     return {
       format: (key) => `${integer.format(key[0])}/${second.format(key[1])}`,
@@ -49,9 +54,14 @@ export const MapKey = {
   },
 };
 
-/** A state, window or join. */
+/**
+ * The base class of states, windows and joins, which own the entries that begin with their name.
+ */
 export abstract class Owner {
-  /** The names of its entries begin with this, so it must be unique within the module. */
+  /**
+   * The name of this state, window or join, which must be unique within the module. The names of
+   * its entries begin with it.
+   */
   readonly name: string;
 
   constructor(name: string) {
@@ -60,17 +70,23 @@ export abstract class Owner {
     this.name = name;
   }
 
-  /** Returns whether this set the timer. */
+  /** Returns whether this state, window or join set the timer. */
   owns(timer: Timer): boolean {
     return timer.owner === this.name;
   }
 }
 
-/** The key in the name of an entry; undefined if the name has another prefix. */
+/**
+ * Parses the key that follows `prefix` in an entry's name. Returns undefined if the name has
+ * another prefix, or its key is invalid.
+ */
 function findKey<K>(type: MapKey<K>, prefix: string, name: string): K | undefined {
   return name.startsWith(prefix) ? type.parse(name.slice(prefix.length)) : undefined;
 }
 
+/**
+ * Parses the key that follows `prefix` in an entry's name. Throws if the entry is not of that form.
+ */
 export function requireKey<K>(type: MapKey<K>, prefix: string, name: string): K {
   const key = findKey(type, prefix, name);
   if (key === undefined) throw foreignEntry(prefix.split("/", 1)[0]!, name);

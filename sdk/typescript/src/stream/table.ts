@@ -1,4 +1,4 @@
-/** Looks up the topics that the deployment lists in `tables`. */
+/** Tables: topics whose latest value for each key a stream module can look up. */
 
 import { type Data, checkData } from "../bytes.js";
 import { checkFields, checkString } from "../check.js";
@@ -17,8 +17,9 @@ export class Table<T = unknown> {
   }
 
   /**
-   * Returns the latest value of a key of at most 4 KiB; undefined after a tombstone. If the topic is
-   * not one of the deployment's tables, the attempt fails as `not-granted`.
+   * Returns the latest value of a key of at most 4 KiB, or undefined if the key has none or its
+   * last record is a tombstone. If the topic is not one of the deployment's tables, the attempt
+   * fails as `not-granted`.
    */
   get(key: Data): T | undefined {
     const bytes = streamHost("tables").lookUp(this.topic, checkData("a key", key));

@@ -1,4 +1,9 @@
-/** Typed state per key: a value, or a sorted map. */
+/**
+ * Typed state for each record key of a stream module: a single value, or a sorted map.
+ *
+ * Each value is stored as one *entry*, which may have a *due time* at which it expires or fires as
+ * a timer.
+ */
 
 import { compareText } from "../bytes.js";
 import { checkFields, checkInteger, checkString } from "../check.js";
@@ -27,8 +32,8 @@ import { MapKey, Owner, foreignEntry, requireKey } from "./name.js";
 /** The options of a `ValueState`, `MapState` or `ListState`. */
 export interface StateOptions<T> extends CodecOptions<T> {
   /**
-   * Makes a value expire this long after it was last written. In event time, that counts from the
-   * time of the record that wrote it, or from the watermark if that is later.
+   * The time to live: a value expires this long after it was last written. In event time, that
+   * counts from the time of the record that wrote it, or from the watermark if that is later.
    */
   ttl?: { domain: TimeDomain; ms: number } | undefined;
 }
@@ -41,7 +46,7 @@ export function checkTtl(ttl: Ttl): Ttl {
   return { domain: checkDomain(ttl.domain), ms: checkInteger("ttl.ms", ttl.ms) };
 }
 
-/** The due time of an entry that is written now. */
+/** Returns the expiry of an entry that is written now with this time to live. */
 export function expiry(ttl: NonNullable<Ttl>): Due {
   // An out-of-order record must not write an entry that has already expired.
   const fromMs = Math.max(timeMs(ttl.domain), clockMs(ttl.domain));
@@ -65,7 +70,10 @@ export class ValueState<T> extends Owner {
     return load(this.#codec, this.name);
   }
 
-  /** Replaces the value and its due time, which defaults to the time to live. */
+  /**
+   * Sets the value of the current record key. `due` is a timer or expiry that replaces the time to
+   * live.
+   */
   set(value: T, due?: Due): void {
     store(this.#codec, this.name, value, due ?? (this.#ttl && expiry(this.#ttl)));
   }
@@ -82,7 +90,7 @@ export class ValueState<T> extends Owner {
     keyed.delete(this.name);
   }
 
-  /** Returns the value of a timer. Throws if this state did not set it. */
+  /** Returns the value that was stored with a timer. Throws if this state did not set the timer. */
   fired(timer: Timer): T {
     if (timer.name !== this.name) throw foreignEntry(this.name, timer.name);
     return decode(this.#codec, timer.name, timer.value);
@@ -125,7 +133,7 @@ export class MapState<K, V> extends Owner implements Iterable<[K, V]> {
     return keyed.get(this.#nameOf(key)) !== undefined;
   }
 
-  /** Replaces the value of a key and its due time, which defaults to the time to live. */
+  /** Sets the value of a map key. `due` is a timer or expiry that replaces the time to live. */
   set(key: K, value: V, due?: Due): void {
     store(this.#codec, this.#nameOf(key), value, due ?? (this.#ttl && expiry(this.#ttl)));
   }
@@ -156,17 +164,23 @@ export class MapState<K, V> extends Owner implements Iterable<[K, V]> {
     const gte = this.#bound(range.gte);
     const lt = this.#bound(range.lt);
     const lte = this.#bound(range.lte);
-    if ((gt && gte) || (lt && lte))
+    if ((gt && gte) || (lt && lte)) {
       throw new TypeError("a range has at most one bound on each side");
+    }
+    const isPastEnd = (name: string) =>
+      (lt && compareText(name, lt) >= 0) || (lte && compareText(name, lte) > 0);
+
     // A scan begins after a name, so an inclusive bound needs a read of its own.
     const value = gte && keyed.get(gte);
-    let entry: Entry | undefined = gte && value ? { name: gte, value } : undefined;
-    let cursor: Cursor | undefined;
-    while ((entry ??= (cursor ??= new Cursor(this.#prefix, gt ?? gte)).next())) {
-      if ((lt && compareText(entry.name, lt) >= 0) || (lte && compareText(entry.name, lte) > 0))
-        return;
+    if (gte && value) {
+      if (isPastEnd(gte)) return;
+      yield this.#decode({ name: gte, value });
+    }
+
+    const cursor = new Cursor(this.#prefix, gt ?? gte);
+    for (let entry = cursor.next(); entry; entry = cursor.next()) {
+      if ((lt || lte) && isPastEnd(entry.name)) return;
       yield this.#decode(entry);
-      entry = undefined;
     }
   }
 
@@ -174,7 +188,10 @@ export class MapState<K, V> extends Owner implements Iterable<[K, V]> {
     return this.entries();
   }
 
-  /** Returns the key and value of a timer. Throws if this map did not set it. */
+  /**
+   * Returns the map key and the value that were stored with a timer. Throws if this map did not set
+   * the timer.
+   */
   fired(timer: Timer): [K, V] {
     return this.#decode(timer);
   }

@@ -1,18 +1,22 @@
 /**
- * Tumbling, hopping and session windows, stored as in the Rust SDK.
+ * Tumbling, hopping and session windows, which keep an aggregate of their records for each record
+ * key. The state entries are the same as in the Rust SDK.
  *
- * An open window is a timer at its last millisecond, whose value is its aggregate.
+ * An open window is stored as a timer at its last millisecond, whose value is its aggregate.
  *
- * | kind     | name        | value                                                          |
- * | -------- | ----------- | -------------------------------------------------------------- |
- * | tumbling | `NAME/END`  | the aggregate                                                  |
- * | hopping  | `NAME/END`  | a list of panes: the end of its last window, and its aggregate |
- * | session  | `NAME/SLOT` | the start, the end and the aggregate                           |
+ * | kind     | name        | value                                |
+ * | -------- | ----------- | ------------------------------------ |
+ * | tumbling | `NAME/END`  | the aggregate                        |
+ * | hopping  | `NAME/END`  | a list of panes                      |
+ * | session  | `NAME/SLOT` | the start, the end and the aggregate |
+ *
+ * A *pane* is the aggregate of the records that have the same last hopping window, together with
+ * the end of that window. A session's *slot* is its end, rounded down to a multiple of the gap.
  *
  * A late record that is emitted is such a timer under `NAME/late/END`, which is due at once.
  *
- * A small session is named `NAME/last` instead if no open one is later, so a record within it needs no
- * scan. The latest session may also be under its slot, where a scan finds it.
+ * A small session is named `NAME/last` instead if no open one is later, so a record within it needs
+ * no scan. The latest session may also be under its slot, where a scan finds it.
  */
 
 import { concat, hasMoreBytes } from "../bytes.js";
@@ -52,18 +56,18 @@ export function checkLate(late: Late = "dead-letter"): Late {
   return checkChoice("late", late, ["dead-letter", "drop", "emit"]);
 }
 
-/** The verdict on a late record that is not emitted. */
+/** Returns the verdict with which a policy other than `emit` rejects a late record. */
 export function rejectLate(late: "dead-letter" | "drop"): Verdict {
   return late === "drop" ? Verdict.drop("late") : Verdict.deadLetter("late");
 }
 
 /** A window that has closed. Times are milliseconds since the Unix epoch. */
 export interface Window<T> {
-  /** Its first millisecond. */
+  /** The start of the window (inclusive). */
   readonly startMs: number;
-  /** The millisecond after its last. */
+  /** The end of the window (exclusive). */
   readonly endMs: number;
-  /** The aggregate of its records, or the values of a `Collecting` window. */
+  /** The aggregate of the window's records, or the values of a `Collecting` window. */
   readonly value: T;
   /** Whether this is a separate result of a late record. */
   readonly isLate: boolean;
@@ -73,15 +77,23 @@ export interface Window<T> {
 export interface WindowOptions<T> extends CodecOptions<T> {
   /** Combines two aggregates. For hopping and session windows, it must be associative and commutative. */
   reduce: (earlier: T, later: T) => T;
-  /** The default is `dead-letter`. */
+  /**
+   * The policy for records that arrive after their window has closed. The default is `dead-letter`.
+   */
   late?: Late | undefined;
-  /** The default is `event`. In processing time, no record is late. */
+  /**
+   * The time by which records are assigned to windows. The default is `event`. In processing time,
+   * no record is late.
+   */
   domain?: TimeDomain | undefined;
 }
 
 const TIME = Codec.json<number>();
 
-/** The parts that all kinds of windows have. An entry's value is a `Stored`. */
+/**
+ * The settings and the storage logic that all windows with an aggregate share. `T` is the
+ * aggregate, and `Stored` the value of a window's entry.
+ */
 abstract class Windows<T, Stored> extends Owner {
   protected readonly domain: TimeDomain;
   protected readonly late: Late;
@@ -116,12 +128,16 @@ abstract class Windows<T, Stored> extends Owner {
     return earlier === undefined ? value : this.reduce(earlier, value);
   }
 
-  /** Sets the timer of the window that ends at `endMs`, and returns done. */
+  /** Stores a value as the timer of the window that ends at `endMs`, and returns done. */
   protected store(name: string, value: Stored, endMs: number): Verdict {
     store(this.codec, name, value, Due.timer(this.domain, endMs - 1));
     return done([]);
   }
 
+  /**
+   * Decodes the window that a timer closes, which starts `sizeMs` before its end. Throws if these
+   * windows did not set the timer.
+   */
   protected fired(timer: Timer, sizeMs: number): Window<Stored> {
     const isLate = timer.name.startsWith(this.latePrefix);
     requireKey(MapKey.integer, isLate ? this.latePrefix : this.openPrefix, timer.name);
@@ -135,25 +151,32 @@ export function tooLarge(atMs: number): RangeError {
   return new RangeError(`time ${atMs} is too large for a window`);
 }
 
+/**
+ * Returns an entry name that ends with a padded number, so that the names sort like the numbers.
+ */
 export function nameAt(prefix: string, ms: number): string {
   return prefix + MapKey.integer.format(ms);
 }
 
-/** The end of the last window that contains a time, if one begins at each multiple of `slideMs`. */
+/**
+ * Returns the end of the last window that contains `atMs`, if a window of `sizeMs` begins at each
+ * multiple of `slideMs`.
+ */
 export function lastEndMs(atMs: number, sizeMs: number, slideMs: number): number {
   const endMs = atMs - (atMs % slideMs) + sizeMs;
   if (!Number.isSafeInteger(endMs)) throw tooLarge(atMs);
   return endMs;
 }
 
-/** Divides time into windows. */
+/** A division of time into windows that do not overlap. */
 export interface Grid {
-  /** The end of the window that contains a time. */
+  /** Returns the end of the window that contains a time. */
   endMs(atMs: number): number;
+  /** Returns the start of the window that ends at `endMs`. */
   startMs(endMs: number): number;
 }
 
-/** Windows of which exactly one contains each time. */
+/** Windows that do not overlap, so that exactly one contains each time. */
 export abstract class DisjointWindows<T> extends Windows<T, T> {
   protected abstract readonly grid: Grid;
 
@@ -165,7 +188,10 @@ export abstract class DisjointWindows<T> extends Windows<T, T> {
     return this.aggregate((earlier) => this.merge(earlier, value));
   }
 
-  /** Like `add`, but replaces the aggregate with the result of `change`. */
+  /**
+   * Replaces the aggregate of the current record's window with the result of `change`, which gets
+   * undefined in a new window. Returns the same verdicts as `add`.
+   */
   aggregate(change: (aggregate: T | undefined) => T): Verdict {
     const endMs = this.grid.endMs(timeMs(this.domain));
     let name = nameAt(this.openPrefix, endMs);
@@ -212,7 +238,10 @@ export class Tumbling<T> extends DisjointWindows<T> {
   }
 }
 
-/** Aggregates of records, each under the end of the last window that contains them, in ascending order. */
+/**
+ * The panes of a hopping window, in ascending order. Each is the end of the last window that
+ * contains its records, and their aggregate.
+ */
 type Panes<T> = [lastMs: number, value: T][];
 
 /**
@@ -245,6 +274,7 @@ export class Hopping<T> extends Windows<T, Panes<T>> {
     let endMs = this.#firstEndAfter(atMs, lastMs);
     const nowMs = clockMs(this.domain);
     if (endMs <= nowMs && keyed.get(nameAt(this.openPrefix, endMs)) === undefined) {
+      // The record's first window has closed, and perhaps others too.
       if (this.late === "emit") {
         for (; endMs <= Math.min(lastMs, nowMs); endMs += this.#slideMs) {
           this.#addPanes(this.latePrefix, endMs, [[endMs, value]]);
@@ -257,29 +287,39 @@ export class Hopping<T> extends Windows<T, Panes<T>> {
   }
 
   /**
-   * Returns the window that a timer closes, and passes its panes on. Call it once for each timer and
-   * return done, even without outputs: any other verdict takes the panes from the following windows.
-   * Throws if these windows did not set the timer.
+   * Returns the window that a timer closes, and passes its panes on to the next window.
+   *
+   * Call this once for each timer and return done, even without outputs. Any other verdict discards
+   * that change, so the following windows would lack this window's records. Throws if these windows
+   * did not set the timer.
    */
   close(timer: Timer): Window<T> {
     const { startMs, endMs, value: panes, isLate } = this.fired(timer, this.#sizeMs);
     if (panes.length === 0) throw foreignEntry(this.name, timer.name);
+
     let closed = 0;
     while (closed < panes.length && panes[closed]![0] <= endMs) closed++;
     if (closed < panes.length)
       this.#addPanes(this.openPrefix, endMs + this.#slideMs, panes.slice(closed));
+
     let value = panes[0]![1];
     for (let index = 1; index < panes.length; index++) value = this.reduce(value, panes[index]![1]);
     return { startMs, endMs, value, isLate };
   }
 
+  /**
+   * Returns the end of the earliest window that ends after `ms`, given the end `lastMs` of any
+   * later one.
+   */
   #firstEndAfter(ms: number, lastMs: number): number {
     return lastMs - Math.floor((lastMs - ms - 1) / this.#slideMs) * this.#slideMs;
   }
 
+  /** Merges sorted panes into the entry of the window that ends at `endMs`, and returns done. */
   #addPanes(prefix: string, endMs: number, added: Panes<T>): Verdict {
     const name = nameAt(prefix, endMs);
     const stored = keyed.get(name) ?? new Uint8Array();
+
     // Most records belong to the last pane. The panes before those that change stay encoded.
     const panes: Panes<T> = [];
     let keptBytes = stored.length;
@@ -288,6 +328,7 @@ export class Hopping<T> extends Windows<T, Panes<T>> {
       panes.unshift(decode(this.codec, name, stored.slice(start, keptBytes))[0]!);
       keptBytes = start;
     }
+
     for (let index = 0, at = 0; index < added.length; index++) {
       const pane = added[index]!;
       while (at < panes.length && panes[at]![0] < pane[0]) at++;
@@ -295,6 +336,7 @@ export class Hopping<T> extends Windows<T, Panes<T>> {
       if (earlier?.[0] === pane[0]) earlier[1] = this.merge(earlier[1], pane[1]);
       else panes.splice(at, 0, pane);
     }
+
     const changed = encode(this.codec, name, panes);
     const value = keptBytes > 0 ? concat([stored.slice(0, keptBytes), changed]) : changed;
     keyed.set(name, value, Due.timer(this.domain, endMs - 1));
@@ -302,7 +344,10 @@ export class Hopping<T> extends Windows<T, Panes<T>> {
   }
 }
 
-/** The largest value under `NAME/last`. Moving it to its slot counts toward the changes of a call. */
+/**
+ * The size of the largest session that is stored under `NAME/last`. A larger one stays under its
+ * slot, because moving it there later would count toward the limit on the changes of a call.
+ */
 const LAST_BYTES_MAX = 4096;
 
 type Session<T> = [startMs: number, endMs: number, value: T];
@@ -314,7 +359,7 @@ type Session<T> = [startMs: number, endMs: number, value: T];
  */
 export class Sessions<T> extends Windows<T, Session<T>> {
   readonly #gapMs: number;
-  /** Sorts after all slots, and before the results of late records. */
+  /** The entry name of the latest session. It sorts after all slots, and before late results. */
   readonly #last = `${this.name}/last`;
 
   constructor(name: string, options: WindowOptions<T> & { gapMs: number }) {
@@ -329,45 +374,54 @@ export class Sessions<T> extends Windows<T, Session<T>> {
   add(value: T): Verdict {
     const atMs = timeMs(this.domain);
     const ownEndMs = lastEndMs(atMs, this.#gapMs, 1);
+
+    // Most records extend the latest session, which needs no scan.
     const last = this.#last;
     const latest = load(this.codec, last);
     if (latest !== undefined && latest[0] <= atMs && atMs < latest[1]) {
       const total = this.merge(latest[2], value);
       return this.#replace(last, last, [latest[0], Math.max(latest[1], ownEndMs), total]);
     }
-    let isLast = true;
+
+    // Merges the record's own session with the open ones that overlap it, which are at most two.
+    let isLatest = true;
     let startMs = atMs;
     let endMs = ownEndMs;
     let earlier: T | undefined;
     let oldName: string | undefined;
-    // At most two open sessions overlap the record's own.
     const slot = this.#slot(atMs);
     const after = slot > 0 ? nameAt(this.openPrefix, slot - 1) : undefined;
     const entries = new Cursor(this.openPrefix, after);
     for (let entry; (entry = entries.next());) {
       if (entry.name > last) break;
       const session = decode(this.codec, entry.name, entry.value);
-      if (session[0] >= ownEndMs) {
-        isLast = false;
+      const otherStartMs = session[0];
+      const otherEndMs = session[1];
+      if (otherStartMs >= ownEndMs) {
+        isLatest = false;
         break;
       }
-      if (session[1] <= atMs) {
-        if (entry.name === last) this.#replace(last, this.#slotName(session[1]), session);
+      if (otherEndMs <= atMs) {
+        // The record begins a later session, so the one that was the latest moves to its slot.
+        if (entry.name === last) this.#replace(last, this.#slotName(otherEndMs), session);
         continue;
       }
-      startMs = Math.min(startMs, session[0]);
-      endMs = Math.max(endMs, session[1]);
+      startMs = Math.min(startMs, otherStartMs);
+      endMs = Math.max(endMs, otherEndMs);
       earlier = this.merge(earlier, session[2]);
       if (oldName !== undefined) keyed.delete(oldName);
       oldName = entry.name;
     }
+
+    // The record is late if it joins no open session, and its own would already have closed.
     if (oldName === undefined && endMs <= clockMs(this.domain)) {
       if (this.late !== "emit") return rejectLate(this.late);
       const name = nameAt(this.latePrefix, endMs);
       earlier = load(this.codec, name)?.[2];
       return this.store(name, [startMs, endMs, this.merge(earlier, value)], endMs);
     }
-    const name = isLast ? last : this.#slotName(endMs);
+
+    const name = isLatest ? last : this.#slotName(endMs);
     return this.#replace(oldName, name, [startMs, endMs, this.merge(earlier, value)]);
   }
 
@@ -380,7 +434,10 @@ export class Sessions<T> extends Windows<T, Session<T>> {
     return { startMs: session[0], endMs: session[1], value: session[2], isLate };
   }
 
-  /** Stores an open session under `name`, or under its slot if it is large, and returns done. */
+  /**
+   * Stores an open session under `name`, or under its slot if it is large, and returns done.
+   * Deletes its previous entry, `oldName`, if that has another name.
+   */
   #replace(oldName: string | undefined, name: string, session: Session<T>): Verdict {
     const value = encode(this.codec, name, session);
     if (hasMoreBytes(value, LAST_BYTES_MAX)) name = this.#slotName(session[1]);
@@ -394,8 +451,9 @@ export class Sessions<T> extends Windows<T, Session<T>> {
   }
 
   /**
-   * Names a session by its end. The ends of two sessions are at least a gap apart, so rounding keeps
-   * names unique and sorted, and most records don't rename their session.
+   * Returns the slot of the session that ends at `endMs`, which names its entry. The ends of two
+   * sessions are at least a gap apart. So rounding them keeps the names unique and sorted, and most
+   * records do not rename their session.
    */
   #slot(endMs: number): number {
     return endMs - (endMs % this.#gapMs);

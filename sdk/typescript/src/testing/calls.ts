@@ -17,7 +17,9 @@ import { type Failure, failed, requestProblem } from "./checks.js";
 import type { TestFetch } from "./readable.js";
 import { copyResult } from "./responses.js";
 
+/** The maximum size of the name of an HTTP call. */
 const NAME_BYTES_MAX = 128;
+/** The most HTTP calls that one run of a handler may make. */
 const CALLS_MAX = 32;
 /** The most calls that an attempt may send. It stops a handler whose calls differ in each run. */
 const SENDS_MAX = 2 * CALLS_MAX;
@@ -25,20 +27,22 @@ const SENDS_MAX = 2 * CALLS_MAX;
 /** The table rows that a run has read, by table and key. A missing row is undefined. */
 type Rows = Map<string, Bytes | undefined>;
 
+/** An HTTP call in the history of a record or timer, with the inputs that it was built from. */
 interface StoredCall {
   readonly call: TestFetch;
   /** The time that the handler saw before the call. */
   readonly timeMs: number;
   /** The rows that the handler read before the call. */
   readonly rows: Rows;
-  /** Undefined while the call has to be sent. */
+  /** The call's result, or undefined while the call has to be sent. */
   result: CallResult | undefined;
+  /** Whether the call is unsafe and may have had an effect, so that later runs must repeat it. */
   isPinned: boolean;
 }
 
-/** The calls of one record or timer. */
+/** The HTTP calls of one record or timer, across all its attempts and runs. */
 export class CallHistory {
-  /** The keys that the record had claimed when it sent an unsafe call. */
+  /** The idempotency keys that the record had claimed when it sent an unsafe call. */
   readonly claims = new Set<string>();
   /** The calls that the current attempt has sent. */
   sent: TestFetch[] = [];
@@ -46,11 +50,11 @@ export class CallHistory {
   pending: TestFetch | undefined;
 
   readonly #clock: { nowMs(): number };
-  /** By name, oldest first. */
+  /** The stored calls by name, oldest first. */
   readonly #stored = new Map<string, StoredCall>();
   /** The names of the calls that the current run has made. */
   #usedNames = new Set<string>();
-  /** The rows that the current run has read. */
+  /** The table rows that the current run has read. */
   #rows: Rows = new Map();
 
   constructor(clock: { nowMs(): number }) {
@@ -58,14 +62,21 @@ export class CallHistory {
   }
 
   /**
-   * Keeps the calls up to the last pinned one. Pinned calls that have failed will be sent again.
-   * After a 401, so will the safe calls, since one may have fetched a token that has expired.
+   * Prepares the history for a new attempt, by forgetting the calls after the last pinned one.
+   *
+   * Pinned calls that have failed will be sent again. After a 401, so will the safe calls, since
+   * one may have fetched a token that has expired.
    */
   beginAttempt(): void {
     this.sent = [];
+
     const calls = [...this.#stored.values()];
     const wasUnauthorized = calls.some((stored) => stored.result?.status === 401);
-    while (calls.at(-1)?.isPinned === false) this.#stored.delete(calls.pop()!.call.name);
+    while (calls.at(-1)?.isPinned === false) {
+      const newest = calls.pop()!;
+      this.#stored.delete(newest.call.name);
+    }
+
     for (const stored of calls) {
       const hasFailed = stored.result?.kind === "failed";
       if ((stored.isPinned && hasFailed) || (stored.call.safe && wasUnauthorized)) {
@@ -84,7 +95,7 @@ export class CallHistory {
     return [...this.#stored.values()].some((stored) => stored.isPinned);
   }
 
-  /** The time that the run sees. */
+  /** Returns the time that the run sees: that of the next pinned call, or else the current time. */
   nowMs(): number {
     return this.#nextPinned()?.timeMs ?? this.#clock.nowMs();
   }
@@ -97,7 +108,9 @@ export class CallHistory {
     return value;
   }
 
-  /** Returns the failure of the attempt if the run must not make this call. */
+  /**
+   * Returns the failure of the attempt if the run must not make this call, and otherwise undefined.
+   */
   checkCall(call: TestFetch): Failure | undefined {
     const problem = this.#problem(call);
     if (problem) return failed("invalid-call", `call "${call.name}": ${problem}`);
@@ -108,14 +121,19 @@ export class CallHistory {
       const detail = `the pinned call "${call.name}" now has another method, URL or body`;
       return failed("call-changed", detail);
     }
+
     if (this.sent.length >= SENDS_MAX) {
       const detail = `call "${call.name}" keeps changing; build the same request in each run`;
       return failed("invalid-call", detail);
     }
+
     return call.safe ? undefined : this.checkRepeated(`made the unsafe call "${call.name}"`);
   }
 
-  /** Returns the failure of the attempt if the run has not repeated all pinned calls before an action. */
+  /**
+   * Returns the failure of the attempt if the run has not yet repeated all pinned calls. `action`
+   * tells what the handler did instead, for the failure's text.
+   */
   checkRepeated(action: string): Failure | undefined {
     const omitted = this.#nextPinned()?.call.name;
     if (omitted === undefined) return undefined;
@@ -123,7 +141,10 @@ export class CallHistory {
     return failed("call-changed", detail);
   }
 
-  /** Makes a call that has passed `checkCall`. */
+  /**
+   * Returns the stored result of a call that has passed `checkCall`. If there is none, the call
+   * becomes pending.
+   */
   fetch(call: TestFetch): Progress {
     let stored = this.#stored.get(call.name);
     if (!stored || !isSameRequest(stored.call, call)) {
@@ -139,7 +160,10 @@ export class CallHistory {
     return { kind: "pending" };
   }
 
-  /** Stores the result of the pending call, given the keys that its run has claimed. */
+  /**
+   * Stores the result of the pending call. `claims` has the idempotency keys that its run has
+   * claimed.
+   */
   complete(call: TestFetch, result: CallResult, claims: Iterable<string>): void {
     const stored = this.#stored.get(call.name)!;
     stored.result = result;
@@ -149,7 +173,7 @@ export class CallHistory {
     for (const key of claims) this.claims.add(key);
   }
 
-  /** The oldest pinned call that the run has not repeated yet. */
+  /** Returns the oldest pinned call that the run has not repeated yet. */
   #nextPinned(): StoredCall | undefined {
     for (const [name, stored] of this.#stored) {
       if (stored.isPinned && !this.#usedNames.has(name)) return stored;
@@ -157,6 +181,9 @@ export class CallHistory {
     return undefined;
   }
 
+  /**
+   * Returns the reason why the broker would reject a call as invalid, or undefined if it is valid.
+   */
   #problem({ name, request }: TestFetch): string | undefined {
     const nameBytes = byteLength(name);
     if (nameBytes === 0 || nameBytes > NAME_BYTES_MAX) {
@@ -168,12 +195,13 @@ export class CallHistory {
   }
 }
 
+/** Whether the receiver may have acted on a request. A response of 4xx shows that it has not. */
 function mayHaveHadEffect(result: CallResult): boolean {
   if (result.kind === "failed") return result.mayHaveArrived;
   return result.status < 400 || result.status >= 500;
 }
 
-/** Ignores the headers, which may change from run to run. */
+/** Compares the method, URL and body of two calls. The headers may change from run to run. */
 function isSameRequest({ request: a }: TestFetch, { request: b }: TestFetch): boolean {
   return a.method === b.method && a.url === b.url && isSameData(a.body, b.body);
 }

@@ -1,4 +1,9 @@
-/** Calls a module as one lane of the broker would. */
+/**
+ * `TestDriver`, which calls a module as one lane of the broker would.
+ *
+ * An *attempt* is one try at a record or timer. It has several *runs* of the handler if the handler
+ * uses `http.fetch`, as `calls.ts` explains.
+ */
 
 import { type Bytes, type Data, toBytes } from "../bytes.js";
 import { checkFields, checkInteger, mismatch } from "../check.js";
@@ -35,9 +40,12 @@ import { type EventTime, Sources, eventTimeReader } from "./sources.js";
 
 export type { Failure };
 
-/** 2030-01-01T00:00:00Z: later than the event times of most tests, and the start of most windows. */
+/**
+ * A driver's default start time, 2030-01-01T00:00:00Z. It is later than the event times of most
+ * tests, and windows of most sizes begin at it.
+ */
 const START_MS = 1_893_456_000_000;
-/** The topic in the position of a timer. */
+/** The topic that stands for a timer where a record's position is needed, as in a claim. */
 const TIMERS_TOPIC = "test.timers";
 const DEFAULT_MAX_ATTEMPTS = 5;
 
@@ -49,19 +57,26 @@ export interface DriverOptions extends HostOptions {
   out?: readonly string[] | undefined;
   /** Topics that are tables, whose rows the test sends. */
   tables?: readonly string[] | undefined;
+  /** The deployment's configuration, which the module's constructor gets. */
   config?: Record<string, ConfigValue> | undefined;
   /**
-   * With this, the watermark is the lowest of the sources' highest event times, minus the grace. It
-   * stays 0 until each source has had a record or is idle.
+   * The source of each record's event time. If it is set, the watermark is the lowest of the
+   * sources' highest event times, minus `graceMs`, and stays 0 until each source has had a record
+   * or is idle.
    */
   eventTime?: EventTime | undefined;
+  /** The time by which the watermark stays behind the event times. The default is 0. */
   graceMs?: number | undefined;
-  /** A source without a record for this long no longer holds the watermark. By default, none is ever idle. */
+  /**
+   * A source without a record for this long no longer holds back the watermark. By default, no
+   * source is ever idle.
+   */
   idleMs?: number | undefined;
-  /** The attempt from which on `isLastAttempt` is true. The default is 5. */
+  /** The number of the first attempt for which `isLastAttempt` is true. The default is 5. */
   maxAttempts?: number | undefined;
 }
 
+/** The names of the fields of `DriverOptions`. */
 const FIELDS = [
   ...HOST_FIELDS,
   "on",
@@ -77,7 +92,10 @@ const FIELDS = [
 /** A record for `TestDriver.send`. Its create time defaults to the driver's time. */
 export type TestRecord = Pick<MessageInit, "key" | "value" | "json" | "headers" | "createTimeMs">;
 
-/** The result of an attempt. A router's is done with its outputs, and a filter's is done or drop. */
+/**
+ * The result of an attempt. A router's result is done with its outputs, and a filter's is done or
+ * drop.
+ */
 export type Result = Verdict | Failure;
 
 /** An attempt at a record or timer. */
@@ -88,6 +106,7 @@ export interface Call {
   readonly fetches: readonly TestFetch[];
 }
 
+/** The record handler of each kind of module, with its result converted to a verdict. */
 const HANDLERS: Record<Kind, Handler<Message, Verdict>> = {
   consumer: handle,
   stream: handle,
@@ -117,10 +136,10 @@ export class TestDriver {
   readonly #sources: Sources;
   readonly #grants: Grants;
   readonly #readEventTime: ReturnType<typeof eventTimeReader> | undefined;
-  /** The `state` of each source. Those of a stream module are the same map. */
+  /** The module's `state` for each source topic. All sources of a stream module share one map. */
   readonly #states: Map<string, Map<string, Bytes>>;
   readonly #maxAttempts: number;
-  /** The identity of the input of each attempt, for `retry`. */
+  /** The identity of each record or timer that has had an attempt, which `retry` continues with. */
   readonly #identities = new WeakMap<Message | Timer, Identity>();
   readonly #outputs: TestOutput[] = [];
   readonly #calls: Call[] = [];
@@ -139,19 +158,25 @@ export class TestDriver {
       maxAttempts = DEFAULT_MAX_ATTEMPTS,
     } = options;
     if (!Array.isArray(on)) throw mismatch("on", "an array of topics", on);
+
     this.#kind = kindOf("the module", module);
     this.#maxAttempts = checkInteger("maxAttempts", maxAttempts, 1);
     this.#memory = new Memory({ ...options, nowMs });
     this.#lane = new Lane(this.#memory);
     this.#sources = new Sources(on, nowMs, options.graceMs, options.idleMs);
     this.#grants = new Grants(options.out);
-    this.#readEventTime = eventTime === undefined ? eventTime : eventTimeReader(eventTime);
-    if (eventTime !== undefined) this.#lane.watermarkMs = 0;
+
+    if (eventTime !== undefined) {
+      this.#readEventTime = eventTimeReader(eventTime);
+      this.#lane.watermarkMs = 0;
+    }
     for (const topic of tables) this.#lane.tables.set(topic, new Map());
+
     const { state, log } = this.#memory;
     this.#states = new Map(
       on.map((topic) => [topic, this.#kind === "stream" ? state : new Map(state)]),
     );
+
     const config = new Config(options.config);
     this.#module = withHost({ log }, () => checkInstance(this.#kind, new module(config)));
   }
@@ -161,7 +186,7 @@ export class TestDriver {
     return this.#memory.timeMs;
   }
 
-  /** The watermark; without event time, the processing time. */
+  /** The lane's watermark, or the processing time if the driver has no `eventTime`. */
   get watermarkMs(): number {
     return this.#lane.clockMs("event");
   }
@@ -194,8 +219,9 @@ export class TestDriver {
   }
 
   /**
-   * Makes the next attempt at the input of an earlier call. Like a redriven dead letter, it sees the
-   * current clocks, and keeps its pinned HTTP calls. `Date` shows the earlier time up to the last of them.
+   * Makes the next attempt at the record or timer of an earlier call. Like a redriven dead letter,
+   * the attempt sees the current clocks, and keeps its pinned HTTP calls. Until the handler has
+   * repeated the last of those, `Date` shows their original time.
    */
   retry({ input }: Call): Promise<Result> {
     const attempt = input.attempt + 1;
@@ -241,26 +267,29 @@ export class TestDriver {
     return this.#memory.requests.splice(0);
   }
 
-  /** Returns and clears the calls so far, in order. */
+  /** Returns and clears the attempts at records and timers so far, in order. */
   takeCalls(): Call[] {
     this.#checkIdle();
     return this.#calls.splice(0);
   }
 
-  /** Returns and clears the log. */
+  /** Returns and clears the lines that the module has logged. */
   takeLog(): LogLine[] {
     this.#checkIdle();
     return this.#memory.lines.splice(0);
   }
 
-  /** Returns the entries of a record key, by name. A value is a string if it is UTF-8. */
+  /** Returns the state entries of a record key, by name. A value is a string if it is UTF-8. */
   entries(key: Data): Record<string, Data> {
     this.#checkIdle();
     const entries = this.#lane.from({ key: keyId(toBytes("a key", key)), name: "" });
     return readableValues(Array.from(entries, ({ name, value }) => [name, value] as const));
   }
 
-  /** Returns the `state`. A consumer has one for each source; the default is the source that it last read. */
+  /**
+   * Returns the keys and values of the module's `state`. A consumer has one state for each source
+   * topic; `source` defaults to the one that it last read.
+   */
   state(source?: string): Record<string, Data> {
     this.#checkIdle();
     const state = source === undefined ? this.#memory.state : this.#states.get(source);
@@ -291,21 +320,28 @@ export class TestDriver {
     }
   }
 
+  /**
+   * Applies a record to its table, if the topic is one, and handles it, if the topic is a source.
+   */
   async #append(topic: string, record: TestRecord): Promise<Result> {
     checkFields("a record", record, ["key", "value", "json", "headers", "createTimeMs"]);
     const { nowMs } = this;
     const message = new Message({ ...record, topic, createTimeMs: record.createTimeMs ?? nowMs });
+
     const table = this.#lane.tables.get(topic);
     if (table) {
       if (!message.key) throw new Error("a record of a table must have a key");
       if (message.value) table.set(keyId(message.key), new Uint8Array(message.value));
       else table.delete(keyId(message.key));
     }
+
     if (!this.#sources.has(topic)) {
       if (table) return Verdict.done();
       throw new Error(`"${topic}" is neither a source nor a table of the driver`);
     }
+
     const offset = this.#sources.append(topic);
+    // A router sees a record before the broker stores it.
     const isStored = this.#kind !== "router";
     return this.#callHandler(
       new Message({
@@ -318,14 +354,20 @@ export class TestDriver {
     );
   }
 
-  /** The next time at which a source becomes idle, or a clock passes its earliest due time. */
+  /**
+   * Returns the next processing time at which a source becomes idle, or a timer or expiry becomes
+   * due.
+   */
   #nextWakeupMs(): number {
     const { nowMs } = this;
-    const movingMs = this.#readEventTime ? this.#sources.idleWatermarkMs(nowMs) : nowMs;
+    // The event-time clock, if it currently advances with processing time.
+    const movingClockMs = this.#readEventTime ? this.#sources.idleWatermarkMs(nowMs) : nowMs;
     const eventDueMs =
-      movingMs === undefined
+      movingClockMs === undefined
         ? Infinity
-        : nowMs + Math.max(this.#lane.firstDueMs("event") - movingMs, 0);
+        : nowMs + Math.max(this.#lane.firstDueMs("event") - movingClockMs, 0);
+
+    // An entry is due once its clock has passed its time, which is 1 ms later.
     return Math.min(
       this.#lane.firstDueMs("processing") + 1,
       eventDueMs + 1,
@@ -334,7 +376,7 @@ export class TestDriver {
   }
 
   async #fireTimers(): Promise<void> {
-    for (let fired; (fired = this.#lane.takeTimer());) {
+    for (let fired = this.#lane.takeTimer(); fired; fired = this.#lane.takeTimer()) {
       const timer = new Timer({ ...fired.timer, isLastAttempt: this.#isLast(1) });
       await this.#callOnTimer(timer, fired.depth, this.#createIdentity());
     }
@@ -349,6 +391,7 @@ export class TestDriver {
     return hasAttempts && attempt >= this.#maxAttempts;
   }
 
+  /** Makes an attempt at a record, and then raises the watermark with the record's event time. */
   async #callHandler(message: Message, identity: Identity): Promise<Result> {
     const { topic, partition, offset = 0, key } = message;
     let ownMs;
@@ -360,10 +403,12 @@ export class TestDriver {
       this.#calls.push({ input: message, result, fetches: [] });
       return result;
     }
+
     this.#memory.state = this.#states.get(topic) ?? this.#memory.state;
     const eventTimeMs = ownMs ?? this.watermarkMs;
     const subject = { ...identity, key, position: { topic, partition, offset }, eventTimeMs };
     const result = await this.#attempt(HANDLERS[this.#kind], message, subject);
+
     if (ownMs !== undefined) this.#sources.observe(topic, ownMs, message.appendTimeMs ?? 0);
     this.#lane.raiseWatermark(this.#sources.watermarkMs(this.nowMs));
     return result;
@@ -407,7 +452,10 @@ export class TestDriver {
     }
   }
 
-  /** Runs the handler once. The result has no meaning if an HTTP call is pending. */
+  /**
+   * Runs the handler once, and returns its verdict or failure. That result has no meaning if an
+   * HTTP call is pending.
+   */
   async #callModule<Input>(
     handler: Handler<Input, Verdict>,
     input: Input,
@@ -436,12 +484,14 @@ export class TestDriver {
       const failure = history.checkRepeated(`returned ${result.kind}`);
       if (failure) return failure;
     }
-    return (
-      checkVerdict(result, run.requests, { grants: this.#grants, nowMs: this.nowMs }) ?? result
-    );
+    const failure = checkVerdict(result, run.requests, { grants: this.#grants, nowMs: this.nowMs });
+    return failure ?? result;
   }
 
-  /** Keeps those effects of an attempt's last run that its result allows. */
+  /**
+   * Keeps or discards the effects of an attempt's last run. The log is always kept, and state
+   * changes, outputs and requests only if the result is done.
+   */
   #commit(result: Result, run: Run, { history, position }: Subject): void {
     const memory = this.#memory;
     for (const line of run.lines) memory.lines.push(line);
@@ -456,6 +506,7 @@ export class TestDriver {
     if (result.kind === "done" || result.kind === "drop") {
       memory.claim(run.claims, position);
     } else if (history.hasPinnedCall()) {
+      // An unsafe call may have had an effect, so the claims made before it stay.
       memory.claim(history.claims, position);
     } else {
       memory.release(history.claims);
@@ -464,7 +515,10 @@ export class TestDriver {
   }
 }
 
-/** Each run gets its own bytes, as in a component, since a handler may change them. */
+/**
+ * Copies a record or timer with all its bytes. As in a component, each run gets its own, since a
+ * handler may change them.
+ */
 function copyInput<Input extends Message | Timer>(input: Input): Input {
   const copy = (bytes: Bytes) => new Uint8Array(bytes);
   if (input instanceof Timer) {

@@ -1,4 +1,4 @@
-/** Replaces the broker for direct calls of a handler. */
+/** `TestHost`, which replaces the broker for direct calls of a handler, and its in-memory data. */
 
 import { type Bytes, type Data, toBytes } from "../bytes.js";
 import { checkFields, checkInteger, isPromise } from "../check.js";
@@ -13,16 +13,19 @@ import { Suspension } from "./suspension.js";
 
 /** The options of a `TestHost`. */
 export interface HostOptions {
-  /** The time, in milliseconds since the Unix epoch. */
+  /** The initial time, in milliseconds since the Unix epoch. */
   nowMs?: number | undefined;
   /** The seed of the random numbers; the default is 0. */
   seed?: number | undefined;
   /** The initial keys and values of `state`. */
   state?: Record<string, Data> | undefined;
-  /** The idempotency keys that earlier records have claimed. */
+  /**
+   * The idempotency keys that earlier records have claimed, each with the position of its record.
+   */
   claimed?: Record<string, Position> | undefined;
 }
 
+/** The names of the fields of `HostOptions`. */
 export const HOST_FIELDS = ["nowMs", "seed", "state", "claimed"];
 
 /** A line of the module's log. */
@@ -31,14 +34,14 @@ export interface LogLine {
   readonly text: string;
 }
 
-/** The contents of a test host or driver. */
+/** The data that a test host or driver keeps in place of the broker. */
 export class Memory {
   timeMs: number;
   state: Map<string, Bytes>;
   readonly seed: number;
-  /** The record that has claimed each key. */
+  /** The position of the record that has claimed each idempotency key. */
   readonly claimed: Map<string, Position>;
-  /** The keys that were claimed during the test, in order. */
+  /** The idempotency keys that were claimed during the test, in order. */
   readonly claims = new Set<string>();
   readonly requests: TestRequest[] = [];
   readonly responses = new Responses();
@@ -71,6 +74,9 @@ export class Memory {
     this.state.delete(key);
   }
 
+  /**
+   * Claims idempotency keys for the record at `owner`. A key that has an owner already keeps it.
+   */
   claim(keys: Iterable<string>, owner: Position): void {
     for (const key of keys) {
       if (!this.claimed.has(key)) this.claimed.set(key, owner);
@@ -78,6 +84,7 @@ export class Memory {
     }
   }
 
+  /** Releases idempotency keys, so that any record can claim them again. */
   release(keys: Iterable<string>): void {
     for (const key of keys) {
       this.claimed.delete(key);
@@ -134,7 +141,7 @@ export class TestHost {
     }
   }
 
-  /** The time, in milliseconds since the Unix epoch. */
+  /** The time that the module sees, in milliseconds since the Unix epoch. A test may set it. */
   get nowMs(): number {
     return this.#memory.timeMs;
   }
@@ -143,12 +150,12 @@ export class TestHost {
     this.#memory.timeMs = checkInteger("nowMs", ms);
   }
 
-  /** Returns the state. A value is a string if it is UTF-8. */
+  /** Returns the keys and values of `state`. A value is a string if it is UTF-8. */
   state(): Record<string, Data> {
     return readableValues(this.#memory.state);
   }
 
-  /** Returns the keys that were claimed for the first time, in order. */
+  /** Returns the idempotency keys that were claimed for the first time, in order. */
   claims(): string[] {
     return [...this.#memory.claims];
   }
@@ -163,11 +170,15 @@ export class TestHost {
     return [...this.#fetches];
   }
 
-  /** Returns and clears the log. */
+  /** Returns and clears the lines that the module has logged. */
   takeLog(): LogLine[] {
     return this.#memory.lines.splice(0);
   }
 
+  /**
+   * Creates the consumer services. `onUnanswered` handles each `http.fetch` for which the test has
+   * supplied no result.
+   */
   #createConsumer(onUnanswered: (call: TestFetch) => Progress): ConsumerHost {
     const memory = this.#memory;
     return {

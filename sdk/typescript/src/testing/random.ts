@@ -1,9 +1,10 @@
-/** The random bytes of a test. */
+/** A seeded source of random bytes for tests. */
 
 import type { Bytes } from "../bytes.js";
 
+/** The amount by which each step of SplitMix64 increases its state. */
 const STEP = 0x9e37_79b9_7f4a_7c15n;
-/** The distance between two streams in steps, which no test covers. */
+/** The number of steps between two random streams of one seed. No test takes that many. */
 const STREAM_STEPS = 1n << 40n;
 
 /**

@@ -5,7 +5,10 @@ import type { HttpRequest } from "../http.js";
 import { type Schema, parse, validate } from "../json.js";
 import type { CheckedOutput } from "../output.js";
 
-/** An output in a test. Data is a string if it is UTF-8, and fields without a value are omitted. */
+/**
+ * An output of a module in a test. Data is a string if it is UTF-8, and fields without a value are
+ * omitted.
+ */
 export interface TestOutput {
   topic?: string;
   key?: Data;
@@ -17,7 +20,7 @@ export interface TestOutput {
   idempotencyKey?: Data;
 }
 
-/** A request in a test. Its body is a string if it is UTF-8. */
+/** An HTTP request of a module in a test. Its body is a string if it is UTF-8. */
 export class TestRequest implements HttpRequest {
   declare readonly method: string;
   declare readonly url: string;
@@ -33,19 +36,20 @@ export class TestRequest implements HttpRequest {
     return typeof this.body === "string" ? this.body : toText("the body", this.body);
   }
 
-  /** Parses the body, as `Message.json` does. */
+  /** Parses the body as JSON, as `Message.json` does. */
   json<T = unknown>(schema?: Schema<T>): T {
     return validate(parse(this.text()), schema);
   }
 }
 
-/** A call of `http.fetch` that was sent. */
+/** A call of `http.fetch` that the module has sent in a test. */
 export interface TestFetch {
   readonly name: string;
   readonly request: TestRequest;
   readonly safe: boolean;
 }
 
+/** Returns data as a string if it is UTF-8, and otherwise as a copy of its bytes. */
 function readable(data: Data): Data {
   return typeof data === "string" ? data : (tryText(data) ?? data.slice());
 }

@@ -10,26 +10,28 @@ import type { TestFetch } from "./readable.js";
 /** An HTTP response for `respond`. */
 export interface TestResponse {
   /**
-   * The default is 200. The broker retries 408, 425, 429 and 5xx, so these stand for a call whose
-   * tries ran out: the module gets a `CallError`.
+   * The status code, by default 200. The broker retries 408, 425, 429 and 5xx, so these stand for a
+   * call whose tries ran out: the module gets a `CallError`.
    */
   status?: number | undefined;
   headers?: HeadersInit<Data> | undefined;
   body?: Data | undefined;
-  /** The body, to be written as JSON. The `content-type` then defaults to `application/json`. */
+  /** A value whose JSON is the body. The `content-type` then defaults to `application/json`. */
   json?: unknown;
 }
 
+/** A result that the test has supplied for the HTTP calls with a matching name. */
 interface Supplied {
-  /** The name of a call. A final `*` matches any rest. */
+  /** The name of the calls that get the result. A final `*` matches any rest of a name. */
   readonly pattern: string;
   readonly result: CallResult;
 }
 
+/** The results that a test has supplied for calls of `http.fetch`. */
 export class Responses {
-  /** Oldest first. */
+  /** The results that no call has taken yet, oldest first. */
   readonly #unused: Supplied[] = [];
-  /** In the order of their first use. */
+  /** The results that a call has taken, in the order of their first use. */
   readonly #used: Supplied[] = [];
 
   add(name: string, result: TestResponse | CallError): void {
@@ -47,7 +49,7 @@ export class Responses {
   }
 }
 
-/** The error that fails a test which has supplied no result for a call. */
+/** Returns the error that fails a test which has supplied no result for a call. */
 export function missingResponse({ name, request }: TestFetch): Error {
   const quoted = JSON.stringify(name);
   return new Error(
@@ -56,11 +58,17 @@ export function missingResponse({ name, request }: TestFetch): Error {
   );
 }
 
-/** Returns a result whose body the module may change without affecting later runs. */
+/**
+ * Copies the result of a call, so that the module may change its body without affecting later runs.
+ */
 export function copyResult(result: CallResult): CallResult {
   return result.kind === "responded" ? { ...result, body: new Uint8Array(result.body) } : result;
 }
 
+/**
+ * Validates a supplied response or error, and converts it to the result that the broker would give
+ * the module.
+ */
 function toResult(supplied: TestResponse | CallError): CallResult {
   if (supplied instanceof CallError) {
     const { reason, status, mayHaveArrived } = supplied;
@@ -73,6 +81,7 @@ function toResult(supplied: TestResponse | CallError): CallResult {
   if (!Number.isInteger(status) || status < 200 || status > 599) {
     throw mismatch("a status", "an integer from 200 to 599", status);
   }
+
   const body = toBytes("a body", valueOrJson("body", supplied.body, json) ?? "");
   const headers = headerPairs(supplied.headers).map(
     ([name, value]) => [name.toLowerCase(), toBytes(`header ${name}`, value)] as const,

@@ -1,4 +1,10 @@
-/** One run of a handler in a test: the broker's limits, and the effects that the driver keeps or discards. */
+/**
+ * One *run* of a handler in a test, from its start until it returns or waits for an HTTP call. The
+ * run enforces the broker's limits, and records the effects that the driver keeps or discards.
+ *
+ * A *chain* is a series of timers, each of which sets the next to a time that has already passed.
+ * The *depth* of a timer is its position in such a chain.
+ */
 
 import { type Bytes, byteLength, compareText, toBytes } from "../bytes.js";
 import type { CallHost, ConsumerHost, Host, Progress, StreamHost } from "../host.js";
@@ -13,35 +19,49 @@ import { createRandom } from "./random.js";
 import { type TestFetch, TestRequest } from "./readable.js";
 import { Suspension } from "./suspension.js";
 
+/** The maximum size of a record key that has state entries, or of a table's key. */
 const KEY_BYTES_MAX = 4 << 10;
+/** The maximum size of an entry's name, or of a key of `state`. */
 const NAME_BYTES_MAX = 1 << 10;
 const VALUE_BYTES_MAX = 1 << 20;
+/** The maximum total size of the state changes of one run. */
 const CALL_BYTES_MAX = 2 << 20;
-/** The cost of a change besides its name and value. */
+/** The bytes that the broker counts for a state change, besides its key, name and value. */
 const OVERHEAD_BYTES = 128;
+/** A scan ends its page once the entries in it have this many bytes. */
 const PAGE_BYTES = 1 << 20;
 /** The most timers in a row that may each set the next to a time that has passed. */
 const DEPTH_MAX = 65_536;
-/** They are not counted if, at their interval, they would reach the clock within this many steps. */
+/**
+ * A timer does not count toward a chain if, repeated at the same interval, it would reach the clock
+ * within this many steps.
+ */
 const CATCH_UP_MAX = 1 << 24;
 
 /** The parts of a record or timer that last across its attempts. */
 export interface Identity {
-  /** Selects the random bytes, which are the same in each run. */
+  /**
+   * The number of the random stream, which gives each run of the record or timer the same bytes.
+   */
   readonly randomStream: number;
   readonly history: CallHistory;
 }
 
-/** The record or timer of an attempt. */
+/** The record or timer that an attempt handles. */
 export interface Subject extends Identity {
   readonly key: Bytes | undefined;
   readonly position: Position;
   readonly eventTimeMs: number;
+  /** The timer and its depth, or undefined if the subject is a record. */
   readonly fired?: { readonly timer: Timer; readonly depth: number };
 }
 
+/** One run of a handler: its services, and the effects that it has had so far. */
 export class Run {
-  /** The broker aborts a run at such a failure, so it stands even if the module catches it. */
+  /**
+   * The first failure at which the broker would abort the run. It stands even if the module catches
+   * the exception.
+   */
   aborted: Failure | undefined;
   readonly suspension = new Suspension();
   readonly claims = new Set<string>();
@@ -52,10 +72,13 @@ export class Run {
   readonly #memory: Memory;
   readonly #lane: Lane;
   readonly #subject: Subject;
+  /** The functions that revert the run's changes, oldest first. */
   readonly #undo: (() => void)[] = [];
-  /** The size of the last change of each name, and their sum. */
+  /** The counted size of the last change of each state key and entry that the run has changed. */
   readonly #changes = new Map<string, number>();
+  /** The sum of the sizes in `#changes`. */
   #changedBytes = 0;
+  /** Whether the run has read `state`, which all record keys of the lane share. */
   #hasReadLaneState = false;
 
   constructor(kind: Kind, memory: Memory, lane: Lane, subject: Subject) {
@@ -123,11 +146,15 @@ export class Run {
     processingTimeMs: () => this.#lane.clockMs("processing"),
   };
 
-  /** Reverts the changes of state and entries. */
+  /** Reverts the run's changes of `state` and of keyed entries. */
   rollBack(): void {
     for (const undo of this.#undo.splice(0).reverse()) undo();
   }
 
+  /**
+   * Claims an idempotency key. A key that this record has claimed in an earlier attempt still
+   * counts as first.
+   */
   #claim(key: string): Claim {
     const seen = this.#memory.claimed.get(key);
     if (seen && !this.#subject.history.claims.has(key)) return { isFirst: false, seen };
@@ -135,7 +162,10 @@ export class Run {
     return { isFirst: true };
   }
 
-  /** Suspends the run if the call is pending or fails the attempt, so that the module can catch neither. */
+  /**
+   * Makes an HTTP call. If it is pending or fails the attempt, this suspends the run, so that the
+   * module can catch neither.
+   */
   #fetch(call: TestFetch): Progress {
     const { history } = this.#subject;
     if (history.pending) return this.suspension.suspend();
@@ -153,6 +183,7 @@ export class Run {
     return progress.kind === "pending" ? this.suspension.suspend() : progress;
   }
 
+  /** Fails the attempt, even if the module catches the exception that this throws. */
   #abort(reason: string, detail: string): never {
     this.aborted ??= failed(reason, detail);
     throw new Error(detail);
@@ -163,6 +194,7 @@ export class Run {
       this.#abort("state-limit", `${what} must have at most ${bytesMax} bytes, got ${bytes}`);
   }
 
+  /** Counts a change toward the run's limit, in place of any earlier change with the same `id`. */
   #count(id: string, keyBytes: number, valueBytes = 0): void {
     this.#checkSize("a value", valueBytes, VALUE_BYTES_MAX);
     const bytes = keyBytes + valueBytes + OVERHEAD_BYTES;
@@ -181,6 +213,10 @@ export class Run {
     this.#undo.push(() => write(old));
   }
 
+  /**
+   * Returns the ID of the current record key's entry with this name. Aborts the run if there is no
+   * key, or if the key or name is too long.
+   */
   #id(name: string): EntryId {
     const key =
       this.#subject.key ??
@@ -199,6 +235,7 @@ export class Run {
   #scan(prefix: string, after: string | undefined, max: number): Entry[] {
     const first = this.#id(prefix);
     const last = after === undefined ? undefined : this.#id(after);
+
     const page = [];
     let bytes = 0;
     for (const { key, name, value } of this.#lane.from(last ? laterId(first, last) : first)) {
@@ -210,7 +247,10 @@ export class Run {
     return page;
   }
 
-  /** The depth of a timer that the call sets. */
+  /**
+   * Returns the depth of a timer that the run sets. Aborts the run if the timers could fire without
+   * end.
+   */
   #depth(name: string, due: Due): number {
     if (!this.#subject.fired) return 0;
     const { timer, depth } = this.#subject.fired;
@@ -221,8 +261,10 @@ export class Run {
         `a timer that sets itself again must choose a later time than ${timer.atMs}, got ${due.atMs}`,
       );
     }
+
     const stepMs = isSameClock ? Math.max(due.atMs - timer.atMs, 0) : 0;
     if (this.#lane.clockMs(due.domain) - due.atMs <= stepMs * CATCH_UP_MAX) return 0;
+
     if (depth >= DEPTH_MAX) {
       this.#abort(
         "invalid-output",

@@ -11,7 +11,7 @@ export function nextTask(): Promise<void> {
   return new Promise((resolve) => startTimer(resolve, 0));
 }
 
-/** Rejects if the promise is still pending after `waitMs`. */
+/** Settles as `promise` does, or rejects if that is still pending after `waitMs`. */
 export function settle(promise: PromiseLike<unknown>, waitMs: number): Promise<unknown> {
   return new Promise((resolve, reject) => {
     const timer = startTimer(() => reject(neverSettled()), waitMs);

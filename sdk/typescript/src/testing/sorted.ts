@@ -1,4 +1,4 @@
-/** An array that is kept in order. */
+/** An array whose items are kept in the order of a comparison function. */
 export class Sorted<Key, Item extends Key> {
   readonly items: Item[] = [];
   readonly #compare: (a: Key, b: Key) => number;

@@ -4,7 +4,10 @@ import { checkInteger, mismatch } from "../check.js";
 import type { Message } from "../message.js";
 import { parseTimeMs } from "./times.js";
 
-/** An event time that is further ahead of its record's append time moves no watermark. */
+/**
+ * A record whose event time is more than this far ahead of its append time does not move the
+ * watermark.
+ */
 const FUTURE_MS_MAX = 60_000;
 
 /**
@@ -15,8 +18,8 @@ export type EventTime =
   "create-time" | `header:${string}` | `json:${string}` | ((message: Message) => number);
 
 /**
- * Returns a function that throws if a record has no event time. It returns undefined for a tombstone if
- * the time is in the value.
+ * Returns a function that reads a record's event time from `source`. That function throws if the
+ * record has none, and returns undefined for a tombstone if the time is in the value.
  */
 export function eventTimeReader(source: EventTime): (message: Message) => number | undefined {
   if (typeof source === "function") return (message) => toTime(source(message));
@@ -27,6 +30,7 @@ export function eventTimeReader(source: EventTime): (message: Message) => number
   throw mismatch("eventTime", "create-time, header:NAME, json:/POINTER or a function", source);
 }
 
+/** Returns the part of a parsed JSON value that a JSON pointer (RFC 6901) selects, if any. */
 function follow(value: unknown, pointer: string): unknown {
   const keys = pointer
     .split("/")
@@ -43,13 +47,15 @@ function toTime(value: unknown): number {
   return checkInteger("the time", ms);
 }
 
+/** The progress of one source topic. */
 interface Source {
   nextOffset: number;
   highestEventMs: number | undefined;
-  /** When the source becomes idle, unless it has another record. */
+  /** The processing time at which the source becomes idle, unless it has another record. */
   idleFromMs: number;
 }
 
+/** The source topics of a test driver. */
 export class Sources {
   readonly #sources: Map<string, Source>;
   readonly #graceMs: number;
@@ -68,11 +74,12 @@ export class Sources {
     return this.#sources.has(topic);
   }
 
-  /** Returns the offset of the next record of a source. */
+  /** Assigns the next offset of a source topic to a record, and returns it. */
   append(topic: string): number {
     return this.#sources.get(topic)!.nextOffset++;
   }
 
+  /** Updates a source's highest event time and idle time for a record that was handled. */
   observe(topic: string, eventTimeMs: number, appendMs: number): void {
     const source = this.#sources.get(topic);
     if (source && eventTimeMs <= appendMs + FUTURE_MS_MAX) {
@@ -81,24 +88,29 @@ export class Sources {
     }
   }
 
-  /** The lowest event time of the sources that are not idle, minus the grace. It can be negative. */
+  /**
+   * Returns the watermark that the sources allow: the lowest of the highest event times of those
+   * that are not idle, minus the grace. It can be negative.
+   */
   watermarkMs(nowMs: number): number {
     const busy = [...this.#sources.values()].filter((source) => nowMs < source.idleFromMs);
     if (busy.length === 0) return this.idleWatermarkMs(nowMs) ?? 0;
     return Math.min(...busy.map((source) => source.highestEventMs ?? 0)) - this.#graceMs;
   }
 
-  /** The watermark that advances with the clock; undefined unless all sources are idle and one has had a record. */
+  /**
+   * Returns the watermark while all sources are idle, when it advances with the clock. Returns
+   * undefined if a source is not idle, or if none has had a record.
+   */
   idleWatermarkMs(nowMs: number): number | undefined {
     const sources = [...this.#sources.values()];
     const passedMs = nowMs - Math.max(...sources.map((source) => source.idleFromMs));
     const highestMs = Math.max(...sources.map((source) => source.highestEventMs ?? -1));
-    return passedMs < 0 || highestMs < 0
-      ? undefined
-      : Math.max(highestMs - this.#graceMs, 0) + passedMs;
+    if (passedMs < 0 || highestMs < 0) return undefined;
+    return Math.max(highestMs - this.#graceMs, 0) + passedMs;
   }
 
-  /** The next time at which a source becomes idle; infinite if none will. */
+  /** Returns the next time at which a source becomes idle, or infinity if none will. */
   nextIdleMs(nowMs: number): number {
     const times = Array.from(this.#sources.values(), (source) => source.idleFromMs);
     return Math.min(...times.filter((ms) => ms > nowMs));

@@ -11,15 +11,16 @@ import { nextTask } from "./settle.js";
 
 const CRYPTO_METHODS = ["digest", "importKey", "sign", "verify"] as const;
 
+/** The means to end one run of a handler without waiting for its promise. */
 export class Suspension {
   isSuspended = false;
   #notify = (): void => {};
-  /** Resolves at the first `suspend`. */
+  /** A promise that resolves at the first call of `suspend`. */
   readonly begun = new Promise<void>((resolve) => (this.#notify = resolve));
-  /** Resolves once all operations of `crypto.subtle` so far have finished. */
+  /** A promise that resolves once all operations of `crypto.subtle` so far have finished. */
   #cryptoIdle: Promise<unknown> = Promise.resolve();
 
-  /** Ends the run, and returns the progress for the call that caused it. */
+  /** Ends the run, and returns the `pending` progress for the HTTP call that caused this. */
   suspend(): { kind: "pending" } {
     this.isSuspended = true;
     this.#notify();

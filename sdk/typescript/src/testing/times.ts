@@ -2,7 +2,10 @@
 
 const RFC_3339 = /^(\d{4}-\d\d-\d\dT\d\d:\d\d):(\d\d)(\.\d{1,9})?(Z|[+-]\d\d:\d\d)$/;
 
-/** Parses milliseconds since the Unix epoch, or a time in RFC 3339. */
+/**
+ * Parses milliseconds since the Unix epoch, or a time in RFC 3339. Returns undefined if the text is
+ * neither, or is before the epoch.
+ */
 export function parseTimeMs(text: string): number | undefined {
   if (/^\d+$/.test(text)) return BigInt(text) < 2n ** 64n ? Number(text) : undefined;
   const [, minute, second, fraction = "", zone] = RFC_3339.exec(text) ?? [];
