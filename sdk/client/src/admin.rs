@@ -1,4 +1,9 @@
-//! Administration of topics, deployments and the broker.
+//! [`Admin`], which administers topics, deployments and the broker, and the requests beneath its
+//! methods.
+//!
+//! An *impact* is a harmful consequence of a change, such as deleted records. The broker rejects a
+//! change unless the request's [`Mode`] accepts all its impacts. An *upload* sends content that is
+//! too large for a request, as raw bytes on a stream of its own.
 
 mod dead_letters;
 mod deployments;
@@ -26,9 +31,11 @@ use crate::stream::{self, FrameReader, FrameWriter};
 use crate::{Client, Error};
 pub use tokens::AwsToken;
 
+/// The most bytes of an upload that are written to its stream at once.
 const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;
 
-/// Administers a broker. Each call uses its own stream, so calls don't wait for each other.
+/// A handle for administering a broker. Each call uses its own stream, so calls don't wait for each
+/// other.
 ///
 /// If the connection is lost, a call is retried on a new one, for up to
 /// [`ConnectOptions::retry_for`](crate::ConnectOptions::retry_for). A call that may already have
@@ -50,7 +57,8 @@ const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;
 #[derive(Debug, Clone)]
 pub struct Admin {
     client: Client,
-    /// See [`persistent`](Self::persistent).
+    /// Whether calls that are safe to repeat are retried without a time limit; see
+    /// [`persistent`](Self::persistent).
     is_persistent: bool,
 }
 
@@ -59,8 +67,9 @@ impl Admin {
         Self { is_persistent: client.retry_for() == Duration::MAX, client }
     }
 
-    /// Makes calls that are safe to repeat outlast any outage of the broker or of its storage. Use it
-    /// for loops that poll. A denial or a missing resource still fails a call at once.
+    /// Returns a handle whose calls, if they are safe to repeat, outlast any outage of the broker
+    /// or of its storage. Use it for loops that poll. A denial or a missing resource still fails a
+    /// call at once.
     ///
     /// This is the default if [`retry_for`](crate::ConnectOptions::retry_for) is [`Duration::MAX`].
     #[must_use]
@@ -74,10 +83,12 @@ impl Admin {
         self.call_all(ops::Status).await
     }
 
-    /// Makes several changes of definitions at once, and reports each; see [`ops::CatalogApply`].
+    /// Applies several changes to the definitions of resources at once, and returns a report for
+    /// each; see [`ops::CatalogApply`].
     ///
     /// # Errors
-    /// [`Error::Rejected`]: confirmation required, with the impacts; or the error and the index of a change.
+    /// [`Error::Rejected`] with the impacts if `mode` does not accept them, or with the error and
+    /// the index of a change that fails.
     pub async fn apply(
         &self,
         changes: Vec<Change>,
@@ -88,22 +99,23 @@ impl Admin {
         if reports.len() == count { Ok(reports) } else { Err(unexpected_response()) }
     }
 
-    /// Accepts the system clock of the broker's machine after a jump. Retention and expiry then act on that
-    /// time, which is an impact that `mode` must accept.
+    /// Makes the broker accept its machine's system clock after a jump. Retention and expiry then
+    /// act on that time, which is an impact that `mode` must accept.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: confirmation required, with the impact.
+    /// [`Error::Rejected`] with the impact if `mode` does not accept it.
     pub async fn accept_clock(&self, mode: Mode) -> Result<(), Error> {
         self.call(ops::ClockAccept { mode }).await
     }
 
-    /// Copies all durable data to a directory on the broker's machine, given by its absolute path;
-    /// returns when the copy is complete. [`status`](Self::status) has the progress. In a cluster, it copies
-    /// all shards to an empty directory on the machine of the controller shard's owner.
+    /// Copies all durable data to the directory `to`, an absolute path on the broker's machine, and
+    /// returns when the copy is complete. [`status`](Self::status) shows the progress. In a
+    /// cluster, this copies all shards to an empty directory on the machine of the controller
+    /// shard's owner.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request if the directory is neither empty nor a backup of this
-    /// broker; internal if it cannot be written, or a log file is corrupt.
+    /// [`Error::Rejected`] as a bad request if the directory is neither empty nor a backup of this
+    /// broker, and as an internal error if it cannot be written or a log file is corrupt.
     pub async fn backup(&self, to: String) -> Result<BackupReport, Error> {
         self.call(ops::Backup { to }).await
     }
@@ -111,7 +123,7 @@ impl Admin {
     /// Uploads a module: a WebAssembly component. Uploading the same bytes again has no effect.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: module refused, with the reason.
+    /// [`Error::Rejected`] with the reason if the broker refuses the module.
     pub async fn upload(&self, module: Bytes) -> Result<ModuleDescription, Error> {
         typed(self.send(Upload::for_module(module.len() as u64), module).await?)
     }
@@ -119,15 +131,18 @@ impl Admin {
     /// Uploads a module, or the value of a record, and returns the response.
     fn send(&self, upload: Upload, bytes: Bytes) -> BoxFuture<'_, Result<Response, Error>> {
         Box::pin(async move {
-            let (max, code) = match upload.edit.is_some() || upload.schedule.is_some() {
-                true => (VALUE_BYTES_MAX, ErrorCode::RecordTooLarge),
-                false => (MODULE_BYTES_MAX, ErrorCode::ModuleRejected),
+            let is_record_value = upload.edit.is_some() || upload.schedule.is_some();
+            let (max, code) = if is_record_value {
+                (VALUE_BYTES_MAX, ErrorCode::RecordTooLarge)
+            } else {
+                (MODULE_BYTES_MAX, ErrorCode::ModuleRejected)
             };
             if bytes.len() > max {
                 let text =
                     format!("the upload has {} bytes, at most {max} are allowed", bytes.len());
                 return Err(Fault::new(code, text).into());
             }
+
             self.client.run(|connection| send(connection, upload.clone(), bytes.clone())).await
         })
     }
@@ -144,19 +159,19 @@ impl Admin {
     /// Runs an operation on every shard, and merges the responses.
     ///
     /// # Errors
-    /// As [`call`](Self::call).
+    /// The same as for [`call`](Self::call).
     pub async fn call_all<O: Control + Sharded>(&self, operation: O) -> Result<O::Response, Error> {
         let mut all = self.call(operation.clone()).await?;
         for client in &self.client.all_shards().await?[1..] {
-            operation.merge(
-                &mut all,
-                Self { client: client.clone(), ..*self }.call(operation.clone()).await?,
-            );
+            let shard = Self { client: client.clone(), ..*self };
+            let response = shard.call(operation.clone()).await?;
+            operation.merge(&mut all, response);
         }
         Ok(all)
     }
 
-    /// Not generic, so that the retry loop is compiled once.
+    /// Sends a request, with retries, and returns its response. This function is not generic, so
+    /// that the retry loop is compiled once.
     fn exchange(&self, request: Request, effect: Effect) -> BoxFuture<'_, Result<Response, Error>> {
         Box::pin(async move {
             let attempt = |connection| exchange(connection, request.clone(), effect);
@@ -177,10 +192,12 @@ async fn call_once<O: Control>(connection: Connection, operation: O) -> Result<O
     typed(exchange(connection, operation.into(), effect).await?)
 }
 
+/// Converts a response to the type that its operation returns.
 fn typed<T: TryFrom<Response>>(response: Response) -> Result<T, Error> {
     response.try_into().map_err(|_| unexpected_response())
 }
 
+/// Sends a request once, on a new control stream, and returns its response.
 async fn exchange(
     connection: Connection,
     request: Request,
@@ -191,7 +208,7 @@ async fn exchange(
     finish(writer, reader, has_side_effects).await
 }
 
-/// Sends an upload once.
+/// Sends an upload and its content once, on a new stream, and returns the response.
 async fn send(connection: Connection, upload: Upload, mut rest: Bytes) -> Result<Response, Error> {
     let (mut writer, reader) = stream::open(&connection, StreamKind::Upload, &upload).await?;
     while !rest.is_empty() {
@@ -203,14 +220,20 @@ async fn send(connection: Connection, upload: Upload, mut rest: Bytes) -> Result
             Err(error) => return Err(Error::from(error).for_unsent()),
         }
     }
-    // Uploading an existing module again has no effect, and neither does a delayed record with the same key.
+
+    // Repeating the upload of a module has no effect, and neither does that of a delayed record
+    // with an idempotency key.
     let lacks_key = upload.schedule.is_some_and(|request| {
         request.record.control(logmill_model::Idempotency::HEADER).is_none()
     });
-    finish(writer, reader, upload.edit.is_some() || lacks_key).await
+    let has_side_effects = upload.edit.is_some() || lacks_key;
+    finish(writer, reader, has_side_effects).await
 }
 
-/// Ends a request and receives its response.
+/// Ends the sending side of a request's stream, and receives the response.
+///
+/// If the request `has_side_effects`, a lost connection becomes [`Error::OutcomeUnknown`], so that
+/// the request is not repeated.
 async fn finish(
     mut writer: FrameWriter,
     mut reader: FrameReader,
@@ -223,7 +246,7 @@ async fn finish(
     }
 }
 
-/// Registers a producer, once.
+/// Registers a producer with the broker, without retries, and returns its identity.
 pub(crate) async fn register_producer(
     connection: Connection,
     name: Option<ProducerName>,
@@ -231,19 +254,20 @@ pub(crate) async fn register_producer(
     call_once(connection, ops::ProducerRegister { name }).await
 }
 
-/// Which lines of a module's log to read.
+/// A selection of the lines of a module's log, for [`Admin::module_logs`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogQuery {
-    /// Only lines after this sequence; None from the oldest one.
+    /// Only lines after the one with this sequence number are returned. `None` starts at the oldest
+    /// line.
     pub after: Option<u64>,
-    /// Maximum number of lines; the broker returns at most 1000.
+    /// The maximum number of lines to return. The broker returns at most 1,000.
     pub max: u32,
-    /// How long to wait for a line if there is none; at most 30 s.
+    /// The time to wait for a new line if there is none yet, at most 30 s.
     pub wait: Duration,
 }
 
 impl Default for LogQuery {
-    /// All lines, up to 1000, without waiting.
+    /// Selects all lines, up to 1,000, without waiting.
     fn default() -> Self {
         Self { after: None, max: logmill_wire::limits::LOG_LINES_MAX, wait: Duration::ZERO }
     }

@@ -1,4 +1,7 @@
 //! Listing, redriving, purging and editing dead letters.
+//!
+//! A dead letter is *open* until it is redriven, which sends it back to its deployment, or purged,
+//! which gives up on it.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,18 +15,19 @@ use logmill_wire::{
 use super::{Admin, Control, unexpected_response};
 use crate::Error;
 
-/// The attempts of a change that conflicts with others, and the delay between them.
+/// The most attempts at a redrive or purge that conflicts with other such requests.
 const CONFLICT_ATTEMPTS: usize = 100;
+/// The delay between two attempts at a redrive or purge that conflicts with other such requests.
 const CONFLICT_WAIT: Duration = Duration::from_millis(50);
 
 impl Admin {
-    /// Lists a deployment's dead letters in a range of one partition of its dead-letter topic,
-    /// without the records: at most `max`, up to 1000. [`DeadLettersPage::next`] is the start of
-    /// the next page.
+    /// Lists a deployment's dead letters, without their records, in an offset range of one
+    /// partition of its dead-letter topic. A page has at most `max` of them, and never more than
+    /// 1,000. [`DeadLettersPage::next`] is the start of the next page.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, unknown topic, unknown partition; bad request if the
-    /// deployment is not a consumer.
+    /// [`Error::Rejected`] if the deployment, its dead-letter topic or the partition does not
+    /// exist, or if the deployment is not a consumer.
     pub async fn dead_letters(
         &self,
         name: DeploymentName,
@@ -39,8 +43,8 @@ impl Admin {
     /// after a reset are purged instead, and counted in [`DeadLettersMarked::superseded`].
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, unknown partition, disk full; overloaded if other
-    /// requests keep changing dead letters for 5 s.
+    /// [`Error::Rejected`] if the deployment or the partition does not exist, if the disk is full,
+    /// or as overloaded if other requests keep changing dead letters for 5 s.
     pub async fn redrive(
         &self,
         name: DeploymentName,
@@ -62,10 +66,11 @@ impl Admin {
         .await
     }
 
-    /// Purges open dead letters, at most 256 per call. The records stay in their topic.
+    /// Purges open dead letters, at most 256 per call, so that they are no longer open. Their
+    /// records stay in the dead-letter topic.
     ///
     /// # Errors
-    /// As [`redrive`](Self::redrive).
+    /// The same as for [`redrive`](Self::redrive).
     pub async fn purge_dead_letters(
         &self,
         name: DeploymentName,
@@ -75,10 +80,11 @@ impl Admin {
         self.mark_dead_letters(ops::DlqPurge { name, partition, offsets }).await
     }
 
-    /// Runs a redrive or purge with all its options, and repeats it while it conflicts with another.
+    /// Runs an [`ops::DlqRedrive`] or [`ops::DlqPurge`], which have more options than the other
+    /// methods. Repeats it for about 5 s while it conflicts with another such request.
     ///
     /// # Errors
-    /// As [`redrive`](Self::redrive).
+    /// The same as for [`redrive`](Self::redrive).
     pub async fn mark_dead_letters(
         &self,
         operation: impl Control<Response = DeadLettersMarked> + Clone,
@@ -90,7 +96,7 @@ impl Admin {
                 {
                     self.client.sleep_unless_closed(CONFLICT_WAIT).await?;
                 }
-                done => return done,
+                result => return result,
             }
         }
         self.call(operation).await
@@ -100,8 +106,8 @@ impl Admin {
     /// copy, in the same partition.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, unknown partition; bad request if there is no open
-    /// dead letter at the offset; record too large.
+    /// [`Error::Rejected`] if the deployment or the partition does not exist, if there is no open
+    /// dead letter at the offset, or if the record is too large.
     pub async fn edit_dead_letter(
         &self,
         edit: DeadLetterEdit,

@@ -1,4 +1,6 @@
-//! Deployments: modules, queues and webhooks.
+//! Administration of deployments: modules, queues and webhooks.
+//!
+//! A lane is *lost* if retention has removed the next record that it would read.
 
 use bytes::Bytes;
 use logmill_model::limits::MODULE_BYTES_MAX;
@@ -16,17 +18,17 @@ impl Admin {
     /// Deploys an uploaded module, or a new version of a deployment.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown module, deployment refused.
+    /// [`Error::Rejected`] if the module was not uploaded, or the broker refuses the deployment.
     pub async fn deploy(&self, request: DeployRequest) -> Result<Deployed, Error> {
         self.call(ops::ModuleDeploy(Box::new(request))).await
     }
 
-    /// Downloads the component of a deployment's active version, and verifies it. `digest` is that of its
-    /// [description](Self::deployment).
+    /// Downloads the component of a deployment's active version, and verifies it against `digest`,
+    /// which the deployment's [description](Self::deployment) has.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment; bad request if the active version has another module.
-    /// [`Error::Protocol`] if the bytes do not match the digest.
+    /// [`Error::Rejected`] if the deployment does not exist, or its active version has another
+    /// module. [`Error::Protocol`] if the bytes do not match the digest.
     pub async fn download(
         &self,
         name: DeploymentName,
@@ -42,6 +44,7 @@ impl Admin {
                 break;
             }
         }
+
         if ModuleDigest(Sha256::digest(&component).into()) != digest {
             return Err(Error::Protocol(format!(
                 "the component of {name} does not match its digest {digest}; upload it again"
@@ -58,7 +61,7 @@ impl Admin {
     /// Describes a deployment.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
+    /// [`Error::Rejected`] if the deployment does not exist.
     pub async fn deployment(&self, name: DeploymentName) -> Result<DeploymentDescription, Error> {
         self.call(ops::ModuleDescribe { name }).await
     }
@@ -66,23 +69,24 @@ impl Admin {
     /// Pauses a deployment until it is resumed.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
+    /// [`Error::Rejected`] if the deployment does not exist.
     pub async fn pause(&self, name: DeploymentName) -> Result<(), Error> {
         self.call(ops::ModulePause { name }).await
     }
 
-    /// Resumes a deployment. A lane stays lost if retention removed its next record.
+    /// Resumes a paused deployment. A lane whose next record was removed by retention stays lost.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
+    /// [`Error::Rejected`] if the deployment does not exist.
     pub async fn resume(&self, name: DeploymentName) -> Result<(), Error> {
         self.call(ops::ModuleResume { name, skip_lost: false, owner: None }).await.map(drop)
     }
 
-    /// Resumes a deployment, and its lost lanes after the removed records. Returns these lanes.
+    /// Resumes a deployment, including its lost lanes, which continue after the records that
+    /// retention has removed. Returns those lanes.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
+    /// [`Error::Rejected`] if the deployment does not exist.
     pub async fn resume_skipping_lost(
         &self,
         name: DeploymentName,
@@ -92,11 +96,12 @@ impl Admin {
             .map(Option::unwrap_or_default)
     }
 
-    /// Advances the watermark of a stream module, which closes the windows before `to`. Returns once the request is
-    /// durable. Each lane applies it after the records that it has by then.
+    /// Advances the watermark of a stream module, which closes the windows before `to`. Returns
+    /// once the request is durable. Each lane applies it after the records that it has by then.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, one without event time, confirmation required.
+    /// [`Error::Rejected`] if the deployment does not exist or has no event time, or if `mode` does
+    /// not accept the impact.
     pub async fn advance_watermark(
         &self,
         name: DeploymentName,
@@ -106,11 +111,12 @@ impl Admin {
         self.call(ops::ModuleAdvance { name, to, mode }).await
     }
 
-    /// Resets cursors of a deployment. Parked records are cleared.
+    /// Moves the cursors of a deployment to another position, and clears its parked records.
+    /// Returns the lanes that have moved.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, a position that does not exist, an offset for more
-    /// than one lane, confirmation required.
+    /// [`Error::Rejected`] if the deployment or the position does not exist, if one offset is given
+    /// for more than one lane, or if the request's mode does not accept the impacts.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
         self.call(ops::ModuleReset(request)).await
     }
@@ -118,15 +124,15 @@ impl Admin {
     /// Deletes a deployment with its cursors. Its topics are kept.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
+    /// [`Error::Rejected`] if the deployment does not exist.
     pub async fn delete_deployment(&self, name: DeploymentName) -> Result<(), Error> {
         self.call(ops::ModuleDelete { name, owner: None, discards_messages: false }).await
     }
 
-    /// Reads a deployment's log.
+    /// Reads lines that a deployment's module has logged.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
+    /// [`Error::Rejected`] if the deployment does not exist.
     pub async fn module_logs(
         &self,
         name: DeploymentName,
@@ -139,15 +145,16 @@ impl Admin {
     /// Lists the versions of a deployment, newest first.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
+    /// [`Error::Rejected`] if the deployment does not exist.
     pub async fn versions(&self, name: DeploymentName) -> Result<Vec<VersionDescription>, Error> {
         self.call(ops::ModuleVersions { name }).await
     }
 
-    /// Returns the settings that differ between two versions.
+    /// Returns the settings that differ between two versions of a deployment.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment; deployment refused if a version is not kept.
+    /// [`Error::Rejected`] if the deployment does not exist, or the broker no longer keeps one of
+    /// the versions.
     pub async fn compare_versions(
         &self,
         name: DeploymentName,
@@ -157,11 +164,12 @@ impl Admin {
         self.call(ops::ModuleDiff { name, from, to }).await
     }
 
-    /// Activates an earlier version; None is the one before the active one.
-    /// `mode` must accept its impacts, such as the removal of a source.
+    /// Activates an earlier version of a deployment. If `to` is `None`, that is the version before
+    /// the active one. `mode` must accept the impacts, such as the removal of a source.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment; deployment refused if the version is not kept.
+    /// [`Error::Rejected`] if the deployment does not exist, or the broker no longer keeps the
+    /// version.
     pub async fn rollback(
         &self,
         name: DeploymentName,
@@ -171,12 +179,12 @@ impl Admin {
         self.call(ops::ModuleRollback { name, to, mode }).await
     }
 
-    /// Changes the memory in bytes and the deadline in milliseconds of a deployment's instances;
-    /// None keeps a limit. Returns all limits. A state limit below the current state of a lane is an
-    /// impact that `mode` must accept.
+    /// Changes the limits on a deployment's memory, call deadline and state size, and returns all
+    /// its limits. A limit that is `None` in `change` stays as it is. A state limit below the
+    /// current state of a lane is an impact that `mode` must accept.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, deployment refused.
+    /// [`Error::Rejected`] if the deployment does not exist, or the broker refuses the limits.
     pub async fn set_limits(
         &self,
         name: DeploymentName,
@@ -188,46 +196,51 @@ impl Admin {
             .await
     }
 
-    /// Settles this client's leases and leases more records. Applications normally use a
-    /// [`Worker`](crate::Worker) instead.
+    /// Reports the outcomes of the queue records that this client has leased, and leases more.
+    /// Applications normally use a [`Worker`](crate::Worker) instead.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, or bad request if it is not a queue.
+    /// [`Error::Rejected`] if the deployment does not exist, or is not a queue.
     pub async fn poll_queue(&self, poll: QueuePoll) -> Result<QueueReply, Error> {
         self.call(ops::QueuePoll(Box::new(poll))).await
     }
 
-    /// Creates a webhook, which sends each record of its topics to a URL. The secret is returned
-    /// only by this call.
+    /// Creates a webhook, which sends each record of its topics to a URL. Returns its signing
+    /// secret, which cannot be read later.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: deployment refused, with the reason.
+    /// [`Error::Rejected`] with the reason if the broker refuses the webhook.
     pub async fn create_webhook(&self, webhook: CreateWebhook) -> Result<WebhookSecret, Error> {
         self.call(ops::WebhookCreate(Box::new(webhook))).await
     }
 
-    /// Changes the URL, headers, selection or retries of a webhook. Its secret stays.
+    /// Changes the URL, headers, selection of records or retries of a webhook. Its signing secret
+    /// stays.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment; confirmation required for a new selection; or deployment
-    /// refused if it is not a webhook, a setting is invalid, or the broker has lost its secrets key.
+    /// [`Error::Rejected`] if the deployment does not exist or is not a webhook, if a setting is
+    /// invalid, if the request's mode does not accept a new selection, or if the broker has lost
+    /// its secrets key.
     pub async fn alter_webhook(&self, change: AlterWebhook) -> Result<Deployed, Error> {
         self.call(ops::WebhookAlter(Box::new(change))).await
     }
 
-    /// Replaces the secret of a webhook. Requests are signed with both for a day.
+    /// Replaces the signing secret of a webhook, and returns the new one. For a day, requests are
+    /// signed with both the old and the new secret.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, or deployment refused if it is not a webhook.
+    /// [`Error::Rejected`] if the deployment does not exist, or is not a webhook.
     pub async fn rotate_webhook(&self, name: DeploymentName) -> Result<WebhookSecret, Error> {
         self.rotate_webhook_with_headers(name, Vec::new()).await
     }
 
-    /// Like [`rotate_webhook`](Self::rotate_webhook), and sets or removes these headers. If the broker
-    /// has lost its secrets key, they must include each secret header.
+    /// Replaces the signing secret of a webhook like [`rotate_webhook`](Self::rotate_webhook), and
+    /// also sets or removes `headers`. If the broker has lost its secrets key, they must include
+    /// each secret header.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: as for `rotate_webhook`, or deployment refused if a header is invalid.
+    /// [`Error::Rejected`] if the deployment does not exist or is not a webhook, or if a header is
+    /// invalid.
     pub async fn rotate_webhook_with_headers(
         &self,
         name: DeploymentName,

@@ -1,4 +1,4 @@
-//! Consumer groups.
+//! Administration of consumer groups.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use logmill_wire::{ErrorCode, GroupDescription, GroupReset, Mode, MovedOffset, o
 use crate::{Admin, Error};
 
 impl Admin {
-    /// Lists all groups, by name.
+    /// Lists all consumer groups, by name.
     pub async fn groups(&self) -> Result<Vec<GroupDescription>, Error> {
         let mut groups = self.call(ops::GroupLs).await?;
         for group in &mut groups {
@@ -17,10 +17,10 @@ impl Admin {
         Ok(groups)
     }
 
-    /// Describes a group: its members and their progress.
+    /// Describes a consumer group: its members and their progress.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown group.
+    /// [`Error::Rejected`] if the group does not exist.
     pub async fn group(&self, group: GroupName) -> Result<GroupDescription, Error> {
         let mut group = self.call(ops::GroupDescribe { group }).await?;
         self.fill_end_offsets(&mut group).await?;
@@ -34,34 +34,36 @@ impl Admin {
             if !topics.contains_key(&entry.topic) {
                 let found = match self.topic(entry.topic.clone()).await {
                     Ok(found) => found.partitions,
-                    // It was deleted a moment ago.
+                    // The topic was deleted a moment ago.
                     Err(error) if error.code() == Some(ErrorCode::UnknownTopic) => Vec::new(),
                     Err(error) => return Err(error),
                 };
                 topics.insert(entry.topic.clone(), found);
             }
+
             if let Some(found) = topics[&entry.topic].get(entry.partition as usize) {
+                let next = entry.committed.unwrap_or_default().max(found.start);
                 entry.end = found.end;
-                entry.lag =
-                    entry.committed.unwrap_or_default().max(found.start).distance_to(found.end);
+                entry.lag = next.distance_to(found.end);
             }
         }
         Ok(())
     }
 
-    /// Resets the offsets of a group without members. A dry run only reports what would change.
+    /// Resets the committed offsets of a consumer group that has no members. A dry run only reports
+    /// what would change.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request if the group has members, unknown topic, offset out of range,
-    /// confirmation required.
+    /// [`Error::Rejected`] if the group has members, if a topic does not exist, if an offset is out
+    /// of range, or if the request's mode does not accept the impacts.
     pub async fn reset_group(&self, reset: GroupReset) -> Result<Vec<MovedOffset>, Error> {
         self.call(ops::GroupReset(reset)).await
     }
 
-    /// Deletes a group without members.
+    /// Deletes a consumer group that has no members.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown group, bad request if the group has members.
+    /// [`Error::Rejected`] if the group does not exist, or has members.
     pub async fn delete_group(&self, group: GroupName) -> Result<(), Error> {
         self.call(ops::GroupDelete { group, mode: Mode::Force }).await
     }

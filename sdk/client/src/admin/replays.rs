@@ -1,4 +1,8 @@
 //! Record traces and replays.
+//!
+//! A *replay* runs a deployment's module over past records again. A *repair* is a replay whose
+//! results are applied once it is confirmed. The *stages* of a repair are the deployment and those
+//! downstream that its outputs reach.
 
 use logmill_model::{Offset, TopicName};
 use logmill_wire::{
@@ -9,8 +13,9 @@ use logmill_wire::{
 use crate::{Admin, Error};
 
 impl Admin {
-    /// Lists the stages that a repair of a deployment from this position reaches, in the order in which they must be repaired.
-    /// Each later one needs a repair with [`ReplayRequest::is_later_stage`], once those before it have finished.
+    /// Lists the deployments that a repair of `name` from the position `from` affects, in the order
+    /// in which they must be repaired. Each later one needs a repair with
+    /// [`ReplayRequest::is_later_stage`], once those before it have finished.
     ///
     /// # Errors
     /// [`Error::Rejected`] if there is no such deployment.
@@ -22,10 +27,12 @@ impl Admin {
         self.call(ops::ReplayStages { name, from }).await
     }
 
-    /// Traces a record.
+    /// Returns the trace of a record: the attempts at it, and the consumers that have yet to handle
+    /// it.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown topic or partition, offset out of range.
+    /// [`Error::Rejected`] if the topic or the partition does not exist, or the offset is out of
+    /// range.
     pub async fn trace(
         &self,
         topic: TopicName,
@@ -35,10 +42,10 @@ impl Admin {
         self.call(ops::Trace { topic, partition, offset }).await
     }
 
-    /// Lists decisions of a deployment, a page at a time.
+    /// Lists a page of the decisions that a deployment has made about its records.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
+    /// [`Error::Rejected`] if the deployment does not exist.
     pub async fn decisions(&self, query: DecisionQuery) -> Result<DecisionsPage, Error> {
         self.call(ops::TraceOf(query)).await
     }
@@ -47,7 +54,8 @@ impl Admin {
     /// [`TimelineQuery::after`] gives the query for the next page.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: forbidden for a requested topic; bad request, with the reason.
+    /// [`Error::Rejected`] if the client may not read a requested topic, or with the reason if the
+    /// query is invalid.
     pub async fn timeline(&self, query: TimelineQuery) -> Result<TimelinePage, Error> {
         self.call_all(ops::Timeline(query)).await
     }
@@ -55,21 +63,23 @@ impl Admin {
     /// Starts a replay without waiting for it to finish.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment; bad request, with the reason.
+    /// [`Error::Rejected`] if the deployment does not exist, or with the reason if the request is
+    /// invalid.
     pub async fn replay(&self, request: ReplayRequest) -> Result<ReplayDescription, Error> {
         self.call(ops::ReplayStart(request)).await
     }
 
-    /// Lists the replays that are kept, oldest first.
+    /// Lists the replays that the broker still keeps, oldest first.
     pub async fn replays(&self) -> Result<Vec<ReplayDescription>, Error> {
         let merged = self.call_all(ops::ReplayLs).await?;
         Ok(merged.into_iter().filter_map(ReplayDescription::finish_merge).collect())
     }
 
-    /// Describes a replay; with `examples`, also with the differences that were kept.
+    /// Describes a replay. With `examples`, the description includes the sample differences that
+    /// the replay has kept.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request if the replay does not exist.
+    /// [`Error::Rejected`] if the replay does not exist.
     pub async fn describe_replay(
         &self,
         replay: ReplayId,
@@ -82,8 +92,8 @@ impl Admin {
     /// outcome is unknown, repeat the call with the same choices.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request if it is not ready, or has an
-    /// [impact](crate::RepairSummary::impacts) that the choices do not accept.
+    /// [`Error::Rejected`] if the repair is not ready, or has an
+    /// [impact](crate::RepairSummary::impacts) that `choices` does not accept.
     pub async fn confirm_repair(
         &self,
         replay: ReplayId,
@@ -95,7 +105,7 @@ impl Admin {
     /// Pauses, resumes or cancels a replay.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request if the replay has finished, or is a confirmed repair.
+    /// [`Error::Rejected`] if the replay has finished, or is a confirmed repair.
     pub async fn set_replay(
         &self,
         replay: ReplayId,

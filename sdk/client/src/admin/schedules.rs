@@ -1,4 +1,4 @@
-//! Delayed records and cron schedules.
+//! Administration of delayed records and cron schedules.
 
 use logmill_model::{BatchBuilder, CronName, ScheduleId, TopicName};
 use logmill_wire::limits::REQUEST_BYTES_MAX;
@@ -11,7 +11,8 @@ use super::typed;
 use crate::{Admin, Error};
 
 impl Admin {
-    /// Delays a record: the broker produces it when it is due. Returns when that is durable.
+    /// Schedules a delayed record, which the broker produces when it is due. Returns once the
+    /// schedule is durable.
     ///
     /// If the connection is lost and the record has an `idempotency-key` header, the call is
     /// retried and the record is scheduled once. Otherwise it fails with [`Error::OutcomeUnknown`].
@@ -22,7 +23,8 @@ impl Admin {
     ///
     /// let headers = vec![Header::new("idempotency-key", "reminder-17")];
     /// let record = Record { value: Some("pay".into()), headers, ..Record::default() };
-    /// let (topic, deliver) = ("reminders".parse()?, DeliverAt::Delay(60_000));
+    /// let topic = "reminders".parse()?;
+    /// let deliver = DeliverAt::Delay(60_000);
     /// let request = ScheduleRequest { topic, partition: None, record, deliver };
     /// let delayed = client.admin().schedule(request).await?;
     /// client.admin().cancel_schedule(delayed.id).await?;
@@ -31,19 +33,23 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown topic; bad request for more than 365 days; record too large. The key and headers
-    /// may have 250 KiB.
+    /// [`Error::Rejected`] if the topic does not exist, if the delay is more than 365 days, or if
+    /// the record is too large. Its key and headers may have 250 KiB together.
     pub async fn schedule(&self, request: ScheduleRequest) -> Result<ScheduleDescription, Error> {
         let mut request = Box::new(request);
         let is_large = BatchBuilder::encoded_bytes(&request.record) > REQUEST_BYTES_MAX / 2;
-        let Some(value) = request.record.value.take_if(|_| is_large) else {
+        let large_value = if is_large { request.record.value.take() } else { None };
+        let Some(value) = large_value else {
             return self.call(ops::ScheduleCreate(request)).await;
         };
+
+        // The value may not fit in a request, so it follows as an upload.
         let upload = Upload { length: value.len() as u64, edit: None, schedule: Some(request) };
         typed(self.send(upload, value).await?)
     }
 
-    /// Lists the next delayed records (at most `max`, up to 1000) and their total count.
+    /// Lists the delayed records that are due next, and their total count. The page has at most
+    /// `max` of them, and never more than 1,000. A `topic` of `None` selects all topics.
     pub async fn schedules(
         &self,
         topic: Option<TopicName>,
@@ -52,10 +58,10 @@ impl Admin {
         self.call_all(ops::ScheduleLs { topic, max }).await
     }
 
-    /// Shows a delayed record.
+    /// Returns a delayed record that is still pending.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request if the record is no longer pending.
+    /// [`Error::Rejected`] if the record is no longer pending.
     pub async fn delayed_record(&self, id: ScheduleId) -> Result<DelayedRecord, Error> {
         self.call(ops::ScheduleDescribe { id }).await
     }
@@ -65,10 +71,11 @@ impl Admin {
         self.call(ops::ScheduleCancel { id }).await
     }
 
-    /// Creates a cron entry: the broker produces its record on schedule.
+    /// Creates a cron entry, whose record the broker produces at each time of its schedule.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown topic; bad request if the name is in use, or the expression has no next time.
+    /// [`Error::Rejected`] if the topic does not exist, if the name is in use, or if the expression
+    /// has no next time.
     pub async fn create_cron(&self, entry: CronEntry) -> Result<CronDescription, Error> {
         self.call(ops::CronCreate(Box::new(entry))).await
     }
@@ -81,7 +88,7 @@ impl Admin {
     /// Deletes a cron entry.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request if the entry does not exist.
+    /// [`Error::Rejected`] if the entry does not exist.
     pub async fn delete_cron(&self, name: CronName) -> Result<(), Error> {
         self.call(ops::CronDelete { name, owner: None }).await
     }

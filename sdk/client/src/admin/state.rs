@@ -1,4 +1,4 @@
-//! Queries of module state. They need the right `read-state`.
+//! Queries of the state of a deployment's module. They need the right `read-state`.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use logmill_wire::{SourceOffset, StatePage, StateRequest, StateValue, ops};
 use crate::{Admin, Error};
 
 impl Admin {
-    /// Returns the value of a key in each lane that has it; for a stream module, the entries of a record
-    /// key. The result is empty if there are none.
+    /// Returns the value of a state key in each lane of a deployment that has it. For a stream
+    /// module, returns the entries of a record key. The result is empty if there are none.
     ///
     /// ```no_run
     /// # async fn example(admin: logmill_client::Admin) -> Result<(), Box<dyn std::error::Error>> {
@@ -24,7 +24,7 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// As [`read_state`](Self::read_state).
+    /// The same as for [`read_state`](Self::read_state).
     pub async fn state(
         &self,
         name: DeploymentName,
@@ -34,11 +34,12 @@ impl Admin {
         self.state_values(StateRequest { key, ..StateRequest::new(name) }).try_collect().await
     }
 
-    /// Like [`state`](Self::state), for all keys that begin with `prefix`. It collects all pages in memory;
-    /// use [`state_values`](Self::state_values) for large results.
+    /// Returns the values of all state keys that begin with `prefix`, like [`state`](Self::state).
+    /// It collects all pages in memory, so use [`state_values`](Self::state_values) for large
+    /// results.
     ///
     /// # Errors
-    /// As [`read_state`](Self::read_state).
+    /// The same as for [`read_state`](Self::read_state).
     pub async fn state_prefix(
         &self,
         name: DeploymentName,
@@ -48,8 +49,8 @@ impl Admin {
         self.state_values(StateRequest { prefix, ..StateRequest::new(name) }).try_collect().await
     }
 
-    /// The values of all pages from that of `request` on, with one page in memory at a time. Its errors are
-    /// those of [`read_state`](Self::read_state).
+    /// Returns a stream of all state values that `request` selects, which holds one page in memory
+    /// at a time. The stream's errors are those of [`read_state`](Self::read_state).
     pub fn state_values(
         &self,
         request: StateRequest,
@@ -83,14 +84,15 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown deployment; bad request; corrupt if some state may be lost;
-    /// unavailable, which is retryable, while the state is being loaded or repaired.
+    /// [`Error::Rejected`] if the deployment does not exist or the request is invalid; as corrupt
+    /// if some state may be lost; and as unavailable, which is retryable, while the state is being
+    /// loaded or repaired.
     pub async fn read_state(&self, request: StateRequest) -> Result<StatePage, Error> {
         self.call(ops::StateRead(Box::new(request))).await
     }
 
-    /// Waits until a record has its final outcome in a deployment, for at most 30 s. Later reads of the
-    /// state include the record's changes.
+    /// Waits until a record has its final outcome in a deployment. `timeout` may be at most 30 s.
+    /// Later reads of the state include the record's changes.
     ///
     /// ```no_run
     /// # async fn example(client: logmill_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -111,9 +113,12 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Rejected`]: not processed, which is retryable, after `timeout`; record failed if it was
-    /// dead-lettered, or dropped without a call; unknown deployment; unknown partition; bad request if the
-    /// topic is not a source, the offset does not exist yet, or `timeout` is too long.
+    /// [`Error::Rejected`] in these cases:
+    ///
+    /// - `timeout` has passed and the record is not processed yet. This error is retryable.
+    /// - The record was dead-lettered, or dropped without a call.
+    /// - The deployment, the partition or the offset does not exist, or the topic is not a source.
+    /// - `timeout` is too long.
     pub async fn wait_until_processed(
         &self,
         name: DeploymentName,

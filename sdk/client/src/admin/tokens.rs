@@ -1,4 +1,4 @@
-//! Tokens, and the brokers of a cluster.
+//! Administration of access tokens, and queries about the brokers of a cluster.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use logmill_wire::{ClusterDescription, ops};
 
 use crate::{Admin, Error};
 
-/// The secrets of a new token with an access key.
+/// The secrets of a new token that also has an AWS-style access key, for the SQS API.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 #[debug("AwsToken({access_key})")]
 #[non_exhaustive]
 pub struct AwsToken {
-    /// The bearer token for Logmill clients; empty for `anonymous`.
+    /// The bearer token for Logmill clients. It is empty for the token named `anonymous`.
     pub token: String,
     /// The AWS access key ID.
     pub access_key: String,
@@ -21,11 +21,13 @@ pub struct AwsToken {
 }
 
 impl Admin {
-    /// Creates a token and returns its secret. With `replace`, revokes an existing token of the
-    /// same name. The name `anonymous` stands for clients without a token; its secret is empty.
+    /// Creates a token that expires after `ttl`, or never if that is `None`, and returns its
+    /// secret. With `replace`, revokes an existing token of the same name. The name `anonymous`
+    /// stands for clients without a token; its secret is empty.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request if there are too many; confirmation required if the name is in use.
+    /// [`Error::Rejected`] if there are too many tokens, or if the name is in use and `replace` is
+    /// false.
     pub async fn create_token(
         &self,
         name: TokenName,
@@ -48,7 +50,7 @@ impl Admin {
     /// Creates a token that also has an access key, for clients of the broker's SQS API.
     ///
     /// # Errors
-    /// As [`create_token`](Self::create_token).
+    /// The same as for [`create_token`](Self::create_token).
     pub async fn create_aws_token(
         &self,
         name: TokenName,
@@ -73,21 +75,22 @@ impl Admin {
         })
     }
 
-    /// Lists the tokens, by name, without their secrets. A token that is not an administrator gets
-    /// only itself.
+    /// Lists the tokens, by name, without their secrets. A client that is not an administrator gets
+    /// only its own token.
     pub async fn tokens(&self) -> Result<Vec<TokenDescription>, Error> {
         self.call(ops::TokenLs).await
     }
 
-    /// Shows the brokers that share a log.
+    /// Describes the brokers of the cluster.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request on a standalone broker.
+    /// [`Error::Rejected`] if the broker is not part of a cluster.
     pub async fn cluster(&self) -> Result<ClusterDescription, Error> {
         self.call(ops::ClusterStatus).await
     }
 
-    /// The name of the token that this client uses; None for an operator.
+    /// Returns the name of the token that this client uses, or `None` if it connects as the
+    /// broker's operator.
     #[must_use]
     pub fn token_name(&self) -> Option<&TokenName> {
         self.client.welcome().token_name.as_ref()
@@ -102,7 +105,7 @@ impl Admin {
     /// Revokes a token immediately.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request if the token does not exist.
+    /// [`Error::Rejected`] if the token does not exist.
     pub async fn revoke_token(&self, name: TokenName) -> Result<(), Error> {
         self.call(ops::TokenRevoke { name, owner: None }).await
     }

@@ -1,18 +1,20 @@
-//! Topics.
+//! Administration of topics.
 
 use logmill_model::{PolicyChange, Secret, TopicName, TopicPolicy, WebhookScheme};
 use logmill_wire::{TopicDescription, ops};
 
 use crate::{Admin, Error, Mode};
 
-/// A change of a topic. The default changes nothing.
+/// A change of a topic, for [`Admin::alter_topic`]. The default changes nothing.
 #[derive(Debug, Clone, Default)]
 pub struct TopicChange {
     /// The settings to change; the others are kept.
     pub policy: PolicyChange,
-    /// The new partition count, which can only grow. Producers use new partitions once they are reopened.
+    /// The new partition count, or `None` to keep it. The count can only grow. Producers use new
+    /// partitions once they are reopened.
     pub partitions: Option<u32>,
-    /// The accepted impacts, such as deleted records or keys that move to other partitions.
+    /// The impacts that the change may have, such as deleted records or keys that move to other
+    /// partitions.
     pub mode: Mode,
 }
 
@@ -20,7 +22,7 @@ impl Admin {
     /// Creates a topic that keeps all its records.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: topic exists, bad request.
+    /// [`Error::Rejected`] if the topic exists already, or the request is invalid.
     pub async fn create_topic(
         &self,
         topic: TopicName,
@@ -29,10 +31,10 @@ impl Admin {
         self.create_topic_with(topic, partitions, TopicPolicy::default()).await
     }
 
-    /// Creates a topic with this policy.
+    /// Creates a topic with the settings in `policy`, such as its retention.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: topic exists, bad request.
+    /// [`Error::Rejected`] if the topic exists already, or the request is invalid.
     pub async fn create_topic_with(
         &self,
         topic: TopicName,
@@ -45,8 +47,8 @@ impl Admin {
     /// Changes a topic's policy, its partition count, or both.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown topic, topic in use, confirmation required, bad request. Nothing has
-    /// changed then.
+    /// [`Error::Rejected`] if the topic does not exist or is in use, if the change is invalid, or
+    /// if its mode does not accept the impacts. Nothing has changed then.
     pub async fn alter_topic(
         &self,
         topic: TopicName,
@@ -68,11 +70,12 @@ impl Admin {
         self.call(request).await
     }
 
-    /// Sets the secret that verifies webhooks sent to the topic over HTTP; None removes it.
+    /// Sets the scheme and secret that verify webhooks sent to the topic over HTTP. `None` removes
+    /// them.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown topic, bad request; confirmation required if another secret is set
-    /// and `mode` does not accept replacing it.
+    /// [`Error::Rejected`] if the topic does not exist, if the request is invalid, or if another
+    /// secret is set and `mode` does not accept replacing it.
     pub async fn set_webhook(
         &self,
         topic: TopicName,
@@ -90,7 +93,7 @@ impl Admin {
     /// Describes a topic.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown topic.
+    /// [`Error::Rejected`] if the topic does not exist.
     pub async fn topic(&self, topic: TopicName) -> Result<TopicDescription, Error> {
         self.call(ops::TopicDescribe { topic }).await
     }
@@ -98,7 +101,7 @@ impl Admin {
     /// Deletes a topic with its records.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown topic, topic in use.
+    /// [`Error::Rejected`] if the topic does not exist, or is in use.
     pub async fn delete_topic(&self, topic: TopicName) -> Result<(), Error> {
         self.call(ops::TopicDelete { topic, owner: None }).await
     }
