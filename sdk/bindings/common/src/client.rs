@@ -1,4 +1,7 @@
-//! The requests to a client.
+//! Connects clients, and executes the requests that Python or JavaScript code makes to a client.
+//!
+//! Each request arrives as JSON, with optional binary *data*. An option that is `None` has the
+//! default of [`logmill_client`].
 
 mod dead_letters;
 mod replays;
@@ -26,19 +29,27 @@ use crate::value::map;
 use crate::worker::Worker;
 use crate::{Failure, Result, Value};
 
+/// The options for connecting to a broker.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Connect {
+    /// The broker's address, or `None` to discover a broker.
     target: Option<String>,
     token: Option<String>,
+    /// The file with the CA certificate that verifies the broker.
     ca: Option<PathBuf>,
+    /// The expected fingerprint of the broker's certificate.
     fingerprint: Option<String>,
+    /// The name by which the client identifies itself to the broker.
     name: String,
+    /// The longest time for which calls are retried while the broker is unreachable.
     retry_for_ms: Option<u64>,
+    /// The part of the process that the client belongs to; see [`Owner::scope`].
     #[serde(default)]
     scope: u32,
 }
 
+/// A method of a client, with its arguments.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase", deny_unknown_fields)]
 pub(crate) enum Request {
@@ -47,38 +58,44 @@ pub(crate) enum Request {
         partitions: Option<NonZeroU32>,
         dedupe_window_ms: Option<u64>,
     },
+    /// Describes a topic.
     Topic {
         name: TopicName,
     },
+    /// Creates a queue that reads the topics in `on`.
     CreateQueue {
         name: DeploymentName,
         on: Vec<TopicName>,
         start: Option<StartPosition>,
         max_attempts: Option<u32>,
     },
+    /// Opens a producer for a topic.
     Producer {
         topic: TopicName,
         compression: Option<Codec>,
         retry_for_ms: Option<u64>,
     },
     Subscribe(subscribe::Subscribe),
+    /// Starts a worker that leases the records of a queue.
     Worker {
         queue: DeploymentName,
         concurrency: Option<NonZeroUsize>,
         lease_ms: Option<u64>,
         name: Option<String>,
     },
-    /// The data is the key, or the prefix of the keys.
+    /// Reads a module's state. The request's data is the key, or the prefix of the keys.
     State(state::Read),
-    /// The data is the component.
+    /// Uploads a module, and results in its digest. The request's data is the component.
     Upload,
     Deploy(Deploy),
+    /// Opens a cursor over the dead letters of a deployment.
     DeadLetters {
         name: DeploymentName,
     },
     Redrive(dead_letters::Selection),
     Purge(dead_letters::Selection),
     Replay(replays::Start),
+    /// Waits until a replay has ended or needs a decision.
     WaitForReplay {
         id: ReplayId,
     },
@@ -86,9 +103,11 @@ pub(crate) enum Request {
     CancelReplay {
         id: ReplayId,
     },
+    /// Flushes the client's producers, closes its group members, and then closes its connections.
     Close,
 }
 
+/// The compression of a producer's batches.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Codec {
@@ -97,34 +116,44 @@ pub(crate) enum Codec {
     Zstd,
 }
 
+/// The arguments for deploying an uploaded module.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Deploy {
     name: DeploymentName,
     digest: ModuleDigest,
+    /// The source topics.
     on: Option<Vec<TopicName>>,
+    /// The granted outputs, each as `[ALIAS=]TOPIC`.
     out: Option<Vec<String>>,
     config: Option<BTreeMap<String, String>>,
+    /// The position in the sources at which a new deployment starts.
     start: Option<StartPosition>,
     max_attempts: Option<u32>,
 }
 
+/// Connects to a broker, and returns the handle of the new client.
 pub(crate) async fn connect(options: Connect) -> Result {
-    static CLIENTS: AtomicU64 = AtomicU64::new(0);
+    static NEXT_CLIENT: AtomicU64 = AtomicU64::new(0);
+
     let Connect { target: connect, token, ca, fingerprint, name, retry_for_ms, scope } = options;
-    // The default could be the token of an administrator.
+    // An empty token must not fall back to the default, which could be that of an administrator.
     if token.as_ref().is_some_and(|token| token.trim().is_empty()) {
         return Err(Failure::invalid("the token is empty"));
     }
+
     let mut options =
         ConnectOptions::discover_with(&ConnectTarget { connect, token, ca, fingerprint })?;
     if let Some(limit) = retry_for_ms {
         options = options.retry_for(Duration::from_millis(limit));
     }
-    let owner = Owner { scope, client: CLIENTS.fetch_add(1, Ordering::Relaxed) };
-    Ok(Object::Client(Client::connect(options.client_name(name)).await?, owner).into())
+
+    let owner = Owner { scope, client: NEXT_CLIENT.fetch_add(1, Ordering::Relaxed) };
+    let client = Client::connect(options.client_name(name)).await?;
+    Ok(Object::Client(client, owner).into())
 }
 
+/// Executes a request to a client. `data` is the request's binary argument, if it has one.
 pub(crate) async fn call(
     client: Client,
     owner: Owner,
@@ -151,13 +180,8 @@ pub(crate) async fn call(
                 Some(Codec::Lz4) => Compression::Lz4,
                 Some(Codec::Zstd) => Compression::Zstd,
             };
-            Producer::open(
-                client,
-                owner,
-                topic,
-                ProducerOptions { compression, retry_for, ..default },
-            )
-            .await?
+            let options = ProducerOptions { compression, retry_for, ..default };
+            Producer::open(client, owner, topic, options).await?
         }
         Request::Subscribe(subscribe) => subscribe.open(&client, owner).await?,
         Request::Worker { queue, concurrency, lease_ms, name } => {
@@ -167,7 +191,10 @@ pub(crate) async fn call(
             Worker::start(&client, with(options, name, WorkerOptions::name))
         }
         Request::State(read) => read.open(admin, data).await?,
-        Request::Upload => admin.upload(data.unwrap_or_default()).await?.digest.to_string().into(),
+        Request::Upload => {
+            let module = admin.upload(data.unwrap_or_default()).await?;
+            module.digest.to_string().into()
+        }
         Request::Deploy(deploy) => deployed(admin.deploy(deploy.try_into()?).await?),
         Request::DeadLetters { name } => dead_letters::open(&client, name).await?,
         Request::Redrive(selection) => selection.redrive(&admin).await?,
@@ -194,6 +221,7 @@ fn with<B, T>(builder: B, argument: Option<T>, set: impl FnOnce(B, T) -> B) -> B
     }
 }
 
+/// Converts the description of a topic for the calling language.
 fn topic(topic: TopicDescription) -> Value {
     let partitions = topic.partitions.iter();
     let partitions = partitions.map(|range| map! { start: range.start, end: range.end });
@@ -205,6 +233,7 @@ fn topic(topic: TopicDescription) -> Value {
     }
 }
 
+/// Converts the result of a deploy for the calling language.
 fn deployed(deployed: Deployed) -> Value {
     map! { name: deployed.name.as_str(), version: deployed.version }
 }

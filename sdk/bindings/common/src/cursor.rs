@@ -1,4 +1,7 @@
-//! Sequences that a language iterates over: subscriptions, dead letters, state and jobs.
+//! Cursors: the sequences that Python or JavaScript code iterates over, such as subscriptions, dead
+//! letters, state values and jobs.
+//!
+//! A *member* is a subscription that belongs to a consumer group.
 
 use std::sync::Arc;
 
@@ -13,32 +16,40 @@ use crate::operation::process;
 use crate::value::map;
 use crate::{Failure, Result, Value};
 
+/// A method of a cursor, other than reading its next items.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Request {
+    /// Commits the offsets of a member.
     Commit,
+    /// Reports the records that a subscription has not returned: those that were removed, and those
+    /// that its filter could not evaluate.
     Omitted,
     Close,
 }
 
-/// Dropping it closes it.
+/// A sequence of items for the calling language. Dropping the cursor closes it.
 pub(crate) struct Cursor(pub(crate) Arc<Reading>);
 
+/// The state of a cursor. It is shared, so that a client can close its members.
 pub(crate) struct Reading {
-    /// None once it is closed.
+    /// The source of the items, or `None` once the cursor is closed.
     source: Mutex<Option<Source>>,
-    /// Ends a call of `next` that is waiting.
+    /// Set when the cursor is closed, which ends a waiting call of [`Cursor::next`].
     is_closed: SetOnce<()>,
 }
 
+/// The origin of a cursor's items.
 enum Source {
+    /// The records of a subscription.
     Records {
         topic: TopicName,
         subscriber: Box<Subscriber>,
-        /// A member reads one record at a time, because that marks the previous one as processed.
+        /// Whether the subscription belongs to a group. A member reads one record at a time,
+        /// because each read counts the previous record as processed.
         is_member: bool,
     },
-    /// A stream keeps its work in progress if `next` is canceled.
+    /// Any other sequence. The stream keeps its work in progress if [`Cursor::next`] is canceled.
     Stream(BoxStream<'static, Result>),
 }
 
@@ -53,11 +64,12 @@ impl Cursor {
         Self::new(Source::Records { topic, subscriber: Box::new(subscriber), is_member })
     }
 
-    /// Each result is a list of one item.
+    /// Creates a cursor that returns each item of a stream as a list of one item.
     pub(crate) fn items(items: impl Stream<Item = Result> + Send + 'static) -> Self {
         Self::stream(items.map_ok(|item| Value::List(vec![item])))
     }
 
+    /// Creates a cursor that returns the values of a stream as they are.
     pub(crate) fn stream(stream: impl Stream<Item = Result> + Send + 'static) -> Self {
         Self::new(Source::Stream(stream.fuse().boxed()))
     }
@@ -66,27 +78,31 @@ impl Cursor {
         Self(Arc::new(Reading { source: Mutex::new(Some(source)), is_closed: SetOnce::new() }))
     }
 
+    /// Waits for the cursor's next value, which is [`Value::Nothing`] at the end or once the cursor
+    /// is closed.
     pub(crate) async fn next(&self) -> Result {
         if self.0.is_closed.initialized() {
             return Ok(Value::Nothing);
         }
+
         let mut source = self.lock()?;
         let next = async {
             match source.as_mut()? {
                 Source::Records { topic, subscriber, is_member } => {
                     let convert = |record| Value::record(topic.as_str(), record);
-                    let records = match is_member {
-                        true => subscriber.next().await?.map(|record| vec![convert(record)]),
-                        false => subscriber
-                            .next_batch()
-                            .await?
-                            .map(|batch| batch.records().map(convert).collect()),
+                    let records = if *is_member {
+                        let record = subscriber.next().await?;
+                        record.map(|record| vec![convert(record)])
+                    } else {
+                        let batch = subscriber.next_batch().await?;
+                        batch.map(|batch| batch.records().map(convert).collect())
                     };
                     Some(records.map(Value::List).map_err(Failure::from))
                 }
                 Source::Stream(stream) => stream.next().await,
             }
         };
+
         tokio::select! {
             biased;
             next = next => Ok(next.transpose()?.into()),
@@ -114,7 +130,8 @@ impl Cursor {
         }
     }
 
-    /// A second call could mark the record of the first as processed, or wait for it without end.
+    /// Locks the source, or fails if another call is in progress. A second call could count the
+    /// record of the first as processed, or wait for that call without end.
     fn lock(&self) -> Result<MutexGuard<'_, Option<Source>>> {
         let busy = "another call is in progress; read and commit in one thread or task";
         self.0.source.try_lock().map_err(|_| Failure::invalid(busy))
@@ -132,18 +149,21 @@ impl Drop for Cursor {
 }
 
 impl Reading {
-    /// A member of a group commits and leaves. A concurrent call waits for that too.
+    /// Closes the cursor. A member commits its offsets and leaves its group, and a concurrent call
+    /// of `close` waits for that too.
     pub(crate) async fn close(&self) {
-        // This fails if it was closed before.
+        // This fails if the cursor was closed before.
         let _ = self.is_closed.set(());
         let mut source = self.source.lock().await;
-        // The language may be closing it because the last record has raised an exception.
+        // The last record may have raised an exception, so it does not count as processed.
         if let Some(Source::Records { subscriber, .. }) = source.take() {
             subscriber.abandon().await;
         }
     }
 }
 
+/// Returns the subscriber of a cursor, or an error if the cursor is closed or is not a
+/// subscription.
 fn subscriber(source: &mut Option<Source>) -> Result<&mut Subscriber> {
     match source {
         Some(Source::Records { subscriber, .. }) => Ok(subscriber),

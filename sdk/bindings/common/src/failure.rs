@@ -1,4 +1,4 @@
-//! Errors, in the form that both languages raise.
+//! [`Failure`], the error of an operation, and the form in which Python and JavaScript raise it.
 
 use std::fmt::Display;
 
@@ -7,12 +7,12 @@ use logmill_client::{Error, ErrorCode};
 use crate::Value;
 use crate::value::map;
 
-/// Why an operation failed.
+/// The reason why an operation has failed.
 #[derive(Debug, Clone)]
 pub struct Failure(pub(crate) Error);
 
 impl Failure {
-    /// An argument is invalid, or an object is used in a wrong way.
+    /// Creates the failure for an invalid argument, or for a wrong use of an object.
     pub fn invalid(why: impl Display) -> Self {
         Self(Error::Options(why.to_string()))
     }
@@ -24,7 +24,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// A map of `message`, `code`, `hint`, `retryable` and `no_side_effects`.
+/// Converts a failure to a map of `message`, `code`, `hint`, `retryable` and `no_side_effects`.
 impl From<Failure> for Value {
     fn from(Failure(error): Failure) -> Self {
         let message = error.to_string();

@@ -1,4 +1,5 @@
-//! The objects that a language holds, and the requests to them.
+//! [`Handle`], the reference to a Rust object that Python or JavaScript code holds, and the
+//! requests to such objects.
 
 use std::sync::Arc;
 
@@ -12,24 +13,28 @@ use crate::unfinished::Owner;
 use crate::worker::{Job, Worker};
 use crate::{Failure, Operation, Outgoing, Result, Value, client};
 
-/// An object of the client.
+/// A reference to a client, or to an object that a client has created, such as a producer.
 ///
-/// A request is JSON: the name of a method, or an object with that name and its arguments, such as
-/// `{"topic": {"name": "orders"}}`. Each kind of object has an enum `Request` that lists them. Unknown arguments are
-/// rejected.
+/// A request to the object is JSON: the name of a method, or an object with that name and its
+/// arguments, such as `{"topic": {"name": "orders"}}`. Each kind of object has an enum that lists
+/// its requests. Unknown arguments are rejected.
 pub struct Handle {
     object: Object,
-    /// Only the process that has created it has its connection.
+    /// The process that has created the handle. A forked process does not have the object's
+    /// connection.
     origin: Origin,
 }
 
+/// The object that a handle refers to.
 #[derive(Clone)]
 pub(crate) enum Object {
     Client(Client, Owner),
     Producer(Arc<Producer>),
+    /// A record that a producer has sent, whose acknowledgment can be awaited.
     Delivery(Arc<Delivery>),
     Cursor(Arc<Cursor>),
     Worker(Arc<Worker>),
+    /// A queue record that a worker has leased, and that the calling language must settle.
     Job(Arc<Job>),
 }
 
@@ -45,15 +50,17 @@ impl Handle {
         Operation::new(async move { client::connect(parse(&options)?).await })
     }
 
-    /// Flushes the producers and closes the group members of all clients that have connected with this `scope`. Call it
-    /// before exiting. It is ready at once if there is nothing to do.
+    /// Flushes the producers and closes the group members of all clients that have connected with
+    /// this `scope`. Call it before exiting. The operation is ready at once if there is nothing to
+    /// do.
     pub fn finish_all(scope: u32) -> Operation {
         Operation::new(
             async move { process()?.unfinished.finish(|owner| owner.scope == scope).await },
         )
     }
 
-    /// Makes a request. `data` is its binary argument, such as a key or a module.
+    /// Makes a JSON request to the object. `data` is the request's binary argument, such as a key
+    /// or a module.
     pub fn call(&self, request: String, data: Option<Bytes>) -> Operation {
         let object = self.object();
         Operation::new(async move {
@@ -71,7 +78,8 @@ impl Handle {
         })
     }
 
-    /// Sends a record with a producer. Results in its ack if `is_awaited`, and otherwise in the handle of its delivery.
+    /// Sends a record with a producer. If `is_awaited`, the operation results in the record's
+    /// acknowledgment, and otherwise in the handle of its delivery.
     pub fn send(&self, outgoing: Outgoing, is_awaited: bool) -> Operation {
         let object = self.object();
         Operation::new(async move {
@@ -80,8 +88,9 @@ impl Handle {
         })
     }
 
-    /// Waits for a list of the next items of a cursor, the next job of a worker, or the ack of a delivery. At the end, it
-    /// results in [nothing](Value::Nothing). Canceling it loses no item.
+    /// Waits for a list of the next items of a cursor, the next job of a worker, or the
+    /// acknowledgment of a delivery. At the end of a sequence, the operation results in
+    /// [`Value::Nothing`]. Canceling the operation loses no item.
     pub fn next(&self) -> Operation {
         let object = self.object();
         Operation::new(async move {
@@ -94,6 +103,7 @@ impl Handle {
         })
     }
 
+    /// Returns the handle's object, or an error in a forked process.
     fn object(&self) -> Result<Object> {
         if self.origin.is_this_process() {
             return Ok(self.object.clone());
@@ -104,15 +114,17 @@ impl Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // Its destructor could wait for a lock of a thread that the fork has not copied.
+        // Leak the object, whose destructor could wait for the lock of a thread that the fork has
+        // not copied.
         if !self.origin.is_this_process() {
             std::mem::forget(self.object.clone());
         }
     }
 }
 
+/// Parses a JSON request.
 fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
-    // An error from text would end with a position, which means nothing to the caller.
+    // Parsed directly from text, an error would end with a position that the caller never sees.
     let parsed = serde_json::from_str(json).and_then(serde_json::from_value);
     parsed.map_err(|error| Failure::invalid(format!("invalid argument: {error}")))
 }

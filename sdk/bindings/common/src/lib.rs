@@ -1,10 +1,13 @@
 //! Adapts [`logmill_client`] to languages that have their own event loop.
 //!
-//! A [`Handle`] is a client, a producer or another object. Its methods return an [`Operation`], which results in a
-//! [`Value`] or a [`Failure`]. A binding converts only these four types, and its language adds the typed API.
+//! A [`Handle`] is a client, a producer or another object. Its methods return an [`Operation`],
+//! which results in a [`Value`] or a [`Failure`]. A *binding* is the native extension for one
+//! language, Python or Node.js. It converts only these four types, and code in that language adds
+//! the typed API.
 //!
-//! **The language's thread polls each operation.** So an operation that need not wait costs no switch of threads,
-//! canceling one drops its future as in Rust, and no Rust thread ever enters the interpreter.
+//! **The language's thread polls each operation.** So an operation that need not wait costs no
+//! thread switch, canceling one drops its future as in Rust, and no Rust thread ever enters the
+//! interpreter.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -28,4 +31,5 @@ pub use producer::Outgoing;
 pub use value::Value;
 pub use wakeups::Wakeups;
 
+/// The result of an operation, by default a [`Value`] for the calling language.
 type Result<T = Value> = std::result::Result<T, Failure>;

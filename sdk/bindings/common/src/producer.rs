@@ -1,4 +1,8 @@
-//! A producer whose failures are all reported: by a delivery, or else by the next flush.
+//! A producer for the language bindings, which reports every failure of a record: through the
+//! record's delivery, or else through the next flush.
+//!
+//! A *delivery* tracks one sent record. It is *settled* once the record is acknowledged or has
+//! failed, and *reported* once the caller has got that outcome.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -17,52 +21,61 @@ use crate::operation::process;
 use crate::unfinished::{Owner, Work, push_pruning};
 use crate::{Failure, Result, Value};
 
-/// The number of failed deliveries that are kept for the next flush, which reports only one.
+/// The most failed deliveries that are kept for the next flush, which reports only the first.
 const FAILURES_MAX: usize = 1024;
 
 /// A record to send.
 #[derive(Debug, Default)]
 pub struct Outgoing {
-    /// The value; None for a tombstone.
+    /// The record's value, or `None` for a tombstone.
     pub value: Option<Bytes>,
-    /// The key.
+    /// The record's key, if it has one.
     pub key: Option<Bytes>,
     /// The names and values of the headers.
     pub headers: Vec<(String, Bytes)>,
     /// The key by which the topic's dedupe window recognizes the record.
     pub idempotency_key: Option<String>,
-    /// The partition; by default that of the key.
+    /// The partition to send to, or `None` to let the producer choose it by the key.
     pub partition: Option<u32>,
-    /// Milliseconds since 1970; by default the current time.
+    /// The record's create time in milliseconds since the Unix epoch, or `None` for the current
+    /// time.
     pub create_time_ms: Option<u64>,
 }
 
+/// A method of a producer, other than sending a record.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Request {
     Flush,
 }
 
+/// A producer for one topic, which reopens itself after an outage.
 pub(crate) struct Producer {
     client: Client,
     topic: Arc<TopicName>,
     options: ProducerOptions,
-    /// Locked while a record waits for room. The lock is fair, so concurrent calls keep their order.
+    /// The current producer of the Rust client. It is locked while a record waits for room in its
+    /// buffer. The lock is fair, so concurrent calls keep their order.
     open: tokio::sync::Mutex<logmill_client::Producer>,
     sent: Arc<Deliveries>,
 }
 
-/// The records that are in flight, or whose failure is not reported yet, and some that are settled.
+/// The deliveries of a producer that are not settled or whose failure is not reported yet. Other
+/// deliveries stay in the list until it is pruned.
 #[derive(Default)]
 pub(crate) struct Deliveries(Mutex<Vec<Arc<Delivery>>>);
 
+/// A record that a producer has sent.
 pub(crate) struct Delivery {
     topic: Arc<TopicName>,
     handle: DeliveryHandle,
+    /// Whether the caller has got the record's outcome or is waiting for it, so that a flush need
+    /// not report a failure.
     is_reported: AtomicBool,
 }
 
 impl Producer {
+    /// Opens a producer, registers it to be flushed when its client closes, and returns its handle.
     pub(crate) async fn open(
         client: Client,
         owner: Owner,
@@ -70,21 +83,30 @@ impl Producer {
         options: ProducerOptions,
     ) -> Result {
         let open = client.producer_with(topic.clone(), options.clone()).await?.into();
-        let (topic, sent) = (Arc::new(topic), Arc::default());
-        let producer = Arc::new(Self { client, topic, options, open, sent });
+        let topic = Arc::new(topic);
+        let producer = Arc::new(Self { client, topic, options, open, sent: Arc::default() });
+
         let work = Work::Sending(Arc::downgrade(&producer), Arc::clone(&producer.sent));
         process()?.unfinished.add(owner, work);
         Ok(Object::Producer(producer).into())
     }
 
+    /// Sends a record. Returns its acknowledgment if `is_awaited`, and otherwise the handle of its
+    /// delivery.
     pub(crate) async fn send(&self, outgoing: Outgoing, is_awaited: bool) -> Result {
-        let (partition, record) = (outgoing.partition, outgoing.try_into()?);
+        let partition = outgoing.partition;
+        let record = outgoing.try_into()?;
+
         let mut open = self.open.lock().await;
         let handle = self.push(&mut open, partition, record).await?;
-        let (topic, is_reported) = (Arc::clone(&self.topic), AtomicBool::new(is_awaited));
-        let delivery = Arc::new(Delivery { topic, handle, is_reported });
+        let delivery = Arc::new(Delivery {
+            topic: Arc::clone(&self.topic),
+            handle,
+            is_reported: AtomicBool::new(is_awaited),
+        });
         push_pruning(&mut self.sent.0.lock(), Arc::clone(&delivery), forget_settled);
         drop(open);
+
         if is_awaited { delivery.ack().await } else { Ok(Object::Delivery(delivery).into()) }
     }
 
@@ -92,12 +114,15 @@ impl Producer {
         self.flush().await
     }
 
+    /// Waits until all records sent so far are settled, and returns the first failure that is not
+    /// reported yet.
     pub(crate) async fn flush(&self) -> Result {
-        // Earlier calls may still wait for room.
+        // Earlier calls of `send` may still wait for room in the buffer.
         drop(self.open.lock().await);
         self.sent.flush().await
     }
 
+    /// Hands a record to the open producer, and replaces that producer if it has given up.
     async fn push(
         &self,
         open: &mut logmill_client::Producer,
@@ -117,12 +142,15 @@ impl Producer {
 }
 
 impl Deliveries {
+    /// Waits until all deliveries so far are settled, and returns the first failure that is not
+    /// reported yet. All of them then count as reported.
     pub(crate) async fn flush(&self) -> Result {
         let sent = self.0.lock().clone();
         for delivery in &sent {
             // Nothing is reported yet, because the flush may be canceled.
             let _ = delivery.handle.wait().await;
         }
+
         let mut result = Ok(Value::Nothing);
         for delivery in sent.iter().filter(|delivery| !delivery.is_reported.load(Relaxed)) {
             result = result.and(delivery.ack().await.map(|_| Value::Nothing));
@@ -131,7 +159,8 @@ impl Deliveries {
         result
     }
 
-    /// Whether all are settled. No flush follows then, so it logs a failure that is not reported.
+    /// Returns whether the deliveries of a dropped producer are all settled and can be forgotten.
+    /// If so, it logs a failure that is not reported, since no flush will follow.
     pub(crate) fn forget(&self) -> bool {
         let Some(flushed) = self.flush().now_or_never() else { return false };
         if let Err(failure) = flushed {
@@ -156,6 +185,7 @@ impl TryFrom<Outgoing> for Record {
                 Idempotency::HEADER
             )));
         }
+
         let key_header = idempotency_key.map(|key| Header::new(Idempotency::HEADER, key));
         let headers = headers.into_iter().map(|(name, value)| Header::new(name, value));
         let create_ts = create_time_ms.map_or(Timestamp::ZERO, Timestamp);
@@ -163,6 +193,7 @@ impl TryFrom<Outgoing> for Record {
     }
 }
 
+/// Sends a record to a partition, or to the one that the producer chooses if that is `None`.
 async fn send(
     producer: &logmill_client::Producer,
     partition: Option<u32>,
@@ -174,6 +205,7 @@ async fn send(
     }
 }
 
+/// Removes the settled deliveries, except up to [`FAILURES_MAX`] whose failure is not reported yet.
 fn forget_settled(enqueued: &mut Vec<Arc<Delivery>>) {
     let mut failures = 0;
     enqueued.retain(|delivery| match delivery.handle.wait().now_or_never() {
@@ -187,6 +219,7 @@ fn forget_settled(enqueued: &mut Vec<Arc<Delivery>>) {
 }
 
 impl Delivery {
+    /// Waits for the record's acknowledgment or failure, which then counts as reported.
     pub(crate) async fn ack(&self) -> Result {
         let outcome = self.handle.wait().await;
         self.is_reported.store(true, Relaxed);

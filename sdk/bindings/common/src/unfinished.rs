@@ -1,4 +1,5 @@
-//! What a client finishes before it closes, and a program before it exits.
+//! The work that must finish before a client closes or a program exits: flushing producers, and
+//! closing the members of consumer groups.
 
 use std::sync::{Arc, Weak};
 
@@ -9,26 +10,33 @@ use crate::cursor::Reading;
 use crate::producer::{Deliveries, Producer};
 use crate::{Result, Value};
 
-/// A client, among those of a process.
+/// Identifies a client among those of a process.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct Owner {
-    /// A part of the process that exits by itself: a worker thread of Node.js.
+    /// A part of the process that can exit by itself: a worker thread of Node.js. Always 0 in
+    /// Python.
     pub(crate) scope: u32,
+    /// The client's number, which is unique in the process.
     pub(crate) client: u64,
 }
 
-/// It keeps no stream or connection open, so dropping an object releases those.
+/// A producer or group member that must be finished. It keeps no stream or connection open once the
+/// language has dropped the object.
 #[derive(Clone)]
 pub(crate) enum Work {
+    /// A producer to flush, and its deliveries, which outlive it.
     Sending(Weak<Producer>, Arc<Deliveries>),
-    /// That of a member of a group.
+    /// The cursor of a group member, which must be closed to commit its offsets.
     Reading(Arc<Reading>),
 }
 
+/// The unfinished work of all clients of a process.
 #[derive(Default)]
 pub(crate) struct Unfinished(Mutex<Vec<(Owner, Work)>>);
 
 impl Unfinished {
+    /// Registers work, and occasionally forgets the work of dropped objects that has nothing left
+    /// to do.
     pub(crate) fn add(&self, owner: Owner, work: Work) {
         push_pruning(&mut self.0.lock(), (owner, work), |all| {
             all.retain(|(_, work)| match work {
@@ -38,7 +46,8 @@ impl Unfinished {
         });
     }
 
-    /// Flushes the producers and closes the members of the selected clients. Returns the first failure.
+    /// Flushes the producers and closes the group members of the clients that `selects` accepts.
+    /// Returns the first failure.
     pub(crate) async fn finish(&self, selects: impl Fn(Owner) -> bool) -> Result {
         let selected = {
             let all = self.0.lock();
@@ -54,12 +63,15 @@ impl Unfinished {
                 Ok(().into())
             }
         };
-        let results = join_all(selected.into_iter().map(finish)).await;
-        results.into_iter().try_fold(Value::Nothing, |_, result| result)
+        for result in join_all(selected.into_iter().map(finish)).await {
+            result?;
+        }
+        Ok(Value::Nothing)
     }
 }
 
-/// Appends an item, and prunes the list in amortized constant time.
+/// Appends an item to a list, and first calls `prune` if the list is at its capacity. Pruning thus
+/// takes amortized constant time per item.
 pub(crate) fn push_pruning<T>(items: &mut Vec<T>, item: T, prune: impl FnOnce(&mut Vec<T>)) {
     if items.len() == items.capacity() {
         prune(items);

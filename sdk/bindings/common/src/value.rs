@@ -1,30 +1,30 @@
-//! The results of operations.
+//! [`Value`], the result of an operation in a form that each binding converts to its language.
 
 use logmill_client::{Ack, Bytes, ConsumedRecord, Offset, Record, Timestamp};
 
 use crate::Handle;
 
-/// A value that each language has a type for.
+/// A dynamically typed value, which both Python and JavaScript have a type for.
 pub enum Value {
-    /// `None` or `undefined`.
+    /// No value: `None` in Python, and `undefined` in JavaScript.
     Nothing,
     /// A boolean.
     Bool(bool),
-    /// An integer.
+    /// An unsigned integer.
     Number(u64),
     /// A string.
     Text(String),
     /// Binary data.
     Bytes(Bytes),
-    /// A sequence.
+    /// A sequence: a tuple in Python, and an array in JavaScript.
     List(Vec<Self>),
-    /// Fields, with names in snake case.
+    /// Named fields. The names are in snake case, which the Node.js binding converts to camel case.
     Map(Vec<(&'static str, Self)>),
-    /// An object.
+    /// A reference to a Rust object, such as a producer.
     Handle(Handle),
 }
 
-/// Creates a [`Value::Map`].
+/// Creates a [`Value::Map`] from `name: value` pairs, converting each value with `From`.
 macro_rules! map {
     ($($name:ident: $value:expr),* $(,)?) => {
         $crate::Value::Map(vec![$((stringify!($name), $crate::Value::from($value))),*])
@@ -32,6 +32,7 @@ macro_rules! map {
 }
 pub(crate) use map;
 
+/// Implements `From<TYPE> for Value` for each line `NAME: TYPE => EXPRESSION;`.
 macro_rules! conversions {
     ($($value:ident: $type:ty => $converted:expr;)*) => {$(
         impl From<$type> for Value {
@@ -66,8 +67,8 @@ impl Value {
         Self::List(items.into_iter().map(Into::into).collect())
     }
 
-    /// A record as a list, which is cheaper to convert than a map: its topic, partition, offset, key, value, headers,
-    /// create time and append time.
+    /// Converts a record to a list, which is cheaper than a map. The items are its topic,
+    /// partition, offset, key, value, headers, create time and append time.
     pub(crate) fn record(topic: &str, consumed: ConsumedRecord) -> Self {
         let ConsumedRecord { partition, offset, append_ts, record } = consumed;
         let Record { key, value, headers, create_ts } = record;
@@ -86,7 +87,8 @@ impl Value {
         ])
     }
 
-    /// An ack as a list: its topic, partition and offset, whether it is of a duplicate, and its append time.
+    /// Converts an acknowledgment to a list. The items are the record's topic, partition and
+    /// offset, whether it was a duplicate, and its append time.
     pub(crate) fn ack(topic: &str, ack: Ack) -> Self {
         let Ack { partition, offset, duplicate, append_ts, .. } = ack;
         Self::List(vec![

@@ -1,4 +1,5 @@
-//! The types of [`logmill_bindings`] in Node.js. `src/native.ts` declares them.
+//! The Node.js addon, which wraps the types of [`logmill_bindings`]. `src/native.ts` declares them
+//! for TypeScript.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -8,22 +9,23 @@ use napi::bindgen_prelude::*;
 use napi::threadsafe_function::ThreadsafeFunctionCallMode;
 use napi_derive::napi;
 
-/// A string in UTF-8, or bytes.
+/// A binary argument from JavaScript: a string, which is encoded in UTF-8, or bytes.
 type Data<'env> = Either<String, Uint8ArraySlice<'env>>;
 
-/// Connects to a broker.
+/// Connects to a broker with the options in a JSON object. Results in the handle of a client.
 #[napi]
 pub fn connect(options: String) -> Operation {
     Operation(bindings::Handle::connect(options))
 }
 
-/// See [`bindings::Handle::finish_all`].
+/// Flushes the producers and closes the group members of all clients of a `scope`; see
+/// [`bindings::Handle::finish_all`].
 #[napi]
 pub fn finish_all(scope: u32) -> Operation {
     Operation(bindings::Handle::finish_all(scope))
 }
 
-/// See [`bindings::Handle`].
+/// A reference to a client or one of its objects; see [`bindings::Handle`].
 #[napi]
 pub struct Handle(bindings::Handle);
 
@@ -34,7 +36,8 @@ impl Handle {
         Operation(self.0.call(request, data.map(to_bytes)))
     }
 
-    /// The numbers must be integers in their ranges.
+    /// Sends a record with a producer. The caller must ensure that `partition` and `create_time_ms`
+    /// are integers in their ranges.
     #[napi]
     #[allow(clippy::too_many_arguments, reason = "an object for them would cost time per record")]
     pub fn send(
@@ -47,7 +50,8 @@ impl Handle {
         partition: Option<u32>,
         create_time_ms: Option<f64>,
     ) -> Operation {
-        let (value, key) = (value.map(to_bytes), key.map(to_bytes));
+        let value = value.map(to_bytes);
+        let key = key.map(to_bytes);
         let headers = headers.into_iter().flatten();
         let headers = headers.map(|(name, value)| (name, to_bytes(value))).collect();
         let create_time_ms = create_time_ms.map(|ms| ms as u64);
@@ -61,14 +65,14 @@ impl Handle {
     }
 }
 
-/// See [`bindings::Operation`].
+/// A call in progress, which JavaScript polls; see [`bindings::Operation`].
 #[napi]
 pub struct Operation(bindings::Operation);
 
 #[napi]
 impl Operation {
-    /// Returns the result, or an object with the `failure`. After null, `wakeups` gets `token` when it should be polled
-    /// again.
+    /// Returns the operation's result, an object with its `failure`, or null if it is pending. In
+    /// that case, `wakeups` gets `token` when the operation should be polled again.
     #[napi]
     pub fn poll<'env>(
         &mut self,
@@ -89,7 +93,8 @@ impl Operation {
     }
 }
 
-/// See [`bindings::Wakeups`]. It does not keep the process alive.
+/// The tokens of the operations to poll again; see [`bindings::Wakeups`]. This object does not keep
+/// the process alive.
 #[napi]
 pub struct Wakeups(Arc<bindings::Wakeups>);
 
@@ -138,6 +143,7 @@ fn to_js(env: &Env, value: Value) -> Result<Unknown<'_>> {
     }
 }
 
+/// Converts a field name from snake case to camel case.
 fn camel_case(name: &str) -> String {
     let mut words = name.split('_');
     let first = words.next().unwrap_or_default().to_owned();

@@ -1,4 +1,4 @@
-/** The connection to a broker. */
+/** `Client`, the connection to a broker, and the options of its methods. */
 
 import { threadId } from "node:worker_threads";
 
@@ -21,17 +21,20 @@ import {
 } from "./types.js";
 import { Worker, type WorkerOptions } from "./worker.js";
 
+/** The options of `connect`. */
 export interface ConnectOptions extends Abortable {
   /**
-   * `quic://HOST:PORT`, a connection file or a data directory. By default `LOGMILL_CONNECT`, or else the
-   * broker that `logmill dev` runs.
+   * The broker to connect to: `quic://HOST:PORT`, a connection file or a data directory. The
+   * default is `LOGMILL_CONNECT`, or else the broker that `logmill dev` runs.
    */
   target?: string;
-  /** By default that of the connection file, or else `LOGMILL_TOKEN`. */
+  /** The access token. The default is that of the connection file, or else `LOGMILL_TOKEN`. */
   token?: string;
-  /** The path of a PEM file with the trusted authorities; by default `LOGMILL_CA`. */
+  /**
+   * The path of a PEM file with the trusted certificate authorities. The default is `LOGMILL_CA`.
+   */
   ca?: string;
-  /** That of the broker's certificate; by default `LOGMILL_FINGERPRINT`. */
+  /** The expected fingerprint of the broker's certificate. The default is `LOGMILL_FINGERPRINT`. */
   fingerprint?: string;
   /** The client's name in the broker's log. */
   name?: string;
@@ -39,42 +42,51 @@ export interface ConnectOptions extends Abortable {
   retryForMs?: number;
 }
 
+/** The options of `Client.createTopic`. */
 export interface TopicOptions extends Abortable {
-  /** 1 by default. */
+  /** The number of partitions; 1 by default. */
   partitions?: number;
   /** Within this time, the topic stores each idempotency key only once. */
   dedupeWindowMs?: number;
 }
 
+/** The options of `Client.createQueue`. */
 export interface QueueOptions extends Abortable {
-  /** The topics whose records it delivers. */
+  /** The source topics, whose records the queue or module gets. */
   on: readonly string[];
+  /** The position in the source topics at which a new queue or module starts. */
   start?: Start;
+  /** The number of failed attempts after which a record becomes a dead letter. */
   maxAttempts?: number;
 }
 
+/** The options of `Client.producer`. */
 export interface ProducerOptions extends Abortable {
   compression?: "none" | "lz4" | "zstd";
-  /** How long it resends records after a lost connection, without duplicates; 2 min by default. */
+  /**
+   * How long the producer resends records after a lost connection, without duplicates; 2 min by
+   * default.
+   */
   retryForMs?: number;
 }
 
-/** The `signal` also applies to the iteration. */
+/** The options of `Client.subscribe`. The `signal` also applies to the iteration. */
 export interface SubscribeOptions extends Abortable {
   /**
-   * The members of a group divide the partitions, and resume at its committed offsets. A record counts
-   * as processed once you request the next, or call `commit`. Offsets are committed every second and on
-   * `close`.
+   * The consumer group to join. The members of a group divide the partitions, and resume at its
+   * committed offsets. A record counts as processed once you request the next, or call `commit`.
+   * Offsets are committed every second and on `close`.
    */
   group?: string;
-  /** Only `commit` commits offsets. */
+  /** Turns off automatic commits, so that only `commit` commits the group's offsets. */
   manualCommit?: boolean;
+  /** The only partition to read. By default, the subscription reads all. */
   partition?: number;
-  /** `earliest` by default. */
+  /** The position at which to start reading; `earliest` by default. */
   start?: Start;
-  /** The offset or append time before which it stops. */
+  /** The offset or append time before which the subscription ends. */
   end?: number | Date;
-  /** It does not wait for new records. */
+  /** Ends the subscription after the existing records, instead of waiting for new ones. */
   untilEnd?: boolean;
   /**
    * Reads the existing records as repairs have corrected them: replaced ones have their new content, and
@@ -82,68 +94,86 @@ export interface SubscribeOptions extends Abortable {
    * at least 2^52 in place of an offset.
    */
   corrected?: boolean;
-  /** A CEL expression, such as `value.amount > 100`. */
+  /** A CEL expression that selects the records, such as `value.amount > 100`. */
   where?: string;
-  /** The name of a filter module. */
+  /** The name of a filter module that selects the records. */
   filter?: string;
-  /** How long it tries to resume after a lost connection; forever, or 2 min with `untilEnd`. */
+  /**
+   * How long the subscription tries to resume after a lost connection. The default is forever, or 2
+   * min with `untilEnd`.
+   */
   retryForMs?: number;
 }
 
+/** The options of `Client.scanState`. */
 export interface ScanOptions extends Abortable {
-  /** Only the keys that begin with this. */
+  /** Selects only the keys that begin with this prefix. */
   prefix?: Data;
-  /** A stream module's values of the `state` interface, instead of its entries. */
+  /**
+   * Reads the values that a stream module has stored through `state`, instead of the entries of its
+   * record keys.
+   */
   unkeyed?: boolean;
 }
 
+/** The options of `Client.state`. */
 export interface StateOptions extends Omit<ScanOptions, "prefix"> {
-  /** Only the entry with this name. */
+  /** Selects only the entry with this name. */
   entry?: string;
-  /** Only the entries whose names begin with this. */
+  /** Selects only the entries whose names begin with this prefix. */
   entryPrefix?: string;
-  /** First wait until the module has processed this record, such as that of an ack. */
+  /**
+   * A record that the module must have processed before its state is read. An `Ack` can be used.
+   */
   processed?: Position;
-  /** How long to wait for that; 10 s by default, and at most 30 s. */
+  /** The longest time to wait for the record in `processed`; 10 s by default, and at most 30 s. */
   waitMs?: number;
 }
 
-/** A new version keeps the settings that are undefined. */
+/** The options of `Client.deploy`. A new version keeps the settings that are undefined. */
 export interface DeployOptions extends Partial<QueueOptions> {
-  /** The topics that it may write to, each as `TOPIC` or `ALIAS=TOPIC`. */
+  /** The topics that the module may write to, each as `TOPIC` or `ALIAS=TOPIC`. */
   out?: readonly string[];
   config?: Readonly<Record<string, string>>;
 }
 
+/** The options of `Client.replay`, which runs a module over its past records again. */
 export interface ReplayOptions extends Abortable {
   /**
-   * A `dry-run`, the default, only compares the outcomes, and a `shadow` writes them to separate topics.
-   * A `repair` changes nothing until it is confirmed.
+   * The kind of replay. A `dry-run`, the default, only compares the outcomes, and a `shadow` writes
+   * them to separate topics. A `repair` changes nothing until it is confirmed.
    */
   mode?: ReplayMode;
-  /** `earliest` by default. */
+  /** The position of the first record to replay; `earliest` by default. */
   start?: Start;
+  /** The offset or append time at which the replay ends. */
   end?: number | Date;
-  /** The active version by default. */
+  /** The version of the deployment to run; the active one by default. */
   version?: number;
-  /** Records per second. */
+  /** The most records to replay per second. */
   rate?: number;
-  /** With `missed-outputs`, a repair also repairs the failed records whose outputs a reader would miss. */
+  /**
+   * The impacts that you accept in advance. With `missed-outputs`, a repair also repairs the failed
+   * records whose outputs a reader would miss.
+   */
   accept?: readonly string[];
-  /** Each late record is handled where it would have been on time. */
+  /** Handles each late record where it would have been if it had arrived on time. */
   admitLate?: boolean;
-  /** A repair sends the safe HTTP calls that are new or have changed. */
+  /** Lets a repair send the safe HTTP calls that are new or have changed. */
   refetch?: boolean;
 }
 
+/** The options of `Client.confirmRepair`. */
 export interface RepairOptions extends Abortable {
   /** The impacts that you accept. They must include all `impacts` of the repair. */
   accept?: readonly string[];
 }
 
+/** The options that `Client` converts itself, whichever method has them. */
 type Options = Abortable & { start?: Start; end?: Start };
 
-// A failure is an unhandled rejection.
+// Flush the producers and close the group members before the thread exits. A failure becomes an
+// unhandled rejection.
 process.on("beforeExit", () => void run(addon.finishAll(threadId)));
 
 /** Connects to a broker. */
@@ -162,6 +192,7 @@ export class Client {
     this.#handle = handle;
   }
 
+  /** Creates a topic. */
   createTopic(name: string, options: TopicOptions = {}): Promise<Topic> {
     return this.#call("createTopic", { name }, options);
   }
@@ -171,17 +202,17 @@ export class Client {
     return this.#call("topic", { name }, options);
   }
 
-  /** Creates a queue, or changes it. */
+  /** Creates a queue, or changes the settings of an existing one. */
   createQueue(name: string, options: QueueOptions): Promise<Deployed> {
     return this.#call("createQueue", { name }, options);
   }
 
-  /** Opens a producer. */
+  /** Opens a producer for a topic. */
   async producer(topic: string, options: ProducerOptions = {}): Promise<Producer> {
     return new Producer(await this.#call("producer", { topic }, options));
   }
 
-  /** Reads a topic. */
+  /** Subscribes to the records of a topic. */
   async subscribe(topic: string, options: SubscribeOptions = {}): Promise<Subscription> {
     const handle = await this.#call("subscribe", { topic }, options);
     return new Subscription(handle, options.signal);
@@ -257,7 +288,7 @@ export class Client {
     return this.#call("purge", { name, positions: positionsOf(name, letters) }, options);
   }
 
-  /** Starts to run a module's records through it again. */
+  /** Starts a replay, which runs a module over its past records again. */
   replay(name: string, options: ReplayOptions = {}): Promise<Replay> {
     return this.#call("replay", { name }, options);
   }
@@ -267,7 +298,7 @@ export class Client {
     return this.#call("waitForReplay", { id }, options);
   }
 
-  /** Starts to apply a repair. */
+  /** Confirms a repair that is `ready`, and returns without waiting until it is applied. */
   confirmRepair(id: number, options: RepairOptions = {}): Promise<Replay> {
     return this.#call("confirmRepair", { id }, options);
   }
@@ -276,7 +307,7 @@ export class Client {
     return this.#call("cancelReplay", { id }, options);
   }
 
-  /** Flushes the producers, leaves the groups, and disconnects. */
+  /** Flushes the client's producers, leaves its consumer groups, and disconnects. */
   close(): Promise<void> {
     return run(this.#handle.call('"close"'));
   }
@@ -285,7 +316,10 @@ export class Client {
     return this.close();
   }
 
-  /** The addon rejects options that the method does not have. */
+  /**
+   * Makes a request with the `fields` and `options` as its arguments. The addon rejects options
+   * that the method does not have.
+   */
   async #call(method: string, fields: object, options: Options, data?: Data): Promise<any> {
     const { signal, start, end, ...others } = checked(options);
     const request = { ...others, ...fields, start: toPosition(start), end: toPosition(end) };
@@ -293,10 +327,15 @@ export class Client {
   }
 }
 
+/** Formats a position as the addon parses it: a name, an offset, or `@` and a time. */
 function toPosition(position: Start | undefined): string | undefined {
   return position instanceof Date ? `@${position.toISOString()}` : position?.toString();
 }
 
+/**
+ * Returns the partition and offset of each dead letter. Throws if one is not of the deployment
+ * `name`.
+ */
 function positionsOf(name: string, letters: Iterable<DeadLetter>): [number, number][] {
   return Array.from(letters, ({ deployment, record }) => {
     if (deployment !== name)

@@ -1,9 +1,14 @@
-/** A call has failed. The client has already retried it after a lost connection. */
+/**
+ * The error of a failed call. If the connection was lost, the client has already retried the call.
+ */
 export class LogmillError extends Error {
   override readonly name = "LogmillError";
-  /** The broker's code, such as `unknown topic`. Undefined if the client has found the problem. */
+  /**
+   * The broker's error code, such as `unknown topic`, or undefined if the client has found the
+   * problem.
+   */
   readonly code: string | undefined;
-  /** What to do, or else what the code means. */
+  /** Advice on what to do, or else an explanation of the error code. */
   readonly hint: string | undefined;
   /** Whether the same call may succeed later. */
   readonly retryable: boolean;

@@ -1,4 +1,9 @@
-/** Loads the addon of `native/lib.rs`, and runs its operations on the event loop. */
+/**
+ * Loads the native addon of `native/lib.rs`, and runs its operations on the event loop.
+ *
+ * An *operation* is a call into Rust that this thread polls. While it is pending, the addon reports
+ * its *token*, a number, whenever it should be polled again.
+ */
 
 import { existsSync } from "node:fs";
 import { createRequire } from "node:module";
@@ -7,6 +12,7 @@ import { fileURLToPath } from "node:url";
 import { LogmillError } from "./error.js";
 import type { Abortable, Data } from "./types.js";
 
+/** A reference to a Rust object: a client, producer, delivery, cursor, worker or job. */
 export interface Handle {
   call(request: string, data?: Data): Operation;
   send(
@@ -21,11 +27,14 @@ export interface Handle {
   next(): Operation;
 }
 
+/** A call into Rust that is in progress. */
 export interface Operation {
+  /** Returns the result, an object with a `failure`, or null while the operation is pending. */
   poll(wakeups: Wakeups, token: number): any;
   cancel(): void;
 }
 
+/** The tokens of the operations that should be polled again. */
 interface Wakeups {
   take(): number[];
 }
@@ -36,7 +45,10 @@ interface Addon {
   Wakeups: new (notify: () => void) => Wakeups;
 }
 
-/** Calls that never have to wait would keep timers and IO from running. */
+/**
+ * A producer or cursor yields to the event loop after this many calls. Calls that never have to
+ * wait would otherwise keep timers and IO from running.
+ */
 export const CALLS_PER_TURN = 1024;
 
 function load(): Addon {
@@ -47,15 +59,19 @@ function load(): Addon {
 }
 
 export const addon = load();
-/** The function that polls each waiting operation. */
+/** The function that polls each waiting operation, by its token. */
 const waiting = new Map<number, () => void>();
 const wakeups = new addon.Wakeups(() => wakeups.take().forEach((token) => waiting.get(token)?.()));
-/** Keeps the process alive while an operation waits. */
+/** An idle timer that keeps the process alive while an operation waits. */
 const keepAlive = setInterval(() => {}, 2 ** 30).unref();
-/** The waiting operations of each signal, which warns about more than ten listeners. */
+/**
+ * The poll functions of the waiting operations, by their abort signal. They share one listener,
+ * since Node warns about more than ten on a signal.
+ */
 const abortable = new WeakMap<AbortSignal, Set<() => void>>();
 let lastToken = 0;
 
+/** Returns the poll functions that a signal's abort calls, and adds its listener on first use. */
 function operationsOf(signal: AbortSignal): Set<() => void> {
   const operations = abortable.get(signal) ?? new Set();
   if (!abortable.has(signal)) {
@@ -65,9 +81,13 @@ function operationsOf(signal: AbortSignal): Set<() => void> {
   return operations;
 }
 
-/** Polls an operation at once, and then until it ends. An abort cancels it. */
+/**
+ * Polls an operation at once, and then whenever it is woken, until it ends. Aborting `signal`
+ * cancels the operation.
+ */
 export function run(operation: Operation, signal?: AbortSignal): Promise<any> {
-  const token = (lastToken = (lastToken + 1) >>> 0);
+  lastToken = (lastToken + 1) >>> 0;
+  const token = lastToken;
   return new Promise((resolve, reject) => {
     function poll(): void {
       try {
@@ -85,6 +105,8 @@ export function run(operation: Operation, signal?: AbortSignal): Promise<any> {
         operation.cancel();
         reject(error);
       }
+
+      // The operation has ended.
       if (!waiting.delete(token)) return;
       if (signal) operationsOf(signal).delete(poll);
       if (waiting.size === 0) keepAlive.unref();
@@ -93,7 +115,10 @@ export function run(operation: Operation, signal?: AbortSignal): Promise<any> {
   });
 }
 
-/** Encodes a request. A number that JSON cannot represent would become null, and so be ignored. */
+/**
+ * Encodes a request as JSON. Throws for a number that is not a safe integer, since JSON would turn
+ * `NaN` or `Infinity` into null, which the addon ignores.
+ */
 export function encode(request: unknown): string {
   return JSON.stringify(request, (name, value: unknown) => {
     if (typeof value !== "number" || Number.isSafeInteger(value)) return value;
@@ -101,7 +126,7 @@ export function encode(request: unknown): string {
   });
 }
 
-/** Returns the signal of a call that has no other options. */
+/** Returns the signal of a call that has no other options. Throws if `options` has any. */
 export function signalOf(options: Abortable): AbortSignal | undefined {
   for (const name of Object.keys(checked(options))) {
     if (name !== "signal") throw new TypeError(`this call has no option ${name}`);
@@ -109,7 +134,10 @@ export function signalOf(options: Abortable): AbortSignal | undefined {
   return options.signal;
 }
 
-/** Destructuring would accept a number as options, and so ignore it. */
+/**
+ * Returns `options`, or throws if it is not an object. Destructuring would accept a number, and so
+ * ignore it.
+ */
 export function checked<T extends object>(options: T): T {
   if (typeof options === "object") return options;
   throw new TypeError(`the options must be an object, got ${options}`);

@@ -1,4 +1,4 @@
-/** Sends records. */
+/** `Producer`, which sends records to a topic. */
 
 import { setImmediate } from "node:timers/promises";
 
@@ -7,21 +7,23 @@ import type { Abortable, Ack, Data } from "./types.js";
 
 /** A record to send. */
 export interface Outgoing {
-  /** Null for a tombstone. */
+  /** The record's value, or null for a tombstone. */
   value: Data | null;
-  /** Records with the same key have the same partition, and keep their order. */
+  /** The record's key. Records with the same key have the same partition, and keep their order. */
   key?: Data;
   headers?: Readonly<Record<string, Data>> | Iterable<readonly [name: string, value: Data]>;
   /** Within the topic's dedupe window, only the first record with this key is stored. */
   idempotencyKey?: string;
+  /** The partition to send to. By default, the producer chooses it by the key. */
   partition?: number;
-  /** Milliseconds since 1970; by default the current time. */
+  /** The record's create time in milliseconds since the Unix epoch; by default the current time. */
   createTimeMs?: number;
 }
 
+/** The names of the fields of `Outgoing`. */
 const FIELDS = new Set(["value", "key", "headers", "idempotencyKey", "partition", "createTimeMs"]);
 
-/** The outcome of an enqueued record. */
+/** The future outcome of a record that `Producer.enqueue` has accepted. */
 export class Delivery {
   readonly #handle: Handle;
 
@@ -55,8 +57,8 @@ export class Producer {
   }
 
   /**
-   * Like `send`, but waits only for room in the producer's buffer of 16 MiB. A failure is thrown by the
-   * returned delivery, or else by the next `flush`.
+   * Sends a record like `send`, but waits only for room in the producer's buffer of 16 MiB. A
+   * failure is thrown by the returned delivery, or else by the next `flush`.
    */
   async enqueue(record: Outgoing, options: Abortable = {}): Promise<Delivery> {
     const delivery = new Delivery(await run(this.#send(record, false), signalOf(options)));
@@ -76,9 +78,11 @@ export class Producer {
     for (const name in record) {
       if (!FIELDS.has(name)) throw new TypeError(`a record has no field ${name}`);
     }
+
     const { value, key, headers, idempotencyKey, partition, createTimeMs } = record;
     checkInteger("partition", partition, 2 ** 32 - 1);
     checkInteger("createTimeMs", createTimeMs, Number.MAX_SAFE_INTEGER);
+
     const pairs = headers && (Symbol.iterator in headers ? [...headers] : Object.entries(headers));
     return this.#handle.send(isAwaited, value, key, pairs, idempotencyKey, partition, createTimeMs);
   }
@@ -89,6 +93,7 @@ function checkInteger(name: string, value: number | undefined, max: number): voi
   throw new RangeError(`${name} must be an integer between 0 and ${max}, got ${value}`);
 }
 
+/** Converts an acknowledgment from the list in which the addon passes it. */
 function toAck([topic, partition, offset, duplicate, appendTimeMs]: any[]): Ack {
   return { topic, partition, offset, duplicate, appendTimeMs };
 }

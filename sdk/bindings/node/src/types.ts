@@ -1,11 +1,12 @@
-/** The arguments and results of the client. Times are milliseconds since 1970. */
+/** The arguments and results of the client. Times are milliseconds since the Unix epoch. */
 
 /** Bytes, or text that is sent as UTF-8. */
 export type Data = string | Uint8Array;
 
-/** A position in each partition: an end, an offset, or an append time. */
+/** A position in each partition of a topic: its start or end, an offset, or an append time. */
 export type Start = "earliest" | "latest" | number | Date;
 
+/** The option that every call has. */
 export interface Abortable {
   /** Cancels the call, which then rejects with the signal's reason. */
   signal?: AbortSignal;
@@ -18,22 +19,25 @@ export interface Position {
   readonly offset: number;
 }
 
-/** A record is durable and readable. */
+/** The broker's acknowledgment that a record is durable and readable. */
 export interface Ack extends Position {
-  /** Whether its idempotency key exists. The position is then that of the existing record. */
+  /**
+   * Whether the topic already had a record with the same idempotency key. The position is then that
+   * of the existing record.
+   */
   readonly duplicate: boolean;
   readonly appendTimeMs: number;
 }
 
 const UTF8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
-/** A stored record. */
+/** A record that was read from a topic. */
 export class StoredRecord implements Position {
   readonly topic: string;
   readonly partition: number;
   readonly offset: number;
   readonly key: Buffer | undefined;
-  /** Undefined in a tombstone. */
+  /** The record's value, or undefined for a tombstone. */
   readonly value: Buffer | undefined;
   readonly headers: readonly (readonly [name: string, value: Buffer])[];
   readonly createTimeMs: number;
@@ -64,7 +68,7 @@ export class StoredRecord implements Position {
     return JSON.parse(this.text());
   }
 
-  /** The value of the first header with this name. */
+  /** Returns the value of the first header with this name, or undefined if there is none. */
   header(name: string): Buffer | undefined {
     return this.headers.find(([found]) => found === name)?.[1];
   }
@@ -76,19 +80,24 @@ export interface Omitted {
   readonly removed: number;
   /** The number of records on which `where` failed, for example because they lack a field. */
   readonly unevaluated: number;
-  /** The error for the first of those. */
+  /** The error of `where` for the first record on which it failed. */
   readonly firstError: string | undefined;
 }
 
+/** The description of a topic. */
 export interface Topic {
   readonly name: string;
-  /** For each, the offset of the first retained record, and the one that the next record gets. */
+  /**
+   * The offsets of each partition: that of the first retained record, and the one that the next
+   * record gets.
+   */
   readonly partitions: readonly { readonly start: number; readonly end: number }[];
   readonly dedupeWindowMs: number | undefined;
-  /** The number of corrections that repairs have written for its records. */
+  /** The number of corrections that repairs have written for the topic's records. */
   readonly corrections: number;
 }
 
+/** The version of a module or queue that a deploy has made active. */
 export interface Deployed {
   readonly name: string;
   readonly version: number;
@@ -96,13 +105,13 @@ export interface Deployed {
 
 /** A value of a module's state, or an entry of a stream module's record key. */
 export class StateValue {
-  /** `TOPIC/PARTITION`, or for a stream module `lane NUMBER`. */
+  /** The lane that has the value: `TOPIC/PARTITION`, or for a stream module `lane NUMBER`. */
   declare readonly lane: string;
   declare readonly key: Buffer;
-  /** The name of an entry. */
+  /** The entry's name, or undefined if the value is not an entry of a record key. */
   declare readonly entry: string | undefined;
   declare readonly value: Buffer;
-  /** When an entry fires or expires. */
+  /** The time at which the entry's timer fires or the entry expires, if it has one. */
   declare readonly dueMs: number | undefined;
 
   /** @internal */
@@ -116,28 +125,32 @@ export class StateValue {
   }
 }
 
+/** A record that a module or queue has given up on, with the cause. */
 export interface DeadLetter {
-  /** At its position in the dead-letter topic. */
+  /** The failed record's copy, with its position in the dead-letter topic. */
   readonly record: StoredRecord;
   readonly deployment: string;
   readonly status: "open" | "redriven" | "purged";
-  /** Such as `rejected`, `retry` or `error`. */
+  /** The kind of failure, such as `rejected`, `retry` or `error`. */
   readonly reason: string;
   readonly detail: string;
   readonly attempts: number;
-  /** The record that has failed. */
+  /** The original position of the record that has failed. */
   readonly source: Position;
 }
 
-/** The numbers of dead letters by their result in a redrive or purge. */
+/** The result of a redrive or purge: the numbers of dead letters by what happened to them. */
 export interface Marked {
   readonly changed: number;
   readonly alreadyClosed: number;
-  /** For example because their lane has no room now. `logmill dlq redrive` shows why. */
+  /**
+   * The number of dead letters that remain open, for example because their lane has no room now.
+   * `logmill dlq redrive` shows why.
+   */
   readonly stillOpen: number;
 }
 
-/** What a repair changes. */
+/** The numbers of state keys, outputs, HTTP requests and dead letters that a repair changes. */
 export interface RepairCounts {
   readonly keysAdded: number;
   readonly keysChanged: number;
@@ -152,12 +165,13 @@ export interface RepairCounts {
 
 export type ReplayMode = "dry-run" | "shadow" | "repair";
 
+/** The description of a replay, which runs a module over its past records again. */
 export interface Replay {
   readonly id: number;
-  /** The deployment. */
+  /** The name of the deployment that is replayed. */
   readonly name: string;
   readonly mode: ReplayMode;
-  /** A repair that is `ready` awaits its confirmation. */
+  /** The replay's state. A repair that is `ready` awaits its confirmation. */
   readonly state:
     | "running"
     | "paused"
@@ -168,18 +182,18 @@ export interface Replay {
     | "previewed"
     | "canceled"
     | "failed";
-  /** Why it has failed. */
+  /** The reason why the replay has failed, if it has. */
   readonly reason: string | undefined;
   readonly records: number;
   readonly skipped: number;
   /** The number of records whose outcome differs from the recorded one. */
   readonly differences: number;
-  /** The topics that it writes to. */
+  /** The topics that the replay writes to. */
   readonly topics: readonly string[];
   readonly repair: RepairCounts | undefined;
   /** The names of the risks that confirming a repair must accept, such as `new-failures`. */
   readonly impacts: readonly string[];
-  /** What a repair leaves for you to do. A repair with any ends as `incomplete`. */
+  /** The tasks that a repair leaves for you to do. A repair with any ends as `incomplete`. */
   readonly incomplete: readonly string[];
   /**
    * The modules that have read the topics which a repair corrects. Each needs a repair of its own, from the

@@ -1,4 +1,4 @@
-"""Collects records in Arrow batches."""
+"""Collects records in Arrow batches, for `read_arrow`."""
 
 import warnings
 from typing import TYPE_CHECKING
@@ -8,7 +8,8 @@ from ._types import Omitted, Record, Topic
 if TYPE_CHECKING:
     import pyarrow
 
-# Far below the 2 GiB of a binary column.
+# A batch is full once its keys, values and headers have this many bytes. That is far below the 2
+# GiB that a binary column can hold.
 _BATCH_BYTES = 32 << 20
 
 
@@ -27,6 +28,8 @@ def warn_if_uncorrected(topic: Topic) -> None:
 
 
 class Batcher:
+    """Collects records until they fill an Arrow batch. With `text`, keys and values are strings."""
+
     def __init__(self, text: bool, rows_max: int) -> None:
         try:
             import pyarrow as pa
@@ -36,7 +39,9 @@ class Batcher:
             ) from None
         if rows_max < 1:
             raise ValueError(f"batch_rows must be at least 1, got {rows_max}")
-        data, time = pa.string() if text else pa.binary(), pa.timestamp("ms", "UTC")
+
+        data = pa.string() if text else pa.binary()
+        time = pa.timestamp("ms", "UTC")
         header = pa.struct([("name", pa.string()), ("value", pa.binary())])
         self.schema = pa.schema(
             {
@@ -54,7 +59,7 @@ class Batcher:
         self._bytes = 0
 
     def add(self, record: Record) -> bool:
-        """Returns whether the batch is full."""
+        """Adds a record to the batch, and returns whether the batch is now full."""
         self._records.append(record)
         self._bytes += len(record.value or b"") + len(record.key or b"")
         if record.headers:
@@ -62,12 +67,15 @@ class Batcher:
         return len(self._records) >= self._rows_max or self._bytes >= _BATCH_BYTES
 
     def take(self) -> "list[pyarrow.RecordBatch]":
-        """Returns the batch, unless it is empty."""
+        """Removes the collected records, and returns a list of their one batch, or of none."""
         import pyarrow as pa
 
-        records, self._records, self._bytes = self._records, [], 0
+        records = self._records
+        self._records = []
+        self._bytes = 0
         if not records:
             return []
+
         _topics, *columns = zip(*records, strict=True)
         arrays = [pa.array(*each) for each in zip(columns, self.schema.types, strict=True)]
         return [pa.record_batch(arrays, schema=self.schema)]

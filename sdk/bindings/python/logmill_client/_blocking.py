@@ -24,6 +24,8 @@ U = TypeVar("U")
 
 
 def _blocking(call: Callable[P, Call[T]]) -> Callable[P, T]:
+    """Wraps a function of `_calls` so that it waits for its operation and returns the result."""
+
     @wraps(call)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:
         operation, convert = call(*args, **kwargs)
@@ -33,6 +35,8 @@ def _blocking(call: Callable[P, Call[T]]) -> Callable[P, T]:
 
 
 def _opening(call: Callable[P, Call[T]], create: Callable[[T], U]) -> Callable[P, U]:
+    """Wraps a function like `_blocking`, and passes the result to `create` to build an object."""
+
     @wraps(call)
     def run(*args: P.args, **kwargs: P.kwargs) -> U:
         operation, convert = call(*args, **kwargs)
@@ -42,7 +46,7 @@ def _opening(call: Callable[P, Call[T]], create: Callable[[T], U]) -> Callable[P
 
 
 class Delivery:
-    """The outcome of an enqueued record."""
+    """The future outcome of a record that `Producer.enqueue` has accepted."""
 
     __slots__ = ("_handle",)
 
@@ -85,8 +89,9 @@ class Cursor(Base, Generic[T]):
         return item
 
     def next(self, timeout: float | None = None) -> T | None:
-        """The next item, or None at the end. Raises `TimeoutError` after `timeout` seconds, and
-        loses no item then.
+        """Waits for the next item, and returns None at the end.
+
+        Raises `TimeoutError` after `timeout` seconds, which loses no item.
         """
         ready = self._ready
         while not ready:
@@ -97,7 +102,7 @@ class Cursor(Base, Generic[T]):
         return ready.popleft()
 
     def close(self) -> None:
-        """Ends the iteration, also in another thread. A member of a group commits and leaves."""
+        """Ends the iteration, even in another thread. A group member commits and leaves."""
         self._ready = deque()
         wait(self._handle.call('"close"'))
 
@@ -109,7 +114,7 @@ class Cursor(Base, Generic[T]):
 
 
 class Subscription(Cursor[Record]):
-    """The records of a topic. Those of one partition are in order."""
+    """A cursor over the records of a topic. The records of one partition are in order."""
 
     def __init__(self, handle: Handle) -> None:
         super().__init__(handle, _calls.to_record)
@@ -128,15 +133,18 @@ class Worker:
         self._is_stopped = False
 
     def run(self, handler: Callable[[Job], object]) -> None:
-        """Calls `handler` for each record, until `stop` or Ctrl-C. Returning acknowledges the
-        record, unless the result is a `Retry` or a `Reject`. An exception is a failed attempt.
+        """Calls `handler` for each record, until `stop` or Ctrl-C.
 
-        It ends once the running calls have returned and their results are durable.
+        Returning acknowledges the record, unless the result is a `Retry` or a `Reject`. An
+        exception is a failed attempt.
+
+        This method ends once the running handlers have returned and their results are durable.
         """
         worker: Handle = wait(self._start())
         self._running.append(worker)
         if self._is_stopped:
             self.stop()
+
         threads = ThreadPoolExecutor(self._concurrency, "logmill-worker")
         try:
             while job := wait(worker.next()):
@@ -158,6 +166,7 @@ class Worker:
 
 
 def _handle(handler: Callable[[Job], object], job: dict[str, Any]) -> None:
+    """Calls the handler for a job, and settles the job with its result or exception."""
     try:
         result = handler(_calls.to_job(job))
     except BaseException as error:
@@ -203,8 +212,10 @@ class Client(Base):
         lease: timedelta | None = None,
         name: str | None = None,
     ) -> Worker:
-        """Creates a worker for a queue. If its process exits, its records are redelivered after
-        `lease` (30 s). `logmill queue pending` shows its `name`.
+        """Creates a worker for a queue, which handles `concurrency` records at a time.
+
+        If the process exits, its records are redelivered after `lease` (30 s by default).
+        `logmill queue pending` shows the worker's `name`.
         """
         return Worker(
             self._handle, concurrency, _calls.worker_request(queue, concurrency, lease, name)
@@ -255,7 +266,7 @@ class Client(Base):
         return RecordBatchReader.from_batches(batcher.schema, batches())
 
     def close(self) -> None:
-        """Flushes the producers, leaves the groups, and disconnects."""
+        """Flushes the client's producers, leaves its consumer groups, and disconnects."""
         wait(self._handle.call('"close"'))
 
     def __enter__(self) -> "Self":

@@ -1,4 +1,8 @@
-"""The methods that both forms of the client share. Each returns a call for them to run."""
+"""The methods that the blocking client and the asyncio client share.
+
+Each returns a `Call` without waiting for it. `_blocking.py` and `aio.py` wrap these functions as
+methods, which keep the signatures and docstrings from here.
+"""
 
 import atexit
 import json
@@ -39,12 +43,14 @@ from ._types import (
 
 T = TypeVar("T")
 Call = tuple[Operation, Callable[[Any], T]]
-"""An operation, and the function that converts its result."""
+"""An operation of the native extension, and the function that converts its result."""
 
 _logger = logging.getLogger("logmill_client")
 
 
 class Base:
+    """The base of the classes that wrap a native handle, such as clients and producers."""
+
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
 
@@ -93,7 +99,7 @@ def create_queue(
     start: Start | None = None,
     max_attempts: int | None = None,
 ) -> Call[Deployed]:
-    """Creates a queue of the records of the topics `on`, or changes it."""
+    """Creates a queue of the records of the topics `on`, or changes an existing queue."""
     arguments = {"name": name, "on": on, "start": _position(start), "maxAttempts": max_attempts}
     return _request(self._handle, "createQueue", **arguments), _to_deployed
 
@@ -105,8 +111,10 @@ def producer(
     compression: Literal["none", "lz4", "zstd"] = "none",
     retry_for: timedelta | None = None,
 ) -> Call[Handle]:
-    """Opens a producer. It resends records after a lost connection, without duplicates, for
-    `retry_for` (2 min).
+    """Opens a producer for a topic.
+
+    After a lost connection, it resends records without duplicates for `retry_for` (2 min by
+    default).
     """
     arguments = {"topic": topic, "compression": compression, "retryForMs": retry_for}
     return _request(self._handle, "producer", **arguments), _unchanged
@@ -127,10 +135,12 @@ def subscribe(
     filter: str | None = None,
     retry_for: timedelta | None = None,
 ) -> Call[Handle]:
-    """Reads a topic from `start`, up to but excluding `end`. With `until_end`, it does not wait for
-    new records. `where` is a CEL expression such as `value.amount > 100`, and `filter` names a
-    filter module. After a lost connection, it tries to resume for `retry_for`: by default
-    forever, or for 2 min with `until_end`.
+    """Subscribes to a topic from `start`, up to but excluding `end`.
+
+    With `until_end`, the subscription does not wait for new records. `where` selects records with a
+    CEL expression such as `value.amount > 100`, and `filter` with a filter module. After a lost
+    connection, the subscription tries to resume for `retry_for`: by default forever, or for 2 min
+    with `until_end`.
 
     With `corrected`, it reads the existing records as repairs have corrected them: replaced ones
     have their new content, and retracted ones are left out. An added record comes where it would
@@ -169,10 +179,12 @@ def state(
     processed: Ack | Position | Record | None = None,
     wait: timedelta | None = None,
 ) -> Call[list[StateValue]]:
-    """Returns the value of a key in each lane of a module that has it. For a stream module, it
-    returns the entries of a record key, unless `unkeyed` is set.
+    """Returns the value of a state key in each lane of the module `name` that has it.
 
-    It first waits until the module has `processed` a record, for `wait` (10 s, at most 30 s).
+    For a stream module, it returns the entries of a record key, unless `unkeyed` is set.
+
+    If `processed` is given, it first waits until the module has processed that record, for at most
+    `wait` (10 s by default, and 30 s at most).
     """
     record = processed and dict(zip(Position._fields, processed, strict=False))
     operation = _request(
@@ -287,7 +299,7 @@ def wait_for_replay(self: Base, id: int) -> Call[Replay]:
 
 
 def confirm_repair(self: Base, id: int, *, accept: Iterable[str] = ()) -> Call[Replay]:
-    """Starts to apply a repair. `accept` must include all its `impacts`."""
+    """Starts to apply a repair that is `ready`. `accept` must include all its `impacts`."""
     return _request(self._handle, "confirmRepair", id=id, accept=list(accept)), _to_replay
 
 
@@ -326,8 +338,9 @@ def enqueue(
     partition: int | None = None,
     create_time_ms: int | None = None,
 ) -> Call[Handle]:
-    """Like `send`, but waits only for room in the producer's buffer of 16 MiB. A failure is raised
-    by the returned delivery, or else by the next `flush`.
+    """Sends a record like `send`, but waits only for room in the producer's buffer of 16 MiB.
+
+    A failure is raised by the returned delivery, or else by the next `flush`.
     """
     pairs = _pairs(headers) if headers else None
     sent = self._handle.send(False, value, key, pairs, idempotency_key, partition, create_time_ms)
@@ -335,16 +348,17 @@ def enqueue(
 
 
 def commit(self: Base) -> Call[None]:
-    """Commits the group's offsets for all records so far, including the last one."""
+    """Commits the group's offsets for all records returned so far, including the last one."""
     return self._handle.call('"commit"'), _unchanged
 
 
 def omitted(self: Base) -> Call[Omitted]:
-    """Counts the records that it has skipped so far, because they were removed or unreadable."""
+    """Counts the records that the subscription has skipped as removed or unreadable."""
     return self._handle.call('"omitted"'), lambda fields: Omitted(**fields)
 
 
 def worker_request(queue: str, concurrency: int, lease: timedelta | None, name: str | None) -> str:
+    """Returns the JSON request that starts a worker for a queue."""
     return _encode(
         worker={"queue": queue, "concurrency": concurrency, "leaseMs": lease, "name": name}
     )
@@ -360,6 +374,7 @@ def settle(job: Handle, result: object) -> None:
         _logger.warning("the handler of a worker has failed", exc_info=result)
         reason = "".join(format_exception_only(result)).strip()
         result = Retry(reason.encode(errors="replace").decode())
+
     try:
         if isinstance(result, Retry):
             _request(job, "retry", reason=result.reason, afterMs=result.after).wait()
@@ -383,12 +398,14 @@ def _finish_all() -> None:
 
 @cache
 def _finish_at_exit(_process: int) -> None:
+    """Arranges for all clients to be flushed at exit. The cache makes this once per process ID."""
     atexit.register(_finish_all)
     # The forked processes of `multiprocessing` skip `atexit`.
     if util := sys.modules.get("multiprocessing.util"):
         util.Finalize(None, _finish_all, exitpriority=0)
 
 
+# These create a named tuple directly from the native tuple, without its slower `__new__`.
 to_ack: Callable[[Any], Ack] = partial(tuple.__new__, Ack)
 to_record: Callable[[Any], Record] = partial(tuple.__new__, Record)
 
@@ -425,6 +442,7 @@ def _unchanged(value: T) -> T:
 
 
 def _mark(client: Handle, method: str, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
+    """Returns the call that redrives or purges dead letters of the deployment `name`."""
     positions = []
     for letter in letters:
         if letter.deployment != name:
@@ -438,8 +456,11 @@ def _pairs(headers: Headers) -> Sequence[tuple[str, Data]]:
 
 
 def _position(position: Start | None) -> str | None:
+    """Formats a position for the native extension: a name, an offset, or `@` and a time."""
+    if position is None:
+        return None
     if not isinstance(position, datetime):
-        return None if position is None else str(position)
+        return str(position)
     if position.utcoffset() is None:
         raise ValueError(f"the time {position} needs a time zone, such as timezone.utc")
     return f"@{position.astimezone(timezone.utc).isoformat(timespec='milliseconds')}"
@@ -448,6 +469,7 @@ def _position(position: Start | None) -> str | None:
 def _request(
     handle: Handle, method: str, data: Data | None = None, /, **arguments: Any
 ) -> Operation:
+    """Starts a method of a native object, with JSON `arguments` and optional binary `data`."""
     return handle.call(_encode(**{method: arguments}), data)
 
 
@@ -456,6 +478,7 @@ def _encode(**fields: object) -> str:
 
 
 def _to_json(value: object) -> object:
+    """Converts an argument that JSON has no type for. A duration becomes milliseconds."""
     if isinstance(value, timedelta):
         return value // timedelta(milliseconds=1)
     if isinstance(value, os.PathLike):

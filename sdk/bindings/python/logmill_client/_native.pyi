@@ -1,4 +1,4 @@
-"""The module of `src/lib.rs`."""
+"""The types of the native extension, which `src/lib.rs` implements and documents."""
 
 from collections.abc import Sequence
 from typing import Any, final

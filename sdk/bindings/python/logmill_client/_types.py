@@ -1,4 +1,4 @@
-"""The arguments, results and errors of both forms of the client."""
+"""The arguments, results and errors of the blocking client and the asyncio client."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -11,12 +11,12 @@ Data = str | bytes | bytearray | memoryview
 """Bytes, or text that is sent as UTF-8."""
 Headers = Mapping[str, Data] | Sequence[tuple[str, Data]]
 Start = Literal["earliest", "latest"] | int | datetime
-"""A position in each partition: an end, an offset, or an append time with a time zone."""
+"""A position in each partition: its start or end, an offset, or an append time with a time zone."""
 ReplayMode = Literal["dry-run", "shadow", "repair"]
 
 
 class Error(Exception):
-    """A call has failed. The client has already retried it after a lost connection."""
+    """The error of a failed call. If the connection was lost, the client has already retried."""
 
     def __init__(
         self,
@@ -29,9 +29,9 @@ class Error(Exception):
     ) -> None:
         super().__init__(message)
         self.code = code
-        """The broker's code, such as `unknown topic`. None if the client has found the problem."""
+        """The broker's error code, such as `unknown topic`. None for an error of the client."""
         self.hint = hint
-        """What to do, or else what the code means."""
+        """Advice on what to do, or else an explanation of the error code."""
         self.retryable = retryable
         """Whether the same call may succeed later."""
         self.no_side_effects = no_side_effects
@@ -51,25 +51,27 @@ class Position(NamedTuple):
 
 
 class Ack(NamedTuple):
-    """A record is durable and readable."""
+    """The broker's acknowledgment that a record is durable and readable."""
 
     topic: str
     partition: int
     offset: int
     duplicate: bool
-    """Whether its idempotency key exists. The position is then that of the existing record."""
+    """Whether the topic already had a record with the same idempotency key. The position is then
+    that of the existing record.
+    """
     append_time_ms: int
 
 
 class Record(NamedTuple):
-    """A stored record. Times are milliseconds since 1970."""
+    """A record that was read from a topic. Times are milliseconds since the Unix epoch."""
 
     topic: str
     partition: int
     offset: int
     key: bytes | None
     value: bytes | None
-    """None in a tombstone."""
+    """The record's value, or None for a tombstone."""
     headers: tuple[tuple[str, bytes], ...]
     create_time_ms: int
     append_time_ms: int
@@ -85,7 +87,7 @@ class Record(NamedTuple):
         return json.loads(self.text())
 
     def header(self, name: str) -> bytes | None:
-        """The value of the first header with this name."""
+        """Returns the value of the first header with this name, or None if there is none."""
         return next((value for found, value in self.headers if found == name), None)
 
 
@@ -98,11 +100,13 @@ class Omitted:
     unevaluated: int
     """The number of records on which `where` failed, for example because they lack a field."""
     first_error: str | None
-    """The error for the first of those."""
+    """The error of `where` for the first record on which it failed."""
 
 
 @dataclass(frozen=True)
 class PartitionRange:
+    """The range of offsets that a partition currently has."""
+
     start: int
     """The offset of the first retained record."""
     end: int
@@ -111,15 +115,19 @@ class PartitionRange:
 
 @dataclass(frozen=True)
 class Topic:
+    """The description of a topic."""
+
     name: str
     partitions: tuple[PartitionRange, ...]
     dedupe_window_ms: int | None
     corrections: int
-    """The number of corrections that repairs have written for its records."""
+    """The number of corrections that repairs have written for the topic's records."""
 
 
 @dataclass(frozen=True)
 class Deployed:
+    """The version of a module or queue that a deploy has made active."""
+
     name: str
     version: int
 
@@ -130,7 +138,7 @@ class Job:
 
     record: Record
     attempt: int
-    """1 for the first attempt."""
+    """The number of this attempt at the record, starting at 1."""
 
 
 @dataclass(frozen=True)
@@ -153,13 +161,13 @@ class StateValue:
     """A value of a module's state, or an entry of a stream module's record key."""
 
     lane: str
-    """`TOPIC/PARTITION`, or for a stream module `lane NUMBER`."""
+    """The lane that has the value: `TOPIC/PARTITION`, or for a stream module `lane NUMBER`."""
     key: bytes
     entry: str | None
-    """The name of an entry."""
+    """The entry's name, or None if the value is not an entry of a record key."""
     value: bytes
     due_ms: int | None
-    """When an entry fires or expires, in milliseconds since 1970."""
+    """The time at which the entry fires or expires, in milliseconds since the Unix epoch."""
 
     def json(self) -> Any:
         """Parses the value as JSON. Raises `ValueError` if it is invalid."""
@@ -168,31 +176,35 @@ class StateValue:
 
 @dataclass(frozen=True)
 class DeadLetter:
+    """A record that a module or queue has given up on, with the cause."""
+
     record: Record
-    """At its position in the dead-letter topic."""
+    """The failed record's copy, with its position in the dead-letter topic."""
     deployment: str
     status: Literal["open", "redriven", "purged"]
     reason: str
-    """Such as `rejected`, `retry` or `error`."""
+    """The kind of failure, such as `rejected`, `retry` or `error`."""
     detail: str
     attempts: int
     source: Position
-    """The record that has failed."""
+    """The original position of the record that has failed."""
 
 
 @dataclass(frozen=True)
 class Marked:
-    """The numbers of dead letters by their result in a redrive or purge."""
+    """The result of a redrive or purge: the numbers of dead letters by what happened to them."""
 
     changed: int
     already_closed: int
     still_open: int
-    """For example because their lane has no room now. `logmill dlq redrive` shows why."""
+    """The number of dead letters that remain open, for example because their lane has no room now.
+    `logmill dlq redrive` shows why.
+    """
 
 
 @dataclass(frozen=True)
 class RepairCounts:
-    """What a repair changes."""
+    """The numbers of state keys, outputs, HTTP requests and dead letters that a repair changes."""
 
     keys_added: int
     keys_changed: int
@@ -207,9 +219,11 @@ class RepairCounts:
 
 @dataclass(frozen=True)
 class Replay:
+    """The description of a replay, which runs a module over its past records again."""
+
     id: int
     name: str
-    """The deployment."""
+    """The name of the deployment that is replayed."""
     mode: ReplayMode
     state: Literal[
         "running",
@@ -222,20 +236,20 @@ class Replay:
         "canceled",
         "failed",
     ]
-    """A repair that is `ready` awaits its confirmation."""
+    """The replay's state. A repair that is `ready` awaits its confirmation."""
     reason: str | None
-    """Why it has failed."""
+    """The reason why the replay has failed, if it has."""
     records: int
     skipped: int
     differences: int
     """The number of records whose outcome differs from the recorded one."""
     topics: tuple[str, ...]
-    """The topics that it writes to."""
+    """The topics that the replay writes to."""
     repair: RepairCounts | None
     impacts: tuple[str, ...]
     """The names of the risks that confirming a repair must accept, such as `new-failures`."""
     incomplete: tuple[str, ...]
-    """What a repair leaves for you to do. A repair with any ends as `incomplete`."""
+    """The tasks that a repair leaves for you to do. A repair with any ends as `incomplete`."""
     later_stages: tuple[str, ...]
     """The modules that have read the topics which a repair corrects. Each needs a repair of its
     own, from the same time. `logmill replay --apply` does that for a whole pipeline."""

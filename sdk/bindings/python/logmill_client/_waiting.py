@@ -9,13 +9,14 @@ from typing import Any
 from ._native import Operation, Wakeups
 
 _SPARE_WAKEUPS_MAX = 16
-# Each has a pair of sockets, which a forked process must not share with its parent.
+# Unused `Wakeups` that later calls can reuse. Each has a pair of sockets, which a forked process
+# must not share with its parent.
 _spare_wakeups: list[Wakeups] = []
 os.register_at_fork(after_in_child=_spare_wakeups.clear)
 
 
 def wait(operation: Operation, timeout: float | None = None) -> Any:
-    """Returns the result. After `timeout` seconds, cancels it and raises `TimeoutError`."""
+    """Returns an operation's result, or cancels it and raises `TimeoutError` after `timeout` s."""
     # gevent and eventlet replace `select`. Blocking their thread would stop all its greenlets.
     if type(select.select) is BuiltinFunctionType:
         return operation.wait(timeout)
@@ -23,11 +24,13 @@ def wait(operation: Operation, timeout: float | None = None) -> Any:
 
 
 def _wait_in_select(operation: Operation, timeout: float | None) -> Any:
+    """Implements `wait` with `select`, which lets other greenlets run meanwhile."""
     deadline = None if timeout is None else time.monotonic() + timeout
     try:
         wakeups = _spare_wakeups.pop()
     except IndexError:
         wakeups = Wakeups()
+
     process = os.getpid()
     try:
         while (result := operation.poll(wakeups, 0)) is wakeups:

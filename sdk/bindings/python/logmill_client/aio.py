@@ -30,15 +30,17 @@ P = ParamSpec("P")
 T = TypeVar("T")
 U = TypeVar("U")
 
-# Calls that never have to wait would keep other tasks from running.
+# The client yields to the event loop after this many calls. Calls that never have to wait would
+# otherwise keep other tasks from running.
 _CALLS_PER_TURN = 128
 
 
 class _Driver:
-    """Resumes the calls of one event loop."""
+    """Resumes the tasks of one event loop when their native operations should be polled again."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.wakeups = Wakeups()
+        # The future that each waiting task awaits, by the token of its operation.
         self.waiting: dict[int, asyncio.Future[None]] = {}
         loop.add_reader(self.wakeups.fileno(), self._wake)
 
@@ -54,6 +56,7 @@ _turns = count()
 
 
 async def _run(operation: Operation) -> Any:
+    """Polls a native operation until it has its result. Canceling the task cancels it."""
     loop = asyncio.get_running_loop()
     driver = _drivers.get(loop) or _drivers.setdefault(loop, _Driver(loop))
     token = next(_tokens) & 0xFFFF_FFFF
@@ -68,17 +71,20 @@ async def _run(operation: Operation) -> Any:
 
 
 def _awaitable(call: Callable[P, Call[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Wraps a function of `_calls` as a coroutine that returns the result of its operation."""
     return _opening(call, lambda result: result)
 
 
 def _opening(
     call: Callable[P, Call[T]], create: Callable[[T], U]
 ) -> Callable[P, Coroutine[Any, Any, U]]:
+    """Wraps a function like `_awaitable`, and passes the result to `create` to build an object."""
+
     @wraps(call)
     async def run(*args: P.args, **kwargs: P.kwargs) -> U:
         operation, convert = call(*args, **kwargs)
         result = create(convert(await _run(operation)))
-        # Afterwards, so that concurrent sends keep their order.
+        # Yield only after the operation, so that concurrent sends keep their order.
         if next(_turns) % _CALLS_PER_TURN == 0:
             await asyncio.sleep(0)
         return result
@@ -87,7 +93,7 @@ def _opening(
 
 
 class Delivery:
-    """The outcome of an enqueued record."""
+    """The future outcome of a record that `Producer.enqueue` has accepted."""
 
     __slots__ = ("_handle",)
 
@@ -131,7 +137,7 @@ class Cursor(Base, Generic[T]):
         return item
 
     async def next(self) -> T | None:
-        """The next item, or None at the end. Canceling it loses no item."""
+        """Waits for the next item, and returns None at the end. Canceling this loses no item."""
         if next(self._turns) % _CALLS_PER_TURN == 0:
             await asyncio.sleep(0)
         ready = self._ready
@@ -143,7 +149,7 @@ class Cursor(Base, Generic[T]):
         return ready.popleft()
 
     async def close(self) -> None:
-        """Ends the iteration, also in another task. A member of a group commits and leaves."""
+        """Ends the iteration, even in another task. A group member commits and leaves."""
         self._ready = deque()
         await _run(self._handle.call('"close"'))
 
@@ -155,7 +161,7 @@ class Cursor(Base, Generic[T]):
 
 
 class Subscription(Cursor[Record]):
-    """The records of a topic. Those of one partition are in order."""
+    """A cursor over the records of a topic. The records of one partition are in order."""
 
     def __init__(self, handle: Handle) -> None:
         super().__init__(handle, _calls.to_record)
@@ -173,16 +179,19 @@ class Worker:
         self._is_stopped = False
 
     async def run(self, handler: Callable[[Job], Awaitable[object]]) -> None:
-        """Calls `handler` for each record, until `stop`. Returning acknowledges the record, unless
-        the result is a `Retry` or a `Reject`. An exception is a failed attempt.
+        """Calls `handler` for each record, until `stop`.
 
-        It ends once the running calls have returned and their results are durable. Canceling it
-        cancels them, and returns their records to the queue.
+        Returning acknowledges the record, unless the result is a `Retry` or a `Reject`. An
+        exception is a failed attempt.
+
+        This method ends once the running handlers have returned and their results are durable.
+        Canceling it cancels the handlers, and returns their records to the queue.
         """
         worker: Handle = self._start().wait()
         self._running.append(worker)
         if self._is_stopped:
             self.stop()
+
         tasks: set[asyncio.Task[object]] = set()
         try:
             while job := await _run(worker.next()):
@@ -206,10 +215,12 @@ class Worker:
 
 
 async def _handle(handler: Callable[[Job], Awaitable[object]], job: Job) -> object:
+    """Awaits the handler in a coroutine, so that any exception of the call ends up in its task."""
     return await handler(job)
 
 
 def _settle(job: Handle, task: asyncio.Task[object]) -> None:
+    """Settles a job with the outcome of its handler's task, or releases it if that was canceled."""
     if task.cancelled():
         _calls.release(job)
     else:
@@ -254,8 +265,10 @@ class Client(Base):
         lease: timedelta | None = None,
         name: str | None = None,
     ) -> Worker:
-        """Creates a worker for a queue. If its process exits, its records are redelivered after
-        `lease` (30 s). `logmill queue pending` shows its `name`.
+        """Creates a worker for a queue, which handles `concurrency` records at a time.
+
+        If the process exits, its records are redelivered after `lease` (30 s by default).
+        `logmill queue pending` shows the worker's `name`.
         """
         return Worker(self._handle, _calls.worker_request(queue, concurrency, lease, name))
 
@@ -271,7 +284,7 @@ class Client(Base):
         text: bool = False,
         batch_rows: int = 65_536,
     ) -> "AsyncIterator[pyarrow.RecordBatch]":
-        """Yields the batches of `logmill_client.Client.read_arrow`."""
+        """Reads existing records in Arrow batches, like `logmill_client.Client.read_arrow`."""
         batcher = Batcher(text, batch_rows)
         async with await self.subscribe(
             topic,
@@ -292,7 +305,7 @@ class Client(Base):
             yield batch
 
     async def close(self) -> None:
-        """Flushes the producers, leaves the groups, and disconnects."""
+        """Flushes the client's producers, leaves its consumer groups, and disconnects."""
         await _run(self._handle.call('"close"'))
 
     async def __aenter__(self) -> "Self":

@@ -1,4 +1,5 @@
-//! `logmill_client._native`: the types of [`logmill_bindings`] in Python. `_native.pyi` declares them.
+//! The Python extension `logmill_client._native`, which wraps the types of [`logmill_bindings`].
+//! `_native.pyi` declares them for type checkers.
 
 use std::io::{Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
@@ -14,7 +15,7 @@ use pyo3::exceptions::{PyTimeoutError, PyTypeError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyMemoryView, PyString, PyTuple};
 
-/// How long a blocking call goes without running Python's signal handlers.
+/// The longest time that a blocking call waits without running Python's signal handlers.
 const SIGNAL_CHECK: Duration = Duration::from_millis(50);
 
 #[pymodule]
@@ -23,16 +24,19 @@ mod _native {
     use super::{Handle, Operation, Wakeups, connect, finish_all};
 }
 
+/// Connects to a broker with the options in a JSON object. Results in the handle of a client.
 #[pyfunction]
 fn connect(options: String) -> Operation {
     bindings::Handle::connect(options).into()
 }
 
+/// Flushes the producers and closes the group members of all clients of the process.
 #[pyfunction]
 fn finish_all() -> Operation {
     bindings::Handle::finish_all(0).into()
 }
 
+/// A reference to a client or one of its objects, such as a producer.
 #[pyclass(frozen)]
 struct Handle(bindings::Handle);
 
@@ -54,7 +58,8 @@ impl Handle {
         partition: Option<u32>,
         create_time_ms: Option<u64>,
     ) -> Operation {
-        let (value, key) = (value.map(Bytes::from), key.map(Bytes::from));
+        let value = value.map(Bytes::from);
+        let key = key.map(Bytes::from);
         let headers = headers.into_iter().flatten().map(|(name, value)| (name, value.0)).collect();
         let outgoing = Outgoing { value, key, headers, idempotency_key, partition, create_time_ms };
         self.0.send(outgoing, is_awaited).into()
@@ -65,7 +70,8 @@ impl Handle {
     }
 }
 
-/// One thread or task uses it. The lock only satisfies PyO3.
+/// A call in progress. Only one thread or task uses it; the lock is there because PyO3 requires
+/// `Sync`.
 #[pyclass(frozen)]
 struct Operation(Mutex<bindings::Operation>);
 
@@ -77,17 +83,21 @@ impl From<bindings::Operation> for Operation {
 
 #[pymethods]
 impl Operation {
-    /// Blocks without the GIL. A timeout, or an exception from a signal handler, cancels the operation.
+    /// Blocks, without the GIL, until the operation has its result or `timeout` seconds have
+    /// passed. A timeout, or an exception from a signal handler, cancels the operation.
     #[pyo3(signature = (timeout = None))]
     fn wait<'py>(&self, py: Python<'py>, timeout: Option<f64>) -> PyResult<Bound<'py, PyAny>> {
         thread_local!(static WAKER: Waker = Arc::new(Unpark(thread::current())).into());
+
         let timeout =
             timeout.and_then(|seconds| Duration::try_from_secs_f64(seconds.max(0.0)).ok());
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+
         loop {
             if let Poll::Ready(result) = WAKER.with(|waker| self.with(|call| call.poll(waker))) {
                 return to_result(py, result);
             }
+
             let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             let waited = if left == Some(Duration::ZERO) {
                 Err(PyTimeoutError::new_err("the call has not completed in time"))
@@ -95,11 +105,15 @@ impl Operation {
                 py.detach(|| thread::park_timeout(left.unwrap_or(SIGNAL_CHECK).min(SIGNAL_CHECK)));
                 py.check_signals()
             };
-            waited.inspect_err(|_| self.cancel())?;
+            if let Err(error) = waited {
+                self.cancel();
+                return Err(error);
+            }
         }
     }
 
-    /// Returns the result, or `wakeups`, which then gets `token` when it should be polled again.
+    /// Returns the operation's result, or `wakeups` itself if the operation is pending. In that
+    /// case, `wakeups` gets `token` when the operation should be polled again.
     fn poll<'py>(&self, wakeups: Bound<'py, Wakeups>, token: u32) -> PyResult<Bound<'py, PyAny>> {
         let waker = wakeups.get().tokens.waker(token);
         match self.with(|call| call.poll(&waker)) {
@@ -114,11 +128,13 @@ impl Operation {
 }
 
 impl Operation {
+    /// Calls `work` with the locked operation.
     fn with<T>(&self, work: impl FnOnce(&mut bindings::Operation) -> T) -> T {
         work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
+/// A waker that unparks the thread of a blocking call.
 struct Unpark(Thread);
 
 impl Wake for Unpark {
@@ -127,10 +143,12 @@ impl Wake for Unpark {
     }
 }
 
-/// Wakes an asyncio loop through a socket, which needs no GIL.
+/// The tokens of the operations that an asyncio loop must poll again. The loop is woken through a
+/// socket, which needs no GIL.
 #[pyclass(frozen)]
 struct Wakeups {
     tokens: Arc<bindings::Wakeups>,
+    /// The end of the socket that the loop watches. It is readable while there are tokens.
     readable: UnixStream,
 }
 
@@ -151,13 +169,13 @@ impl Wakeups {
     }
 
     fn take(&self) -> Vec<u32> {
-        // Before the tokens, so that no later signal is lost. It fails if there is none.
+        // Drain the socket first, so that no later signal is lost. This fails if it is empty.
         let _ = (&self.readable).read(&mut [0; 64]);
         self.tokens.take()
     }
 }
 
-/// A copy of a `str` in UTF-8, or of a bytes-like object.
+/// A binary argument from Python: a copy of a `str` in UTF-8, or of a bytes-like object.
 struct Data(Bytes);
 
 impl From<Data> for Bytes {
@@ -186,6 +204,8 @@ impl FromPyObject<'_, '_> for Data {
     }
 }
 
+/// Converts an operation's result to a Python value, or its failure to the package's `Error`
+/// exception.
 fn to_result(py: Python<'_>, result: Result<Value, Failure>) -> PyResult<Bound<'_, PyAny>> {
     let failure = match result {
         Ok(value) => return to_python(py, value),

@@ -1,4 +1,4 @@
-//! Lists, redrives and purges dead letters.
+//! Lists, redrives and purges dead letters for the language bindings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,24 +13,27 @@ use crate::cursor::Cursor;
 use crate::value::map;
 use crate::{Result, Value};
 
+/// The dead letters of one deployment that a redrive or purge applies to.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Selection {
     name: DeploymentName,
-    /// Partitions and offsets in the dead-letter topic.
+    /// The partition and offset of each dead letter in the dead-letter topic.
     positions: BTreeSet<(u32, Offset)>,
 }
 
+/// Returns a cursor over the dead letters of a deployment.
 pub(super) async fn open(client: &Client, name: DeploymentName) -> Result {
     let deployment = client.admin().deployment(name).await?;
-    let reading = (client.dead_letters(&deployment).await?, deployment.dlq());
-    let letters = try_unfold(reading, |(mut reader, topic)| async move {
+    let reader = client.dead_letters(&deployment).await?;
+    let letters = try_unfold((reader, deployment.dlq()), |(mut reader, topic)| async move {
         let next = reader.next().await?.map(|letter| to_value(topic.as_str(), letter));
         Ok(next.map(|letter| (letter, (reader, topic))))
     });
     Ok(Cursor::items(letters).into())
 }
 
+/// Converts a dead letter of the dead-letter topic `topic` for the calling language.
 fn to_value(topic: &str, DeadLetterEntry { consumed, cause, status }: DeadLetterEntry) -> Value {
     let source = cause.source;
     map! {
@@ -46,19 +49,20 @@ fn to_value(topic: &str, DeadLetterEntry { consumed, cause, status }: DeadLetter
 
 impl Selection {
     pub(super) async fn redrive(&self, admin: &Admin) -> Result {
-        self.mark(|partition, offsets| admin.redrive(self.name.clone(), partition, offsets, false))
+        self.apply(|partition, offsets| admin.redrive(self.name.clone(), partition, offsets, false))
             .await
     }
 
     pub(super) async fn purge(&self, admin: &Admin) -> Result {
-        self.mark(|partition, offsets| {
+        self.apply(|partition, offsets| {
             admin.purge_dead_letters(self.name.clone(), partition, offsets)
         })
         .await
     }
 
-    /// Makes as many requests as the selection needs.
-    async fn mark<F>(&self, request: impl Fn(u32, Vec<Offset>) -> F) -> Result
+    /// Calls `request` for all selected dead letters, in chunks of one partition that the broker
+    /// accepts. Returns how many have changed, were already closed, and are still open.
+    async fn apply<F>(&self, request: impl Fn(u32, Vec<Offset>) -> F) -> Result
     where
         F: Future<Output = std::result::Result<DeadLettersMarked, Error>>,
     {
@@ -66,7 +70,9 @@ impl Selection {
         for (partition, offset) in &self.positions {
             partitions.entry(*partition).or_default().push(*offset);
         }
-        let (mut changed, mut closed) = (0, 0);
+
+        let mut changed = 0;
+        let mut closed = 0;
         for (partition, offsets) in partitions {
             for chunk in offsets.chunks(DEAD_LETTERS_MAX) {
                 let marked = request(partition, chunk.to_vec()).await?;
@@ -74,6 +80,7 @@ impl Selection {
                 closed += marked.not_open + marked.superseded;
             }
         }
+
         let open = (self.positions.len() as u64).saturating_sub(changed + closed);
         Ok(map! { changed: changed, already_closed: closed, still_open: open })
     }

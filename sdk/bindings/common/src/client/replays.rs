@@ -1,4 +1,7 @@
-//! Starts, awaits and confirms replays.
+//! Starts, awaits and confirms replays for the language bindings.
+//!
+//! A *replay* runs a deployment's module over past records again. A *repair* is a replay whose
+//! results are applied once it is confirmed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,13 +15,17 @@ use serde::Deserialize;
 use crate::value::map;
 use crate::{Result, Value};
 
+/// The time between two queries of a replay's state while waiting for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The arguments for starting a replay. Most are the fields of [`ReplayRequest`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Start {
     name: DeploymentName,
+    /// The position of the first record to replay, by default the earliest.
     start: Option<StartPosition>,
+    /// The position at which the replay ends.
     end: Option<StartPosition>,
     #[serde(default)]
     mode: ReplayMode,
@@ -32,10 +39,12 @@ pub(crate) struct Start {
     refetch: bool,
 }
 
+/// The arguments for confirming a repair.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Confirm {
     id: ReplayId,
+    /// The harmful consequences of the repair that the caller accepts.
     #[serde(default)]
     accept: BTreeSet<RepairImpact>,
 }
@@ -63,7 +72,7 @@ impl Confirm {
     }
 }
 
-/// Waits until a replay has ended, or needs a decision.
+/// Waits until a replay has ended or needs a decision, and returns its description.
 pub(super) async fn wait(admin: &Admin, id: ReplayId) -> Result {
     let admin = admin.clone().persistent();
     loop {
@@ -75,10 +84,12 @@ pub(super) async fn wait(admin: &Admin, id: ReplayId) -> Result {
     }
 }
 
+/// Converts the description of a replay for the calling language.
 pub(super) fn describe(replay: ReplayDescription) -> Value {
     let summary = replay.repair.clone().unwrap_or_default();
     let impacts = summary.impacts();
     let incomplete = summary.incomplete_reasons(replay.name.as_str());
+
     let repair = replay.repair.map(|summary| summary.counts).map(|counts| {
         map! {
             keys_added: counts.keys_added,
@@ -92,6 +103,7 @@ pub(super) fn describe(replay: ReplayDescription) -> Value {
             new_failures: counts.new_failures,
         }
     });
+
     map! {
         id: replay.replay.0,
         name: replay.name.as_str(),

@@ -1,4 +1,4 @@
-//! Reads the state of modules.
+//! Reads the state of modules for the language bindings.
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use crate::cursor::Cursor;
 use crate::value::map;
 use crate::{Failure, Result, Value};
 
+/// The arguments for reading a deployment's state. Most are the fields of [`StateRequest`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Read {
@@ -22,26 +23,31 @@ pub(crate) struct Read {
     entry_prefix: Option<String>,
     #[serde(default)]
     unkeyed: bool,
+    /// A record that the deployment must have processed before the state is read.
     processed: Option<SourceOffset>,
+    /// The longest time to wait for the record in `processed`.
     wait_ms: Option<u64>,
 }
 
 impl Read {
+    /// Reads the values of `key` as a list. With `scan`, returns a cursor over the keys that begin
+    /// with `key` instead.
     pub(super) async fn open(self, admin: Admin, key: Option<Bytes>) -> Result {
         let Self { name, scan, entry, entry_prefix, unkeyed, processed, wait_ms } = self;
         if let Some(record) = processed {
             let wait = Duration::from_millis(wait_ms.unwrap_or(STATE_WAIT_MS_DEFAULT));
             admin.wait_until_processed(name.clone(), record, wait).await?;
         }
+
         let (key, prefix) = if scan { (None, key) } else { (key, None) };
         let first =
             StateRequest { key, prefix, entry, entry_prefix, unkeyed, ..StateRequest::new(name) };
         let values = admin.state_values(first).map_ok(to_value).err_into::<Failure>();
-        Ok(if scan {
-            Cursor::items(values).into()
+        if scan {
+            Ok(Cursor::items(values).into())
         } else {
-            Value::List(values.try_collect().await?)
-        })
+            Ok(Value::List(values.try_collect().await?))
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Opens subscriptions.
+//! Opens subscriptions for the language bindings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use crate::operation::process;
 use crate::unfinished::{Owner, Work};
 use crate::{Failure, Result};
 
+/// The arguments for subscribing to a topic. Most name a method of [`SubscribeOptions`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Subscribe {
@@ -23,18 +24,23 @@ pub(crate) struct Subscribe {
     manual_commit: bool,
     partition: Option<u32>,
     start: Option<StartPosition>,
+    /// The offset or time at which the subscription ends.
     end: Option<StartPosition>,
     #[serde(default)]
     until_end: bool,
     #[serde(default)]
     corrected: bool,
+    /// An expression that selects the records.
     #[serde(rename = "where")]
     expression: Option<String>,
+    /// The deployment of a filter module that selects the records.
     filter: Option<DeploymentName>,
     retry_for_ms: Option<u64>,
 }
 
 impl Subscribe {
+    /// Subscribes, and returns a cursor over the records. A group member is also registered to be
+    /// closed with its client.
     pub(super) async fn open(self, client: &Client, owner: Owner) -> Result {
         if self.expression.is_some() && self.filter.is_some() {
             return Err(Failure::invalid("a subscription takes either `where` or `filter`"));
@@ -42,6 +48,7 @@ impl Subscribe {
         if self.manual_commit && self.group.is_none() {
             return Err(Failure::invalid("only a group commits offsets; set `group`"));
         }
+
         let is_member = self.group.is_some();
         let mut options = SubscribeOptions::new(self.topic.clone());
         options = with(options, self.group, SubscribeOptions::group);
@@ -73,6 +80,7 @@ impl Subscribe {
                 )));
             }
         };
+
         let cursor = Cursor::records(self.topic, client.subscribe(options).await?, is_member);
         if is_member {
             process()?.unfinished.add(owner, Work::Reading(Arc::clone(&cursor.0)));
