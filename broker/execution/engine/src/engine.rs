@@ -1,4 +1,8 @@
 //! Opens the engine, wires its features together, runs its background tasks and shuts it down.
+//!
+//! An *engine* serves one shard, which is a log with one owning broker. The *journal* is the part
+//! of that log to which commits are appended. In a cluster, the *controller* shard commits all
+//! definitions of topics and deployments.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -40,7 +44,7 @@ use crate::deployments::reset::Cursors;
 use crate::executor::Executor;
 use crate::executor::breaker::handle_pause_requests;
 use crate::limits::{
-    ALARMS_MAX, CONFIRM_MAX, CONTROL_WAIT_MAX, REPLICATION_WAIT, STATE_QUERIES_MAX,
+    CONFIRM_MAX, CONTROL_WAIT_MAX, PAUSE_REQUESTS_MAX, REPLICATION_WAIT, STATE_QUERIES_MAX,
 };
 use crate::reconciler::Reconciler;
 use crate::shards::Shards;
@@ -61,10 +65,11 @@ pub enum Unavailable {
     ShuttingDown,
 }
 
-/// One shard, with a handle for each feature. All clones share one engine.
+/// An open shard, with a handle for each feature. Clones refer to the same engine.
 #[derive(Clone)]
 pub struct Engine(Arc<Inner>);
 
+/// The state that all clones of an [`Engine`] share.
 struct Inner {
     options: Arc<Options>,
     db: Arc<Database>,
@@ -79,24 +84,33 @@ struct Inner {
     tokens: Tokens,
     traces: Traces,
     audit: AuditLog,
+    /// Saves snapshots of the views, which shorten the next recovery.
     snapshot_task: SnapshotTask,
+    /// Writes checkpoints of module state.
     state_task: StateTask,
+    /// The latest statistics of the log cleaner.
     cleaner: watch::Receiver<CleanerStats>,
     recovered: Recovered,
+    /// When the engine began to open. The reported uptime counts from here.
     started: Instant,
+    /// The error with which the journal has failed, or `None` while it works. The channel closes
+    /// when the journal's thread exits.
     fatal: watch::Receiver<Option<String>>,
     /// Stops the background tasks when it is canceled or dropped.
     stop: DropGuard,
+    /// The background tasks, which a shutdown waits for.
     background: TaskTracker,
 }
 
 impl Engine {
-    /// Opens the log, recovers all state from it and starts the deployments. Call it inside a Tokio runtime.
-    /// Returns after the log was read.
+    /// Opens the log, recovers all state from it and starts the deployments. Must be called inside
+    /// a Tokio runtime. The future resolves once the log has been read.
     ///
     /// # Errors
-    /// [`StateError::Log`] if the data directory cannot be used; nothing in it was changed. [`Error::Wasm`];
-    /// [`StateError::Io`].
+    /// - [`StateError::Log`] if the data directory cannot be used; nothing in it was changed.
+    /// - [`Error::Wasm`] if the WebAssembly runtime cannot be set up.
+    /// - [`StateError::Io`] if a directory or thread cannot be created, or if a standalone broker
+    ///   is given one shard of a cluster.
     pub fn open(options: Options) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
         // Boxed, so that callers don't compile the recovery again.
         Box::pin(Self::recover(options))
@@ -109,24 +123,22 @@ impl Engine {
             fatal_sender.send_replace(Some(error.to_string()));
         });
         let (opened, state) = recover(&*options.log, options.budgets.clone(), on_fatal).await?;
-        if options.cluster.is_none()
-            && (opened.recovered.shard != ShardId::CONTROLLER
-                || state
-                    .views
-                    .catalog
-                    .snapshot()
-                    .topics()
-                    .any(|(_, topic)| topic.layout.shard_count > 1))
-        {
-            return Err(needs_cluster());
+        if options.cluster.is_none() {
+            let catalog = state.views.catalog.snapshot();
+            let shares_topics = catalog.topics().any(|(_, topic)| topic.layout.shard_count > 1);
+            if opened.recovered.shard != ShardId::CONTROLLER || shares_topics {
+                return Err(needs_cluster());
+            }
         }
+
         options.create_data_dir()?;
         let objects = options.log.objects();
         let used = state.views.catalog.snapshot().modules();
         let modules = Modules::open(Arc::clone(&objects), options.runtime()?, &used).await?;
-        let crashed = match options.log.is_shared() {
-            true => crash_reports::take(&*objects).await,
-            false => BTreeMap::new(),
+        let crashed = if options.log.is_shared() {
+            crash_reports::take(&*objects).await
+        } else {
+            BTreeMap::new()
         };
         let workers = Arc::new(Workers::start().map_err(spawn_error)?);
         // The open log holds the lock of the data directory.
@@ -146,9 +158,10 @@ impl Engine {
             options.data_dir.join("cache/state"),
             Arc::clone(&options.state_budget),
         );
-        let (pause, pauses) = mpsc::channel(ALARMS_MAX);
-        let lanes = options.lane_services(in_flight, pause);
+        let (pause_sender, pauses) = mpsc::channel(PAUSE_REQUESTS_MAX);
+        let lanes = options.lane_services(in_flight, pause_sender);
         let supervisor = Supervisor::new(Arc::clone(&db), Arc::new(modules), workers, lanes);
+
         let options = Arc::new(options);
         let (topics, cursors) = topics_and_cursors(&supervisor, &options);
         let groups = Arc::clone(&topics.executor.groups);
@@ -191,9 +204,11 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Ends what a restored log cannot continue, and starts the lanes and replays.
+    /// Resumes work after recovery by starting the lanes and replays. If the log was restored from
+    /// a backup, first removes its group members and aborts its open transactions, which cannot
+    /// continue.
     async fn resume(&self) -> Result<(), Error> {
-        // A log that was restored into a cluster counts its starts anew.
+        // A log that was restored into a cluster starts again at epoch 1.
         if self.recovered().is_restored || self.epoch() == Epoch(1) {
             Box::pin(self.groups().remove_restored_members()).await;
         }
@@ -206,6 +221,8 @@ impl Engine {
         Ok(())
     }
 
+    /// Warns about each webhook secret and AWS access key that the broker's secrets key cannot
+    /// decrypt.
     fn log_unreadable_secrets(&self) {
         for topic in self.topics().unreadable_webhook_secrets() {
             tracing::warn!(%topic, "cannot decrypt the webhook secret; `logmill status` shows the remedy");
@@ -215,6 +232,8 @@ impl Engine {
         }
     }
 
+    /// Spawns all background tasks. `pauses` receives the lanes' requests to pause a failing
+    /// deployment, and `read_bytes` is how much of the log the recovery had to read.
     fn spawn_background(
         &self,
         maintenance: Box<dyn LogMaintenance>,
@@ -224,26 +243,30 @@ impl Engine {
         let stop = || self.0.stop.token().clone();
         let interval = self.0.options.retention_interval;
         let tasks = &self.0.background;
+
         let clock = self.0.db.clock.clone();
         self.supervise_cancelable("clock", move || clock.clone().detect_gains());
         let db = Arc::clone(&self.0.db);
         self.supervise_cancelable("budgets", move || Arc::clone(&db).follow_tokens());
         let snapshots = self.0.snapshot_task.clone();
         self.supervise("snapshots", move |_, stop| snapshots.clone().run(read_bytes, stop));
-        let readers = Arc::clone(&self.0.groups);
+
+        let groups = Arc::clone(&self.0.groups);
         let subscriptions: Arc<processed::Subscriptions> =
-            Arc::new(move || readers.all_subscriptions());
+            Arc::new(move || groups.all_subscriptions());
         self.supervise("retention", move |db, stop| {
             retention::run(db, Arc::clone(&subscriptions), interval, stop)
         });
         self.supervise("expiry", move |db, stop| expired::run(db, interval, stop));
         self.supervise("shard contents", logmill_state::database::contents::run);
+
         let shards = self.shards().clone();
         self.supervise("forwarding", move |_, stop| shards.clone().run_forwarders(stop));
         let shards = self.shards().clone();
         self.supervise_cancelable("table copies", move || shards.clone().copy_tables());
         let shards = self.shards().clone();
         self.supervise_cancelable("replication", move || shards.clone().replicate());
+
         let groups = Arc::clone(&self.0.groups);
         self.supervise("idle groups", move |_, stop| groups::idle::run(Arc::clone(&groups), stop));
         let groups = Arc::clone(&self.0.groups);
@@ -255,22 +278,24 @@ impl Engine {
         self.supervise("group readers", move |_, stop| {
             groups::readers::run(Arc::clone(&groups), interval, stop)
         });
+
         let transactions = self.transactions().clone();
         self.supervise("transactions", move |_, stop| transactions.clone().maintain(stop));
         let topics = self.topics().clone();
         self.supervise("schedules", move |_, stop| schedules::run(topics.clone(), stop));
-        let owner = self.components().clone();
+        let components = self.components().clone();
         self.supervise("unused modules", move |_, stop| {
-            crate::components::run(owner.clone(), stop)
+            crate::components::run(components.clone(), stop)
         });
-        let owner = self.executor().clone();
+        let executor = self.executor().clone();
         let allow_anonymous = self.0.options.allow_anonymous;
         self.supervise_cancelable("queue lifetimes", move || {
-            crate::executor::lifetimes::run(owner.clone(), interval, allow_anonymous)
+            crate::executor::lifetimes::run(executor.clone(), interval, allow_anonymous)
         });
         let maintain = maintenance.attach(self.0.db.clone());
         self.supervise("log maintenance", move |_, stop| maintain(stop));
-        // These handle the panics of their work themselves.
+
+        // The last two tasks catch their own panics, so they need no supervision.
         tasks.spawn(self.0.state_task.clone().run(stop()));
         // Canceled at any point: a shutdown may hold the lock that a pause needs.
         let pausing = handle_pause_requests(self.executor().clone(), pauses);
@@ -306,65 +331,69 @@ impl Engine {
         });
     }
 
-    /// Topics and their records.
+    /// Returns the handle for describing topics, and for producing and reading their records.
     pub fn topics(&self) -> &Topics {
         &self.0.topics
     }
 
-    /// Changes topics, deployments, cron entries and tokens.
+    /// Returns the handle for changing topics, deployments, cron entries and tokens.
     pub fn executor(&self) -> &Executor {
         &self.0.topics.executor
     }
 
-    /// Describes modules, queues, bindings and webhooks.
+    /// Returns the handle for describing modules, queues, bindings and webhooks.
     pub fn reports(&self) -> &Reports {
         &self.0.cursors.reports
     }
 
-    /// The cursors of lanes.
+    /// Returns the handle for moving the cursors of a deployment's lanes, as in a reset.
     pub fn cursors(&self) -> &Cursors {
         &self.0.cursors
     }
 
-    /// Uploaded modules.
+    /// Returns the handle for uploaded WebAssembly modules.
     pub fn components(&self) -> &Components {
         &self.executor().components
     }
 
-    /// Starts a replay with its shadow topics, and returns its description immediately.
+    /// Starts a replay, which runs a module again on past records, and creates the shadow topics
+    /// that receive its outputs. Returns the replay's description without waiting for it to finish.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`]; [`CatalogError::Forbidden`]; [`HistoryError::ReplayRejected`]; [`StateError::ShardUnavailable`].
+    /// [`CatalogError::UnknownDeployment`]; [`CatalogError::Forbidden`];
+    /// [`HistoryError::ReplayRejected`]; [`StateError::ShardUnavailable`].
     pub async fn start_replay(
         &self,
         principal: &Principal,
         request: ReplayRequest,
     ) -> Result<ReplayDescription, Error> {
         if request.mode == ReplayMode::Repair {
-            self.0
-                .db
-                .definitions
-                .with_catalog(|all| corrections::missing_topics(all, principal, &request.name))?;
+            // Fail now if the topics for the corrections could not be created later.
+            self.0.db.definitions.with_catalog(|catalog| {
+                corrections::missing_topics(catalog, principal, &request.name)
+            })?;
         }
+
         let create = |topics: Vec<TopicCreate>| async move {
             let commands = topics.into_iter().map(Command::from).collect();
-            self.executor().apply(principal, commands, Mode::Force).await.map(drop).map_err(
-                |failure| match *failure.error {
-                    Error::Catalog(error) => error.into(),
-                    Error::State(error) => error.into(),
-                    error => HistoryError::ReplayRejected(error.redacted()),
-                },
-            )
+            let applied = self.executor().apply(principal, commands, Mode::Force).await;
+            applied.map(drop).map_err(|failure| match *failure.error {
+                Error::Catalog(error) => error.into(),
+                Error::State(error) => error.into(),
+                error => HistoryError::ReplayRejected(error.redacted()),
+            })
         };
         Ok(self.replays().create(principal, request, create).await?)
     }
 
-    /// Confirms this shard's part of a repair. The controller shard creates the topics for its corrections, and the
-    /// others wait for those.
+    /// Confirms this shard's part of a repair, which is a replay whose result is applied. The
+    /// controller shard first creates the topics that receive the corrections; any other shard
+    /// waits until they exist.
     ///
     /// # Errors
-    /// [`CatalogError::Forbidden`]; [`CatalogError::InvalidChange`] if such a topic cannot have its name;
-    /// [`HistoryError::ReplayRejected`]; [`StateError::NoController`].
+    /// [`CatalogError::Forbidden`]; [`CatalogError::InvalidChange`] if a corrections topic cannot
+    /// have its name; [`HistoryError::ReplayRejected`]; [`StateError::NoController`] if the wait
+    /// times out.
     pub async fn confirm_repair(
         &self,
         principal: &Principal,
@@ -373,12 +402,14 @@ impl Engine {
     ) -> Result<ReplayDescription, Error> {
         let db = &self.0.db;
         let replay = db.views.replays().get(id).map(|(record, _)| Arc::clone(record));
-        // A part without differences is done, although others may have some.
+        // This shard's part finishes early if it finds no differences, although other shards may
+        // find some.
         let repair = replay.filter(|replay| {
             replay.mode == ReplayMode::Repair
                 && (!replay.state.has_ended()
                     || (replay.state.has_finished() && !replay.shards.is_empty()))
         });
+
         let mut changes = db.views.watch(PartitionId::CATALOG);
         while let Some(repair) = &repair {
             let catalog = db.views.catalog();
@@ -401,67 +432,69 @@ impl Engine {
         Ok(self.replays().confirm(id, choices).await?)
     }
 
-    /// The links to the other shards of a cluster.
+    /// Returns the handle for the links to the other shards of a cluster.
     pub fn shards(&self) -> &Shards {
         &self.0.shards
     }
 
-    /// The leases of queues.
+    /// Returns the handle for leasing and settling the records of queues.
     pub fn queues(&self) -> &Queues {
         &self.0.queues
     }
 
-    /// Dead letters.
+    /// Returns the handle for reading, redriving and purging dead letters.
     pub fn dead_letters(&self) -> &DeadLetters {
         &self.executor().dead_letters
     }
 
-    /// Replays.
+    /// Returns the handle for replays and repairs, which run a module again on past records.
     pub fn replays(&self) -> &Replays {
         &self.executor().reconciler.replays
     }
 
-    /// Consumer groups.
+    /// Returns the handle for consumer groups.
     pub fn groups(&self) -> &Groups {
         &self.0.groups
     }
 
-    /// The transactions of Kafka producers.
+    /// Returns the handle for the transactions of Kafka producers.
     pub fn transactions(&self) -> &Transactions {
         &self.0.transactions
     }
 
-    /// Delayed records and cron entries.
+    /// Returns the handle for delayed records and cron entries.
     pub fn schedules(&self) -> &Schedules {
         &self.0.schedules
     }
 
-    /// Tokens.
+    /// Returns the handle for authenticating and listing tokens.
     pub fn tokens(&self) -> &Tokens {
         &self.0.tokens
     }
 
-    /// The lineage of records.
+    /// Returns the handle for tracing the lineage of records.
     pub fn traces(&self) -> &Traces {
         &self.0.traces
     }
 
-    /// The audit log.
+    /// Returns the handle for the audit log.
     pub fn audit(&self) -> &AuditLog {
         &self.0.audit
     }
 
-    /// Backups.
+    /// Returns the handle for backups.
     pub fn backups(&self) -> &Arc<Backups> {
         &self.components().backups
     }
 
-    /// The broker's time.
+    /// Returns the current time on the broker's clock.
     pub fn now(&self) -> Timestamp {
         self.0.db.clock.now()
     }
 
-    /// See [`Directory::redirect`](logmill_state::database::directory::Directory::redirect).
+    /// Converts an error about an unknown name into a redirect to the controller shard, which alone
+    /// knows all names. See
+    /// [`Directory::redirect`](logmill_state::database::directory::Directory::redirect).
     pub fn redirect(&self, error: Error) -> Error {
         match error {
             Error::Catalog(error) => self.0.db.directory.redirect(error.into()).into(),
@@ -469,7 +502,10 @@ impl Engine {
         }
     }
 
-    /// See [`Directory::require_controller`](logmill_state::database::directory::Directory::require_controller).
+    /// Checks that this is the controller shard.
+    ///
+    /// # Errors
+    /// [`StateError::OtherShard`] in any other shard.
     pub fn require_controller(&self) -> Result<(), Error> {
         Ok(self.0.db.directory.require_controller()?)
     }
@@ -480,13 +516,14 @@ impl Engine {
         &self.0.options
     }
 
-    /// The result of log recovery.
+    /// Returns what recovery found when the log was opened, such as its shard and whether it was
+    /// restored from a backup.
     #[must_use]
     pub fn recovered(&self) -> &Recovered {
         &self.0.recovered
     }
 
-    /// The epoch: the number of this start.
+    /// Returns the log's epoch, which increases each time the log is opened.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.0.recovered.epoch
@@ -498,7 +535,7 @@ impl Engine {
         self.0.recovered.shard
     }
 
-    /// The newest durable commit.
+    /// Returns the commit sequence number (CSN) of the newest durable commit.
     #[must_use]
     pub fn durable_csn(&self) -> Csn {
         self.0.db.log.durable_csn()
@@ -510,7 +547,7 @@ impl Engine {
         self.0.db.log.stats()
     }
 
-    /// Watches the cleaner's progress and backlog.
+    /// Returns a receiver of the log cleaner's progress and backlog.
     #[must_use]
     pub fn watch_cleaner(&self) -> watch::Receiver<CleanerStats> {
         self.0.cleaner.clone()
@@ -528,13 +565,16 @@ impl Engine {
         }
     }
 
+    /// Returns why the journal has failed, or `None` if it works or was closed by a shutdown.
     fn failure(&self) -> Option<String> {
         if let Some(why) = &*self.0.fatal.borrow() {
             return Some(why.clone());
         }
-        let exited = self.0.fatal.has_changed().is_err();
-        (exited && !self.0.supervisor.stopping.is_canceled())
-            .then(|| "its thread has exited".to_owned())
+        let has_exited = self.0.fatal.has_changed().is_err();
+        if has_exited && !self.0.supervisor.stopping.is_canceled() {
+            return Some("its thread has exited".to_owned());
+        }
+        None
     }
 
     /// Resolves with the reason when the journal has failed. The process must then exit: nothing more is
@@ -562,14 +602,16 @@ impl Engine {
     /// [`StateError::Log`] if the journal could not be closed cleanly. Acknowledged records are safe.
     pub async fn shutdown(&self) -> Result<(), Error> {
         self.0.supervisor.stopping.cancel();
-        // A deploy that takes longer finds the sequencer closed.
+        // Wait for changes in progress. One that outlasts the timeout finds the sequencer closed.
         let changes = self.0.supervisor.control.lock_all();
         let _control = timeout(CONTROL_WAIT_MAX, changes).await;
+
         self.replays().stop_all().await;
         self.0.supervisor.stop().await;
         self.0.stop.token().cancel();
         self.0.background.wait().await;
-        // In a cluster, clients wait for both writes.
+
+        // Write both concurrently: in a cluster, clients wait until the shard is handed off.
         tokio::join!(self.0.snapshot_task.save(), self.0.state_task.close());
         self.0.supervisor.workers.close();
         self.0.supervisor.lane_services().in_flight.remove();
@@ -577,26 +619,28 @@ impl Engine {
     }
 
     /// Waits until it is certain that no other broker owned the log when the last response was
-    /// computed. Call it before sending a response.
+    /// computed. Call it before sending a response, to rule out stale reads.
     ///
     /// # Errors
-    /// [`StateError::ShuttingDown`] if another broker owns it now; [`StateError::NoStore`].
+    /// [`StateError::ShuttingDown`] if another broker owns the log now; [`StateError::NoStore`] if
+    /// the object store does not confirm within 30 seconds.
     pub async fn confirm(&self) -> Result<(), Error> {
-        match self.0.db.log.confirm() {
-            Some(confirmed) => match timeout(CONFIRM_MAX, confirmed).await {
-                Ok(confirmed) => confirmed.map_err(|_| Error::State(StateError::ShuttingDown)),
-                Err(_) => Err(StateError::NoStore.into()),
-            },
-            None => Ok(()),
+        let Some(confirmation) = self.0.db.log.confirm() else { return Ok(()) };
+        match timeout(CONFIRM_MAX, confirmation).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) => Err(StateError::ShuttingDown.into()),
+            Err(_) => Err(StateError::NoStore.into()),
         }
     }
 
-    /// The broker's status. Computes disk usage, which may be slow.
+    /// Returns the status of this shard, as `logmill status` shows it. Computes disk usage, which
+    /// may be slow.
     pub async fn status(&self) -> BrokerStatus {
         self.status_with(&WaitReason::to_string).await
     }
 
-    /// Like [`status`](Self::status), with wait reasons formatted for a caller.
+    /// Like [`status`](Self::status), but `format` renders the reasons why lanes and replays are
+    /// waiting, so that a caller can hide names from its client.
     pub async fn status_with(&self, format: FormatReason<'_>) -> BrokerStatus {
         let deployments = self.reports().report_all(format).await;
         let stats = self.log_stats();
@@ -635,7 +679,8 @@ impl Engine {
         }
     }
 
-    /// The corruption that was found in the log so far.
+    /// Describes each corrupt range that has been found in the log so far, with the offsets that
+    /// were lost in it.
     #[must_use]
     pub fn corrupt(&self) -> Vec<CorruptionDescription> {
         let catalog = self.0.db.views.catalog();
@@ -658,24 +703,26 @@ impl Engine {
         self.0.db.log.corruptions().into_iter().map(describe).collect()
     }
 
-    /// Free disk space in bytes; None if unknown.
+    /// Returns the free disk space in bytes, or `None` if it is unknown.
     #[must_use]
     pub fn disk_free_bytes(&self) -> Option<u64> {
         self.options().log.free_bytes()
     }
 
-    /// The free-space level, which determines the writes that are accepted.
+    /// Returns how full the disk is, which determines the kinds of writes that are accepted.
     #[must_use]
     pub fn space_level(&self) -> DiskLevel {
         self.0.db.committer.disk_level()
     }
 
-    /// Accepts the current wall clock. Entries with later timestamps count as written now, also for
-    /// claims and retry deadlines.
+    /// Accepts the wall clock's current time after a jump, and restarts all deployments. Log
+    /// entries with later timestamps then count as written now, also for claims and retry
+    /// deadlines.
     ///
     /// # Errors
-    /// [`CatalogError::ConfirmationRequired`], [`StateError::DiskFull`]: nothing has changed. [`StateError::Unknown`],
-    /// [`StateError::ShuttingDown`].
+    /// - [`CatalogError::ConfirmationRequired`] unless `mode` accepts the impact, or
+    ///   [`StateError::DiskFull`]. Nothing has changed in these cases.
+    /// - [`StateError::Unknown`] or [`StateError::ShuttingDown`] if the commit fails.
     pub async fn accept_clock(&self, mode: &Mode) -> Result<(), Error> {
         let clock = &self.options().clock;
         let wall = clock.jump().map_or_else(|| clock.now(), |jump| jump.wall).to_rfc3339();
@@ -698,6 +745,7 @@ impl Engine {
             Outcome::Rejected(rejection) => return Err(rejection.into()),
             Outcome::Unknown => return Err(StateError::Unknown.into()),
         }
+
         for (name, _) in self.0.db.views.catalog().deployments() {
             let _control = self.0.supervisor.control.lock(name).await;
             self.0.supervisor.restart(name).await;
@@ -706,6 +754,8 @@ impl Engine {
     }
 }
 
+/// Builds the handles for topics and cursors, together with the executor and the other handles that
+/// those contain.
 fn topics_and_cursors(supervisor: &Arc<Supervisor>, options: &Arc<Options>) -> (Topics, Cursors) {
     let db = || Arc::clone(&supervisor.db);
     let supervisor = || Arc::clone(supervisor);
@@ -750,12 +800,14 @@ fn topics_and_cursors(supervisor: &Arc<Supervisor>, options: &Arc<Options>) -> (
     (topics, Cursors { db: db(), reconciler, reports })
 }
 
+/// Returns the error for a standalone broker that is given one shard of a cluster.
 fn needs_cluster() -> Error {
     let why = "it is one shard of a cluster, and shares topics with the others; restore the backup of the whole cluster with `logmill serve --store URL --restore-from DIR`";
     let what = "a standalone broker cannot serve this log".to_owned();
     Error::State(StateError::Io { what, source: std::io::Error::other(why) })
 }
 
+/// Wraps the failure to spawn a worker thread.
 fn spawn_error(source: std::io::Error) -> Error {
     Error::State(StateError::Io { what: "failed to spawn a thread".to_owned(), source })
 }

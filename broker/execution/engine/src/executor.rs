@@ -1,8 +1,13 @@
-//! Carries out what the [planner](logmill_catalog::planner) decides: gathers its facts, commits its plan, and has the lanes follow.
+//! Executes requests that change definitions: topics, deployments, cron entries and tokens.
 //!
-//! It validates no definition. A request is planned once without locks, so that slow facts delay no other request and
-//! a rejection interrupts no lane, and again under the lock of the catalog. **Only that plan is committed**, so
-//! concurrent requests equal some serial order.
+//! A *request* is a list of *commands*. The [planner](logmill_catalog::planner), a pure function,
+//! validates them and returns a *plan* with one *step* per command. The executor gathers the
+//! *facts* that the planner needs, such as a module's exports, commits the plan, and has the
+//! reconciler restart the affected lanes.
+//!
+//! A request is planned twice. The first time takes no lock, so that slow facts delay no other
+//! request and a rejection interrupts no lane. The second time holds the lock of the catalog.
+//! **Only the second plan is committed**, so concurrent requests are serializable.
 
 pub(crate) mod breaker;
 mod facts;
@@ -30,13 +35,14 @@ use logmill_wire::{Deployed, Mode};
 
 use crate::components::Components;
 use crate::dead_letters::DeadLetters;
-use crate::executor::facts::Known;
+use crate::executor::facts::GatheredFacts;
 use crate::groups::Groups;
 use crate::reconciler::transition::Transition;
 use crate::reconciler::{Reconciler, Starts, run_to_completion};
 use crate::{CatalogError, Error, Options, Principal, StateError};
 
-/// Changes definitions. All clones share one state.
+/// Creates, changes and deletes topics, deployments, cron entries and tokens. Clones share their
+/// state.
 #[derive(Clone)]
 pub struct Executor {
     pub(crate) db: Arc<Database>,
@@ -51,14 +57,16 @@ pub struct Executor {
     pub(crate) registry: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The failure of a request.
+/// The failure of a request to change definitions.
 #[derive(Debug)]
 pub struct ApplyError {
-    /// The position of the command that was rejected, if one was.
+    /// The index of the rejected command in the request, or `None` if no single command caused the
+    /// failure.
     pub index: Option<usize>,
-    /// The cause.
+    /// Why the request has failed.
     pub error: Box<Error>,
-    /// Whether the request needed several commits, of which some were made.
+    /// Whether some of the request's changes were committed before the failure. A large request
+    /// takes several commits.
     pub is_partial: bool,
 }
 
@@ -72,21 +80,26 @@ where
     }
 }
 
-/// A request in progress.
+/// A request that is being executed, with its progress so far.
 struct Request {
     principal: Principal,
     commands: Vec<Command>,
     mode: Mode,
-    /// The size of the cluster that a dry run assumes.
+    /// The number of shards that a dry run assumes, or `None` to use the actual cluster.
     shards: Option<u16>,
-    known: Known,
+    facts: GatheredFacts,
+    /// The outcome of each command, by its index. Holds the default until the command is done.
     outcomes: Vec<Outcome>,
+    /// Whether any change of the request has been committed.
     has_committed: bool,
 }
 
 impl Request {
-    /// Divides a plan that exceeds one commit after `count` steps. Returns the positions of the later commands, and
-    /// then those of the earlier ones. A deletion that an earlier command implies is in neither: it has its outcome.
+    /// Splits a plan that exceeds one commit after its first `count` steps. Returns the indexes of
+    /// the commands as `[later, earlier]`, which is the order for pushing them onto a stack.
+    ///
+    /// A deletion that an earlier command already implies is in neither list. Its outcome is stored
+    /// right away.
     fn split(&mut self, mut plan: Plan, count: usize) -> [Vec<usize>; 2] {
         [plan.steps.split_off(count), plan.steps].map(|mut steps| {
             for step in steps.extract_if(.., |step| step.is_implied) {
@@ -97,17 +110,21 @@ impl Request {
     }
 }
 
-/// Whether a change must stop a deployment of this kind first. A binding takes effect with its commit.
+/// Returns whether a deployment of this kind must be stopped before it is changed. Only a binding
+/// need not be: it takes effect with its commit.
 fn must_stop(world: World) -> bool {
     world != World::Binding
 }
 
 impl Executor {
-    /// Runs the commands of one request, and returns their outcomes once they are durable and this shard's lanes
-    /// follow them. It completes even if the caller is canceled.
+    /// Executes the commands of one request. Returns their outcomes, in the same order, once the
+    /// changes are durable and this shard's lanes have applied them. The request completes even if
+    /// the caller is canceled.
     ///
     /// # Errors
-    /// Those of the planner; [`CatalogError::ConfirmationRequired`]; [`StateError::OtherShard`] outside the controller shard.
+    /// Any error with which the planner rejects a command; [`CatalogError::ConfirmationRequired`]
+    /// if `mode` does not accept an impact; [`StateError::OtherShard`] outside the controller
+    /// shard.
     pub async fn apply(
         &self,
         principal: &Principal,
@@ -117,10 +134,10 @@ impl Executor {
         self.spawn(principal, commands, mode, None).await
     }
 
-    /// Like [`apply`](Self::apply), for one command.
+    /// Executes a request with a single command.
     ///
     /// # Errors
-    /// As `apply`.
+    /// The same as for [`apply`](Self::apply).
     pub async fn apply_one(
         &self,
         principal: &Principal,
@@ -131,10 +148,11 @@ impl Executor {
         Ok(applied.map_err(|failure| *failure.error)?.swap_remove(0))
     }
 
-    /// Checks commands as if they were the first in a cluster of this many shards. Changes nothing.
+    /// Does a dry run of `commands` as if they were the first request in a cluster with `shards`
+    /// shards. Changes nothing.
     ///
     /// # Errors
-    /// As a dry run.
+    /// The same as for a dry run of [`apply`](Self::apply).
     pub async fn check_in_cluster(
         &self,
         principal: &Principal,
@@ -144,19 +162,22 @@ impl Executor {
         self.spawn(principal, commands, Mode::DryRun, Some(shards.get())).await
     }
 
-    /// Returns whether the deployment was paused or deleted.
+    /// Applies a change that the broker itself makes to a deployment, with an operator's rights.
+    /// Returns whether that paused or deleted the deployment.
     pub(crate) async fn maintain(
         &self,
         name: &DeploymentName,
-        what: Maintenance,
+        maintenance: Maintenance,
     ) -> Result<bool, Error> {
-        let outcome = self
-            .apply_one(&Principal::Operator, Command::Maintain(name.clone(), what), Mode::Force)
-            .await?;
+        let command = Command::Maintain(name.clone(), maintenance);
+        let outcome = self.apply_one(&Principal::Operator, command, Mode::Force).await?;
         Ok(outcome.report.exists)
     }
 
-    /// Boxed, since the revocation of a token makes requests of its own.
+    /// Returns a future that executes a request in a task of its own, so that it completes even if
+    /// the future is dropped. `shards` is the cluster size that a dry run assumes.
+    ///
+    /// The future is boxed because it is recursive: revoking a token makes further requests.
     fn spawn(
         &self,
         principal: &Principal,
@@ -168,16 +189,18 @@ impl Executor {
         if shards.unwrap_or_else(|| self.db.directory.shard_count()) > 1 {
             planner::choose_spread(&catalog, &mut commands);
         }
+
         let outcomes = vec![Outcome::default(); commands.len()];
         let mut request = Request {
             principal: principal.clone(),
             commands,
             mode,
             shards,
-            known: Known::default(),
+            facts: GatheredFacts::default(),
             outcomes,
             has_committed: false,
         };
+
         let this = self.clone();
         Box::pin(run_to_completion(async move {
             match Box::pin(this.run(&mut request)).await {
@@ -187,6 +210,8 @@ impl Executor {
         }))
     }
 
+    /// Executes a request, in several commits if it exceeds one, and stores the outcomes in
+    /// `request`.
     async fn run(&self, request: &mut Request) -> Result<(), ApplyError> {
         self.db.directory.require_controller()?;
         let quarantine = &self.db.quarantine;
@@ -195,16 +220,22 @@ impl Executor {
             PartitionId::SCHEDULES => quarantine.schedules(),
             _ => quarantine.everything(),
         });
-        damage.map_or(Ok(()), |why| Err(Error::State(StateError::Quarantined(why.to_owned()))))?;
+        if let Some(why) = damage {
+            return Err(StateError::Quarantined(why.to_owned()).into());
+        }
 
+        // A stack of parts, each a list of command indexes. A part that is too large is split.
         let mut pending = vec![Vec::from_iter(0..request.commands.len())];
         let mut has_modules = false;
         while let Some(part) = pending.pop() {
             let plan = Box::pin(self.commit(request, &part)).await?;
-            if let Some(count) = plan.first_commit.filter(|_| request.mode != Mode::DryRun) {
+            if let Some(count) = plan.first_commit
+                && request.mode != Mode::DryRun
+            {
                 pending.extend(request.split(plan, count));
                 continue;
             }
+
             has_modules |= !plan.restarts(World::has_module).is_empty();
             let order = Vec::from_iter(plan.steps.iter().map(|step| step.index));
             for step in plan.steps {
@@ -215,14 +246,18 @@ impl Executor {
             }
             Box::pin(self.commit_registry(request, order)).await?;
         }
+
         if has_modules {
             self.components.remove_unused().await;
         }
         Ok(())
     }
 
-    /// Plans the commands at these positions. Commits their topics and deployments, unless this is a dry run or they
-    /// exceed one commit.
+    /// Plans the commands whose indexes are in `part`, commits their topics and deployments, and
+    /// returns the plan. Commits nothing in a dry run, or if the plan exceeds one commit.
+    ///
+    /// Starts over if a concurrent change invalidates the plan, and fails with
+    /// [`CatalogError::Conflict`] after [`CATALOG_TRIES_MAX`] tries.
     async fn commit(&self, request: &mut Request, part: &[usize]) -> Result<Plan, ApplyError> {
         let _change = self.supervisor.control.begin().await;
         let mut locked = BTreeSet::new();
@@ -233,8 +268,10 @@ impl Executor {
             if request.mode == Mode::DryRun || plan.first_commit.is_some() {
                 return Ok(plan);
             }
+
             let stopped = plan.restarts(must_stop);
             if !stopped.is_subset(&locked) {
+                // Release all locks first, since they must be taken in the order of their names.
                 locks.clear();
                 locked.extend(stopped.iter().cloned());
                 locks = self.reconciler.lock(&locked).await;
@@ -242,10 +279,12 @@ impl Executor {
                     continue;
                 }
             }
+
             let has_changes = plan.steps.iter().any(|step| !step.changed.is_empty());
-            let committed = match has_changes || !stopped.is_empty() {
-                true => self.try_commit(request, part, &plan, &stopped).await,
-                false => Ok(Some(plan)),
+            let committed = if has_changes || !stopped.is_empty() {
+                self.try_commit(request, part, &plan, &stopped).await
+            } else {
+                Ok(Some(plan))
             };
             match committed {
                 Ok(Some(mut plan)) => {
@@ -254,17 +293,20 @@ impl Executor {
                     self.finish(&mut plan).await;
                     return Ok(plan);
                 }
-                Err(error) if !matches!(&error, Error::State(error) if error.is_end_moved()) => {
-                    return Err(error.into());
-                }
-                _ => {}
+                // The plan is outdated, so try again.
+                Ok(None) => {}
+                Err(Error::State(error)) if error.is_end_moved() => {}
+                Err(error) => return Err(error.into()),
             }
         }
         Err(CatalogError::Conflict.into())
     }
 
-    /// Stops the lanes, plans again and commits. Returns None, and changes nothing, if the new plan needs anything that
-    /// was not prepared for the `expected` one.
+    /// Stops the lanes of the deployments in `stopped`, plans again under the catalog's lock, and
+    /// commits and returns that plan. The caller holds the locks of those deployments.
+    ///
+    /// Returns `None`, and commits nothing, if the new plan needs anything that was not prepared
+    /// for the `expected` one, such as another fact or another stopped deployment.
     async fn try_commit(
         &self,
         request: &mut Request,
@@ -273,6 +315,9 @@ impl Executor {
         stopped: &BTreeSet<DeploymentName>,
     ) -> Result<Option<Plan>, Error> {
         let _ending = self.end_queues(expected)?;
+
+        // Resolve where new lanes start. The hold keeps those records until the cursors are
+        // committed.
         let wanted = Vec::from_iter(expected.steps.iter().filter_map(|step| step.start.clone()));
         let sources = Vec::from_iter(wanted.iter().flat_map(|(_, sources, _)| sources.clone()));
         let _hold = self.db.holds.hold_starts(sources).await;
@@ -282,11 +327,12 @@ impl Executor {
                 .find_starts(&expected.catalog, name, sources, *from, &mut starts)
                 .await?;
         }
+
         let is_prepared = |request: &Request, plan: &Plan| {
             plan.first_commit.is_none()
                 && plan.restarts(must_stop).is_subset(stopped)
                 && plan.steps.iter().filter_map(|step| step.start.as_ref()).eq(&wanted)
-                && plan.steps.iter().all(|step| request.known.untried(step).is_none())
+                && plan.steps.iter().all(|step| request.facts.pending_trial(step).is_none())
                 && CatalogError::unless_accepted(&request.mode, plan.impacts()).is_ok()
         };
         let replan =
@@ -296,16 +342,19 @@ impl Executor {
                 }
                 _ => Ok((CatalogChange::default(), None)),
             };
+
         let has_router = !expected.restarts(|world| world == World::Router).is_empty();
         let commit = async {
-            self.measure_again(stopped, &mut request.known).await?;
+            self.measure_again(stopped, &mut request.facts).await?;
             let _replays = self.reconciler.replays.lock_if(has_router).await;
             self.db.catalog_writer.change(|catalog| replan(request, catalog)).await
         };
         self.reconciler.while_stopped(stopped, &starts, Box::pin(commit)).await
     }
 
-    /// The commit of a plan. Adds what only this shard's lanes show to its outcomes.
+    /// Converts a plan into the commit that applies it to `catalog`. Also completes the plan's
+    /// outcomes with what only this shard knows: where lanes start, and how many records a removed
+    /// queue had ready.
     fn to_change(
         &self,
         catalog: &Catalog,
@@ -316,15 +365,17 @@ impl Executor {
         for name in BTreeSet::from_iter(plan.steps.iter().flat_map(|step| &step.changed)) {
             transition.add(name)?;
         }
-        let Transition { mut change, mut began, .. } = transition;
+
+        let Transition { mut change, mut start_offsets, .. } = transition;
         change.class = plan.class();
         for step in &mut plan.steps {
             if let Some(deployed) = &mut step.outcome.report.deployed {
-                deployed.start = began.remove(&deployed.name).unwrap_or_default();
+                deployed.start = start_offsets.remove(&deployed.name).unwrap_or_default();
             }
             for condition in &step.conditions {
                 change.preconditions.extend(self.preconditions(catalog, condition)?);
-                // After the preconditions, so that a record is either counted or rejects the commit.
+                // Count after the preconditions, so that a new record either is counted or fails
+                // the commit.
                 if let Condition::QueueIs(name, only) = condition {
                     step.outcome.ready = self.check_ready(name, *only)?;
                 }
@@ -333,7 +384,8 @@ impl Executor {
         Ok(change)
     }
 
-    /// What the sequencer must check, so that a condition still holds at the commit.
+    /// Returns the preconditions that the sequencer must check, so that a plan's `condition` still
+    /// holds when it is committed.
     fn preconditions(
         &self,
         catalog: &Catalog,
@@ -354,25 +406,28 @@ impl Executor {
         })
     }
 
-    /// What follows a commit, without its locks.
+    /// Does the work that follows the commit of a plan, after the locks are released: reloads the
+    /// changed bindings, logs the changes, and reports the lane positions of deployments whose
+    /// version is unchanged.
     async fn finish(&self, plan: &mut Plan) {
         self.reconciler.refresh(plan.restarts(|world| !must_stop(world))).await;
         for step in &mut plan.steps {
             let Outcome { report, removal, .. } = &mut step.outcome;
             if !removal.topics.is_empty() {
-                let (topics, bindings) =
-                    (removal.topics.iter().join(","), removal.deployments.iter().join(","));
+                let topics = removal.topics.iter().join(",");
+                let bindings = removal.deployments.iter().join(",");
                 tracing::info!(%topics, %bindings, "deleted topics with their bindings");
             }
+
             let Some(Deployed { name, version, digest, previous_version, start, .. }) =
                 report.deployed.as_deref_mut()
             else {
                 continue;
             };
             if *previous_version == Some(*version) {
-                self.supervisor
-                    .get(name)
-                    .inspect(|running| running.sessions.touch(self.db.clock.now()));
+                if let Some(running) = self.supervisor.get(name) {
+                    running.sessions.touch(self.db.clock.now());
+                }
                 *start = self.reconciler.lane_starts(name);
             } else if let Some(digest) = digest {
                 self.supervisor.modules.mark_deployed(*digest).await;

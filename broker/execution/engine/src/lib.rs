@@ -1,9 +1,11 @@
-//! The features of one shard: topics, groups, transactions, schedules, and changes of the catalog.
+//! The features of one shard: topics, consumer groups, transactions, schedules, and changes to the
+//! catalog. A *shard* is a log with one owner; a standalone broker has one.
 //!
 //! [`Engine`] opens the shard and has a handle for each feature, such as [`Engine::topics`]. Each
-//! feature is one directory, and these depend on each other without cycles; `broker/ARCHITECTURE.md`
-//! has the layers. **This crate knows no network, no
-//! configuration file and no clock but [`clock`].**
+//! feature is one directory, and the features depend on each other without cycles.
+//! `broker/ARCHITECTURE.md` describes the layers above and below.
+//!
+//! **This crate uses no network, no configuration file and no clock other than [`clock`].**
 
 #![forbid(unsafe_code)]
 

@@ -40,7 +40,7 @@ pub(crate) const QUEUE_RESTART_WAIT: Duration = Duration::from_secs(5);
 pub(crate) const QUEUE_LIFETIME_CHECK: Duration = Duration::from_secs(1);
 
 /// Requests to pause such a deployment that may wait.
-pub(crate) const ALARMS_MAX: usize = 64;
+pub(crate) const PAUSE_REQUESTS_MAX: usize = 64;
 
 /// Bytes of keys and values in a page of module state, without the last one.
 pub(crate) const STATE_PAGE_BYTES_MAX: usize = 1 << 20;

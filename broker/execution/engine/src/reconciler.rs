@@ -1,7 +1,12 @@
-//! Brings a shard's catalog, cursors and lanes to wanted definitions.
+//! Brings a shard's catalog, cursors and lanes in line with a *wanted* catalog.
 //!
-//! The controller shard wants the result of a plan, and every other shard [follows](follower) the controller.
-//! **Nothing else writes the catalog.** Each step commits a difference, so repeating it does no harm.
+//! In the controller shard, the wanted catalog is the result of a plan. Every other shard
+//! [follows](follower) the controller's catalog. The reconciler stops the affected lanes, commits
+//! the difference, and starts the lanes again, so repeating a step does no harm. **Nothing else
+//! writes the catalog.**
+//!
+//! To *begin a change* is to call `supervisor.control.begin()`, which keeps modules from being
+//! removed. A task must do so before it locks deployments.
 
 pub(crate) mod follower;
 mod state;
@@ -26,9 +31,11 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::{Error, StateError};
 
-/// Where the new lanes of each deployment begin. Any others begin at offset 0.
+/// The offset at which each new lane starts, by deployment and source partition. A new lane that is
+/// not listed starts at offset 0.
 pub(crate) type Starts = BTreeMap<DeploymentName, BTreeMap<PartitionId, Offset>>;
 
+/// Applies changed definitions to this shard's catalog, cursors and lanes.
 #[derive(Clone)]
 pub(crate) struct Reconciler {
     pub(crate) db: Arc<Database>,
@@ -37,7 +44,8 @@ pub(crate) struct Reconciler {
 }
 
 impl Reconciler {
-    /// Locks deployments in the order of their names, so that changes cannot deadlock. The caller has begun a change.
+    /// Locks deployments in the order of their names, so that concurrent changes cannot deadlock.
+    /// The caller must have begun a change.
     pub(crate) async fn lock(&self, names: &BTreeSet<DeploymentName>) -> Vec<OwnedMutexGuard<()>> {
         let mut locks = Vec::with_capacity(names.len());
         for name in names {
@@ -46,7 +54,8 @@ impl Reconciler {
         locks
     }
 
-    /// Resolves a position in the partitions that this shard has of some sources, if a deployment lacks a lane there.
+    /// Resolves the position `from` to an offset in each local partition of `sources` for which the
+    /// deployment `name` has no lane yet, and adds those offsets to `starts`.
     pub(crate) async fn find_starts(
         &self,
         wanted: &Catalog,
@@ -68,7 +77,12 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Stops these locked deployments and runs `change`. Whatever its result, they then run as the catalog says.
+    /// Stops the lanes of the deployments in `names`, runs `change`, and returns its result.
+    /// Afterward, each deployment is started or removed as the catalog says, even if `change` has
+    /// failed or panicked.
+    ///
+    /// The caller holds the locks of the deployments. For those that get new lanes according to
+    /// `starts`, the leftover state of removed lanes is deleted first.
     pub(crate) async fn while_stopped<T>(
         &self,
         names: &BTreeSet<DeploymentName>,
@@ -78,9 +92,11 @@ impl Reconciler {
         if self.supervisor.stopping.is_canceled() {
             return Err(StateError::ShuttingDown.into());
         }
+
         let before = self.db.views.catalog();
         let stopping = Vec::from_iter(names.iter().map(|name| self.supervisor.stop_lanes(name)));
         join_all(stopping).await;
+
         let change = async {
             for name in starts.keys() {
                 self.clear_state(name).await?;
@@ -88,6 +104,7 @@ impl Reconciler {
             change.await
         };
         let result = self.db.tasks.catch_panic("change", names.first(), change).await;
+
         for name in names {
             let after = self.db.views.catalog().deployment(name).cloned();
             match (before.deployment(name), after) {
@@ -102,11 +119,15 @@ impl Reconciler {
             }
             self.start_or_forget(name).await;
         }
-        result
-            .unwrap_or(Err(Error::State(StateError::Panicked("a change of a deployment panicked"))))
+
+        match result {
+            Ok(result) => result,
+            Err(_) => Err(StateError::Panicked("a change of a deployment panicked").into()),
+        }
     }
 
-    /// Locks each of these deployments, and has it run as the catalog says. The caller has begun a change.
+    /// Locks each of the deployments in turn, and starts or removes it as the catalog says. The
+    /// caller must have begun a change.
     pub(crate) async fn refresh(&self, names: BTreeSet<DeploymentName>) {
         for name in names {
             let _lock = self.supervisor.control.lock_begun(&name).await;
@@ -114,36 +135,37 @@ impl Reconciler {
         }
     }
 
+    /// Activates a deployment's current version, or removes the deployment from the supervisor if
+    /// it is no longer in the catalog. Activates nothing during a shutdown.
     async fn start_or_forget(&self, name: &DeploymentName) {
         if self.db.views.catalog().deployment(name).is_none() {
             self.supervisor.remove(name);
         } else if !self.supervisor.stopping.is_canceled() {
-            match self.db.directory.is_controller() {
-                true => Box::pin(self.supervisor.activate(name)).await,
-                // All later changes would wait for the compiler too.
-                false => Box::pin(self.supervisor.activate_when_compiled(name)).await,
+            if self.db.directory.is_controller() {
+                Box::pin(self.supervisor.activate(name)).await;
+            } else {
+                // A follower must not wait for the compiler: all later changes would wait too.
+                Box::pin(self.supervisor.activate_when_compiled(name)).await;
             }
         }
     }
 
-    /// The positions of a deployment's lanes in its sources.
+    /// Returns the current position of each of a deployment's lanes in its source partition.
     pub(crate) fn lane_starts(&self, name: &DeploymentName) -> Vec<StartOffset> {
         let catalog = self.db.views.catalog();
-        let lanes = catalog
-            .deployment(name)
-            .zip(catalog.settings(name))
-            .map(|(record, settings)| catalog.lanes(record.id, &settings.on));
-        let start = |lane: LaneId| {
-            Some(start_of(
-                catalog.topic_name(lane.source.topic)?.clone(),
-                lane,
-                &self.db.views.cursor(lane)?,
-            ))
+        let (Some(record), Some(settings)) = (catalog.deployment(name), catalog.settings(name))
+        else {
+            return Vec::new();
         };
-        lanes.into_iter().flatten().filter_map(start).collect()
+        let start = |lane: LaneId| {
+            let topic = catalog.topic_name(lane.source.topic)?.clone();
+            Some(start_of(topic, lane, &self.db.views.cursor(lane)?))
+        };
+        catalog.lanes(record.id, &settings.on).into_iter().filter_map(start).collect()
     }
 
-    /// Pauses a stopped deployment while this shard resets it, or ends that pause.
+    /// Commits the desired state of a stopped deployment to this shard's catalog. A reset uses this
+    /// to enter and leave [`DesiredState::Resetting`].
     pub(crate) async fn commit_state(
         &self,
         name: &DeploymentName,
@@ -170,8 +192,8 @@ impl Reconciler {
     }
 }
 
-/// Completes a change even if its caller is canceled, because lanes that were stopped for the
-/// change must be restarted.
+/// Runs `change` in a task of its own, so that it completes even if the caller is canceled: lanes
+/// that were stopped for the change must be restarted.
 pub(crate) async fn run_to_completion<T: Send + 'static, E: From<StateError> + Send + 'static>(
     change: impl Future<Output = Result<T, E>> + Send + 'static,
 ) -> Result<T, E> {

@@ -1,7 +1,10 @@
-//! Pauses deployments whose module fails on every record.
+//! Pauses deployments whose module fails on every record, like a circuit breaker.
+//!
+//! A lane that detects this sends a *pause request*. The pause is a change to the catalog, which
+//! only the controller shard can commit.
 
 use logmill_catalog::planner::Maintenance;
-use logmill_model::DeploymentName;
+use logmill_model::{DeploymentName, ShardId};
 use logmill_runtime::lanes::breaker::PauseRequest;
 use logmill_runtime::limits::LANE_RETRY_WAIT;
 use logmill_state::database::peers::PeerRequest;
@@ -10,7 +13,8 @@ use tokio::sync::mpsc;
 use crate::Error;
 use crate::executor::Executor;
 
-/// Handles pause requests. The lanes that send them wait until they are stopped. Cancel safe.
+/// Handles pause requests until the channel closes, and retries each until it succeeds. The lane
+/// that sent a request waits until it is stopped. Cancel safe.
 pub(crate) async fn handle_pause_requests(
     executor: Executor,
     mut requests: mpsc::Receiver<PauseRequest>,
@@ -24,24 +28,20 @@ pub(crate) async fn handle_pause_requests(
 }
 
 impl Executor {
+    /// Pauses the deployment that `request` names, directly or through the controller shard.
     async fn pause_requested(&self, request: &PauseRequest) -> Result<(), Error> {
         // This always parses: the name was checked when it was deployed.
         let Ok(name) = request.deployment.parse::<DeploymentName>() else { return Ok(()) };
         let reason = request.reason.clone();
         if !self.db.directory.is_controller() {
-            return Ok(self
-                .db
-                .peers
-                .call(
-                    logmill_model::ShardId::CONTROLLER,
-                    PeerRequest::pause(name, request.version, reason),
-                )
-                .await?);
+            let pause = PeerRequest::pause(name, request.version, reason);
+            return Ok(self.db.peers.call(ShardId::CONTROLLER, pause).await?);
         }
         self.pause_version(name, request.version, reason).await
     }
 
-    /// In the controller shard: pauses a deployment, if this version is still running.
+    /// Pauses a deployment if `version` is still its running version. Works only in the controller
+    /// shard.
     pub(crate) async fn pause_version(
         &self,
         name: DeploymentName,

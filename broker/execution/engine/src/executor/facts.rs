@@ -1,4 +1,13 @@
-//! Gathers what the planner asks for.
+//! Gathers the *facts* that the planner needs: everything about the broker that is not in the
+//! catalog.
+//!
+//! The planner is synchronous, but two kinds of facts take time: compiled modules, and *measures*,
+//! which are quantities such as a topic's record count, summed over all shards. When the planner
+//! requests one that has not been gathered, it gets a placeholder and the request is noted. The
+//! executor then gathers the missing facts and plans again, until none is missing.
+//!
+//! A *trial* creates one instance of a module, to check that its `init` succeeds before the module
+//! is deployed.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -27,56 +36,63 @@ use logmill_wire::CronEntry;
 use crate::executor::{ApplyError, Executor, Request};
 use crate::{CatalogError, Error, RuntimeError, StateError};
 
-/// The facts of a request that took time to gather.
+/// The slow facts that have been gathered for one request.
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct GatheredFacts {
+    /// The value of each measure, summed over all shards.
     measures: BTreeMap<Measure, u64>,
-    /// None if it was not uploaded. Holding one keeps it compiled.
+    /// The requested modules; `None` for one that was never uploaded. Holding a module keeps it
+    /// compiled.
     modules: HashMap<ModuleDigest, Option<Module>>,
-    /// The instances whose `init` has succeeded.
-    tried: Vec<Trial>,
+    /// The trials in which the module's `init` has succeeded.
+    passed_trials: Vec<Trial>,
 }
 
-impl Known {
-    pub(super) fn untried<'a>(&self, step: &'a Step) -> Option<&'a Trial> {
-        step.trial.as_ref().filter(|trial| !self.tried.contains(trial))
+impl GatheredFacts {
+    /// Returns the trial that `step` requires, unless it has already passed.
+    pub(super) fn pending_trial<'a>(&self, step: &'a Step) -> Option<&'a Trial> {
+        step.trial.as_ref().filter(|trial| !self.passed_trials.contains(trial))
     }
 }
 
-/// The facts that a plan has lacked.
+/// The slow facts that the planner has requested, but that were not gathered yet.
 #[derive(Default)]
-pub(super) struct Missing {
+pub(super) struct MissingFacts {
     measures: BTreeSet<Measure>,
     modules: HashSet<ModuleDigest>,
 }
 
-impl Missing {
+impl MissingFacts {
     pub(super) fn is_empty(&self) -> bool {
         self.measures.is_empty() && self.modules.is_empty()
     }
 }
 
 impl Executor {
-    /// The catalog that a request is planned against.
+    /// Returns the catalog to plan `commands` against: a copy of `catalog`, or, if `shards` is set,
+    /// its equivalent in a cluster of that size.
     pub(super) fn catalog_for(
         &self,
         catalog: &Catalog,
         commands: &[Command],
         shards: Option<u16>,
     ) -> Catalog {
-        shards.map_or_else(
-            || catalog.clone(),
-            |shards| planner::in_cluster(catalog, commands, shards, self.options.create_topics),
-        )
+        match shards {
+            Some(shards) => {
+                planner::in_cluster(catalog, commands, shards, self.options.create_topics)
+            }
+            None => catalog.clone(),
+        }
     }
 
-    /// Plans the commands at these positions. The result is valid only if no fact is missing.
+    /// Runs the planner once on the commands whose indexes are in `part`. The plan, or its error,
+    /// is valid only if no fact is missing.
     pub(super) fn plan(
         &self,
         request: &Request,
         part: &[usize],
         catalog: &CatalogCopy,
-    ) -> (Result<Plan, ApplyError>, Missing) {
+    ) -> (Result<Plan, ApplyError>, MissingFacts) {
         let environment = Environment {
             now: self.db.clock.now(),
             next_id: catalog.end().0,
@@ -91,7 +107,7 @@ impl Executor {
                 .then_some(self.options.default_partitions),
         };
         let catalog = self.catalog_for(catalog, &request.commands, request.shards);
-        let facts = Observer { executor: self, request, missing: RefCell::default() };
+        let facts = RequestFacts { executor: self, request, missing: RefCell::default() };
         let commands = Vec::from_iter(part.iter().map(|index| &request.commands[*index]));
         let mut plan = planner::plan(
             &catalog,
@@ -101,16 +117,18 @@ impl Executor {
             &commands,
             &request.mode,
         );
+
+        // The planner's indexes refer to `part`. Translate them to indexes in the request.
         for step in plan.iter_mut().flat_map(|plan| &mut plan.steps) {
             step.index = part[step.index];
         }
-        (
-            plan.map_err(|(index, error)| ApplyError { index: Some(part[index]), ..error.into() }),
-            facts.missing.into_inner(),
-        )
+        let plan =
+            plan.map_err(|(index, error)| ApplyError { index: Some(part[index]), ..error.into() });
+        (plan, facts.missing.into_inner())
     }
 
-    /// Plans until no fact is missing. Then tries the modules, and checks that the impacts are accepted.
+    /// Plans the commands whose indexes are in `part`, gathering facts until none is missing. Then
+    /// runs the plan's trials, and checks that the request's mode accepts its impacts.
     pub(super) async fn prepare(
         &self,
         request: &mut Request,
@@ -119,15 +137,16 @@ impl Executor {
         for _ in 0..CATALOG_TRIES_MAX {
             let (plan, missing) = self.plan(request, part, &self.db.views.catalog());
             if !missing.is_empty() {
-                Box::pin(self.gather(missing, &mut request.known)).await?;
+                Box::pin(self.gather(missing, &mut request.facts)).await?;
                 continue;
             }
+
             let plan = plan?;
             for step in &plan.steps {
-                let Some(trial) = request.known.untried(step) else { continue };
+                let Some(trial) = request.facts.pending_trial(step) else { continue };
                 let tried = Box::pin(self.try_init(trial)).await;
                 tried.map_err(|error| ApplyError { index: Some(step.index), ..error.into() })?;
-                request.known.tried.push(trial.clone());
+                request.facts.passed_trials.push(trial.clone());
             }
             CatalogError::unless_accepted(&request.mode, plan.impacts())?;
             return Ok(plan);
@@ -135,39 +154,50 @@ impl Executor {
         Err(CatalogError::Conflict.into())
     }
 
-    /// Repeats the measures of deployments that have been stopped, and may have made progress until then.
+    /// Updates the gathered measures of the `stopped` deployments, which may have made progress
+    /// between the first measurement and their stop.
     pub(super) async fn measure_again(
         &self,
         stopped: &BTreeSet<DeploymentName>,
-        known: &mut Known,
+        facts: &mut GatheredFacts,
     ) -> Result<(), Error> {
-        let is_stale = |measure: &&Measure| matches!(measure, Measure::Deployment(name, _) if stopped.contains(name));
-        let measures = known.measures.keys().filter(is_stale).cloned().collect();
-        Box::pin(self.gather(Missing { measures, ..Missing::default() }, known)).await
+        let mut stale = MissingFacts::default();
+        for measure in facts.measures.keys() {
+            if let Measure::Deployment(name, _) = measure
+                && stopped.contains(name)
+            {
+                stale.measures.insert(measure.clone());
+            }
+        }
+        Box::pin(self.gather(stale, facts)).await
     }
 
-    async fn gather(&self, missing: Missing, known: &mut Known) -> Result<(), Error> {
+    /// Loads the `missing` modules, collects the `missing` measures from their shards, and stores
+    /// both in `facts`.
+    async fn gather(&self, missing: MissingFacts, facts: &mut GatheredFacts) -> Result<(), Error> {
         for digest in missing.modules {
             let module = match self.supervisor.modules.get(digest).await {
                 Err(RuntimeError::Catalog(CatalogError::UnknownModule(_))) => None,
                 module => Some(module?),
             };
-            known.modules.insert(digest, module);
+            facts.modules.insert(digest, module);
         }
+
         let mut by_shard = BTreeMap::<ShardId, Vec<Measure>>::new();
         for measure in missing.measures {
             for shard in measure.shards(&self.db.views.catalog()) {
                 by_shard.entry(shard).or_default().push(measure.clone());
             }
-            known.measures.insert(measure, 0);
+            facts.measures.insert(measure, 0);
         }
         for (shard, measures) in by_shard {
-            let parts = match shard == self.db.directory.shard {
-                true => self.measure(&measures, |_| false).await?,
-                false => self.db.peers.call(shard, PeerRequest::measure(measures.clone())).await?,
+            let parts = if shard == self.db.directory.shard {
+                self.measure(&measures, |_| false).await?
+            } else {
+                self.db.peers.call(shard, PeerRequest::measure(measures.clone())).await?
             };
             for (measure, part) in measures.into_iter().zip(parts) {
-                *known.measures.entry(measure).or_default() += part;
+                *facts.measures.entry(measure).or_default() += part;
             }
         }
         Ok(())
@@ -188,24 +218,21 @@ impl Executor {
         let now = self.db.clock.now();
         let _permit =
             self.supervisor.inits.acquire().await.map_err(|_| StateError::ShuttingDown)?;
-        match self
-            .supervisor
-            .workers
-            .pool
-            .run(None, move || guest.logged_instance(now).map(drop))
-            .await?
-        {
+        let instantiate = move || guest.logged_instance(now).map(drop);
+
+        match self.supervisor.workers.pool.run(None, instantiate).await? {
             Ok(()) => Ok(()),
             Err(_) if self.supervisor.stopping.is_canceled() => {
                 Err(StateError::ShuttingDown.into())
             }
-            Err(failure) => Err(CatalogError::DeploymentRejected(format!(
-                "the module's init failed: {failure}"
-            ))
-            .into()),
+            Err(failure) => {
+                let why = format!("the module's init failed: {failure}");
+                Err(CatalogError::DeploymentRejected(why).into())
+            }
         }
     }
 
+    /// Returns the consumer groups that read `topic`.
     fn groups_of(&self, topic: &TopicName) -> Vec<GroupName> {
         self.groups
             .names()
@@ -215,26 +242,32 @@ impl Executor {
     }
 }
 
+/// The memory that is available to this process, in bytes. It is read once.
 static MEMORY_BYTES: LazyLock<u64> = LazyLock::new(|| logmill_platform::current().memory_bytes());
 
-/// Answers the planner from memory.
-struct Observer<'a> {
+/// Provides the planner with facts for one request, from memory only.
+struct RequestFacts<'a> {
     executor: &'a Executor,
     request: &'a Request,
-    missing: RefCell<Missing>,
+    /// Collects the slow facts for which the planner got a placeholder.
+    missing: RefCell<MissingFacts>,
 }
 
-impl Facts for Observer<'_> {
+impl Facts for RequestFacts<'_> {
     fn measure(&self, measure: Measure) -> u64 {
-        let known = self.request.known.measures.get(&measure).copied();
-        self.missing.borrow_mut().measures.extend(known.is_none().then_some(measure));
-        known.unwrap_or(0)
+        if let Some(value) = self.request.facts.measures.get(&measure) {
+            return *value;
+        }
+        self.missing.borrow_mut().measures.insert(measure);
+        0
     }
 
     fn module(&self, digest: ModuleDigest) -> Option<&ModuleDescription> {
-        let known = self.request.known.modules.get(&digest);
-        self.missing.borrow_mut().modules.extend(known.is_none().then_some(digest));
-        known?.as_ref().map(Module::description)
+        if let Some(module) = self.request.facts.modules.get(&digest) {
+            return module.as_ref().map(Module::description);
+        }
+        self.missing.borrow_mut().modules.insert(digest);
+        None
     }
 
     fn is_replayed_to(&self, topic: &TopicName) -> bool {
@@ -247,11 +280,8 @@ impl Facts for Observer<'_> {
             principal.allows_name(Right::Consume, ResourceKind::Group, group.as_str())
                 && self.executor.groups.authorize(principal, group).is_ok()
         };
-        self.executor
-            .groups_of(topic)
-            .into_iter()
-            .map(|group| Some(group).filter(is_visible))
-            .collect()
+        let groups = self.executor.groups_of(topic).into_iter();
+        groups.map(|group| is_visible(&group).then_some(group)).collect()
     }
 
     fn is_empty(&self, name: &TopicName) -> bool {
@@ -291,22 +321,20 @@ impl Facts for Observer<'_> {
             ModuleRequests::new(settings.http(), logmill_model::HttpLimits::default(), outbox)
                 .map_err(|error| error.to_string())?;
         }
-        match settings.webhook().map(|webhook| Webhook::new(name, settings, webhook, outbox)) {
-            Some(Err(SetupError::Decrypt(_, why))) => {
+
+        let Some(webhook) = settings.webhook() else { return Ok(()) };
+        match Webhook::new(name, settings, webhook, outbox) {
+            Ok(_) => Ok(()),
+            Err(SetupError::Decrypt(_, why)) => {
                 Err(format!("cannot read the secrets of that version of {name}: {why}"))
             }
-            Some(Err(error)) => Err(error.to_string()),
-            _ => Ok(()),
+            Err(error) => Err(error.to_string()),
         }
     }
 
     fn check_url(&self, url: &str, allow_private: bool) -> Result<(), String> {
-        self.executor
-            .supervisor
-            .lane_services()
-            .outbox
-            .check_url(url, allow_private)
-            .map_err(|error| error.to_string())
+        let outbox = &self.executor.supervisor.lane_services().outbox;
+        outbox.check_url(url, allow_private).map_err(|error| error.to_string())
     }
 
     fn seal(&self, purpose: &str, secret: &Secret) -> Result<SealedSecret, CatalogError> {
@@ -331,6 +359,7 @@ impl Facts for Observer<'_> {
     }
 }
 
+/// Converts the failure to obtain a fact into an error that the planner can return.
 fn no_fact(error: StateError) -> CatalogError {
     CatalogError::NoFact(Box::new(error.into()))
 }

@@ -1,4 +1,8 @@
-//! Deletes queues whose lifetime has ended, and expired topics and SNS subscriptions.
+//! Deletes queues whose lifetime has ended, expired topics and expired SNS subscriptions.
+//!
+//! A queue's *lifetime* can end in three ways: the connection that owns the queue closes; its last
+//! *session* (an attached consumer) closes, if it is an auto-delete queue; or it has been idle for
+//! its expiry time. A queue is *idle* while it has no session and no client uses it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,18 +23,22 @@ use crate::executor::Executor;
 use crate::limits::QUEUE_LIFETIME_CHECK;
 use crate::{CatalogError, Error, Principal, StateError};
 
-/// What decides whether a queue has ended, apart from its use.
+/// The facts that decide whether a queue's lifetime has ended, apart from how long it is idle.
 #[derive(Clone, Copy)]
-struct Conditions {
+struct LifetimeStatus {
     lifetime: QueueLifetime,
+    /// Whether a connection owns the queue, and has closed.
     has_lost_connection: bool,
+    /// Whether the queue has ever had a consumer's session, which auto-delete requires.
     had_session: bool,
-    /// None while the queue does not run, and so cannot be used.
+    /// The current time, or `None` while the queue is not running. Clients cannot use the queue
+    /// then, so it must not expire.
     now: Option<Timestamp>,
 }
 
-impl Conditions {
-    /// Why the queue has ended, if it has. `idle_since` is `None` while it has a session.
+impl LifetimeStatus {
+    /// Returns why the queue's lifetime has ended, for the log, or `None` if it has not.
+    /// `idle_since` is `None` while the queue has a session.
     fn end_reason(self, idle_since: Option<Timestamp>) -> Option<&'static str> {
         if self.has_lost_connection {
             return Some("connection");
@@ -39,40 +47,53 @@ impl Conditions {
         if self.lifetime.auto_delete && self.had_session {
             return Some("auto-delete");
         }
-        (since.ms_until(self.now?) >= self.lifetime.expires_ms?).then_some("expired")
+        let idle_ms = since.ms_until(self.now?);
+        (idle_ms >= self.lifetime.expires_ms?).then_some("expired")
     }
 }
 
-/// The deployments that may expire, each with the earliest time for that, so that a check can skip most of them.
+/// The deployments that can expire, with the earliest time at which each can, so that a periodic
+/// check skips most of them.
 #[derive(Default)]
 struct Agenda {
-    /// The end of the catalog that the entries are from.
+    /// The end offset of the catalog from which `entries` was built. Any change to the catalog
+    /// rebuilds them.
     revision: Offset,
+    /// The time of each deployment's next check, and its name.
     entries: Vec<(Timestamp, DeploymentName)>,
 }
 
 impl Agenda {
-    /// The deployments that may have ended. `earliest_end` is `None` for one that time alone does not end.
+    /// Returns the deployments that may have expired by now. `earliest_end` returns when a
+    /// deployment can expire at the earliest, or `None` if time alone cannot end it, which removes
+    /// it from the agenda.
     fn due(
         &mut self,
         executor: &Executor,
         earliest_end: impl Fn(&Catalog, &DeploymentName) -> Option<Timestamp>,
     ) -> Vec<DeploymentName> {
         let catalog = executor.db.views.catalog();
-        if std::mem::replace(&mut self.revision, catalog.end()) != catalog.end() {
-            let all = catalog.deployments_in(DeploymentSet::Expiring);
-            self.entries = all.map(|(name, _)| (Timestamp::ZERO, name.clone())).collect();
+        if self.revision != catalog.end() {
+            self.revision = catalog.end();
+            let expiring = catalog.deployments_in(DeploymentSet::Expiring);
+            self.entries = expiring.map(|(name, _)| (Timestamp::ZERO, name.clone())).collect();
         }
+
         let now = executor.db.clock.confirmed_now();
-        self.entries.retain_mut(|(at, name)| {
-            *at > now || earliest_end(&catalog, name).inspect(|end| *at = *end).is_some()
+        self.entries.retain_mut(|(check_at, name)| {
+            if *check_at <= now {
+                let Some(end) = earliest_end(&catalog, name) else { return false };
+                *check_at = end;
+            }
+            true
         });
         self.entries.iter().filter(|(at, _)| *at <= now).map(|(_, name)| name.clone()).collect()
     }
 }
 
-/// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have,
-/// and expired topics and SNS subscriptions, at least once per `interval`. Only the controller shard does.
+/// Deletes queues whose lifetime has ended, private queues whose token is no longer entitled to
+/// them, and expired topics and SNS subscriptions. Checks at least once per `interval`, forever.
+/// Returns at once in any shard but the controller.
 pub(crate) async fn run(executor: Executor, interval: Duration, allow_anonymous: bool) {
     if !executor.db.directory.is_controller() {
         return;
@@ -85,6 +106,7 @@ pub(crate) async fn run(executor: Executor, interval: Duration, allow_anonymous:
     tokio::join!(queues, subscriptions, topics);
 }
 
+/// Deletes the expired topics once per `interval`, forever.
 async fn end_topics(executor: &Executor, interval: Duration) {
     loop {
         for topic in executor.expired_topics() {
@@ -96,6 +118,7 @@ async fn end_topics(executor: &Executor, interval: Duration) {
     }
 }
 
+/// Deletes the expired SNS subscriptions once per `interval`, forever.
 async fn end_subscriptions(executor: &Executor, interval: Duration) {
     let mut agenda = Agenda::default();
     loop {
@@ -115,6 +138,8 @@ async fn end_subscriptions(executor: &Executor, interval: Duration) {
     }
 }
 
+/// Deletes the queues whose lifetime has ended, and orphaned private queues. Checks once per
+/// `interval` and whenever a session or connection closes, forever.
 async fn end_queues(executor: &Executor, interval: Duration, allow_anonymous: bool) {
     let mut creators = KnownCreators::default();
     let mut agenda = Agenda::default();
@@ -127,6 +152,7 @@ async fn end_queues(executor: &Executor, interval: Duration, allow_anonymous: bo
             }
         }
         Box::pin(executor.delete_private_orphans(&mut creators, allow_anonymous)).await;
+
         let released = executor.supervisor.connections.released.notified();
         if timeout(interval, released).await.is_ok() {
             agenda = Agenda::default();
@@ -134,13 +160,18 @@ async fn end_queues(executor: &Executor, interval: Duration, allow_anonymous: bo
     }
 }
 
-/// Keeps a queue from getting new sessions until it is dropped.
-pub(super) struct EndingQueue<'a>(&'a Supervisor, Arc<Deployment>);
+/// A guard that keeps a queue from getting new sessions while its deletion is being committed. If
+/// the queue still exists when the guard is dropped, it accepts sessions again.
+pub(super) struct EndingQueue<'a> {
+    supervisor: &'a Supervisor,
+    queue: Arc<Deployment>,
+}
 
 impl Drop for EndingQueue<'_> {
     fn drop(&mut self) {
-        if self.0.get(&self.1.name).is_some_and(|running| Arc::ptr_eq(&running, &self.1)) {
-            self.1.sessions.cancel_end();
+        let current = self.supervisor.get(&self.queue.name);
+        if current.is_some_and(|current| Arc::ptr_eq(&current, &self.queue)) {
+            self.queue.sessions.cancel_end();
         }
     }
 }
@@ -166,6 +197,7 @@ impl Executor {
         if expires_ts > now {
             return Ok(());
         }
+
         let command = Command::EndExpiredTopic(topic.clone(), now);
         if self.apply_one(&Principal::Operator, command, Mode::Force).await?.report.exists {
             tracing::info!(%topic, "deleted an expired topic");
@@ -175,9 +207,10 @@ impl Executor {
         Ok(())
     }
 
-    /// None if the queue has no lifetime, or the supervisor does not know it yet. Restarts the idle time of
-    /// a queue that is paused or has leases.
-    fn conditions(&self, catalog: &Catalog, name: &DeploymentName) -> Option<Conditions> {
+    /// Returns the state of a queue's lifetime, or `None` if that is unlimited or the supervisor
+    /// does not know the queue yet. Also restarts the idle time of a queue that is paused or has
+    /// leases.
+    fn lifetime_status(&self, catalog: &Catalog, name: &DeploymentName) -> Option<LifetimeStatus> {
         let settings = catalog.settings(name)?;
         let lifetime = settings.queue_lifetime();
         if !lifetime.is_limited() {
@@ -185,6 +218,7 @@ impl Executor {
         }
         let record = catalog.deployment(name)?;
         let running = self.supervisor.get(name)?;
+
         // A worker need not poll while it holds a lease, and gets nothing from a paused queue.
         let lanes = self.db.views.lanes_of(record.id);
         if record.state != DesiredState::Running
@@ -192,12 +226,13 @@ impl Executor {
         {
             running.sessions.touch(self.db.clock.now());
         }
+
         let had_session = if lifetime.survives_restart {
             running.sessions.had_consumer()
         } else {
             record.had_session
         };
-        Some(Conditions {
+        Some(LifetimeStatus {
             lifetime,
             has_lost_connection: lifetime
                 .owner_connection
@@ -209,13 +244,14 @@ impl Executor {
 
     /// Whether the lifetime of a queue has ended, so that it is about to be deleted.
     pub(crate) fn has_ended(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
-        let found = self.conditions(catalog, name).zip(self.supervisor.get(name));
-        found.is_some_and(|(conditions, running)| {
-            conditions.end_reason(running.sessions.idle_since()).is_some()
-        })
+        let Some(status) = self.lifetime_status(catalog, name) else { return false };
+        let Some(running) = self.supervisor.get(name) else { return false };
+        status.end_reason(running.sessions.idle_since()).is_some()
     }
 
-    /// When a queue may end, unless the catalog changes or a session or a connection closes.
+    /// Returns the earliest time at which a queue's lifetime can end, provided that the catalog
+    /// does not change and no session or connection closes. `None` means that time alone cannot end
+    /// it.
     fn earliest_end(&self, catalog: &Catalog, name: &DeploymentName) -> Option<Timestamp> {
         let lifetime = catalog.settings(name)?.queue_lifetime();
         match self.supervisor.get(name) {
@@ -226,16 +262,18 @@ impl Executor {
         }
     }
 
-    /// Deletes a queue whose lifetime has ended, or waits for a deletion that has begun.
+    /// Deletes a queue if its lifetime has ended, or waits for a deletion that has already begun.
     ///
     /// # Errors
-    /// Those of a commit.
+    /// If the deletion cannot be committed. A shutdown, or a queue that is in use again, is no
+    /// error.
     pub async fn delete_if_ended(&self, name: &DeploymentName) -> Result<(), Error> {
         if !self.has_ended(&self.db.views.catalog(), name)
             && self.supervisor.get(name).is_none_or(|running| !running.sessions.is_ending())
         {
             return Ok(());
         }
+
         match self.maintain(name, Maintenance::EndQueue).await {
             Ok(true) => metrics::counter!("logmill_queues_ended_total").increment(1),
             Ok(false) | Err(Error::QueueRejected(_) | Error::State(StateError::ShuttingDown)) => {}
@@ -244,7 +282,11 @@ impl Executor {
         Ok(())
     }
 
-    /// Checks the conditions of a plan on the sessions of its queues, and keeps them true. The caller has locked those.
+    /// Checks that each queue that a plan removes conditionally is unused or empty, as its
+    /// condition requires. Returns guards that keep those queues from getting new sessions. The
+    /// caller holds the locks of the queues.
+    ///
+    /// Fails with [`Error::QueueRejected`] if a queue is in use.
     pub(super) fn end_queues(&self, plan: &Plan) -> Result<Vec<EndingQueue<'_>>, Error> {
         let mut ending = Vec::new();
         for condition in plan.steps.iter().flat_map(|step| &step.conditions) {
@@ -255,49 +297,61 @@ impl Executor {
                 .supervisor
                 .get(name)
                 .ok_or_else(|| CatalogError::UnknownDeployment(name.clone()))?;
+
             let may_end = if let Condition::QueueIs(_, only) = condition {
-                // Also checked here, so that the lanes are not interrupted.
+                // The commit checks this too, but a rejection here interrupts no lane.
                 self.check_ready(name, *only)?;
-                running.sessions.end_if(|idle| (idle.is_some() || !only.unused).then_some(()))
+                let allow = |idle_since: Option<Timestamp>| {
+                    (idle_since.is_some() || !only.unused).then_some(())
+                };
+                running.sessions.end_if(allow).is_some()
             } else {
-                let conditions = self
-                    .conditions(&self.db.views.catalog(), name)
-                    .filter(|_| !self.supervisor.connections.is_suspended());
-                let reason = running.sessions.end_if(|idle| conditions?.end_reason(idle));
-                reason.map(|reason| tracing::info!(queue = %name, reason, "deleting a queue whose lifetime has ended"))
+                let mut status = self.lifetime_status(&self.db.views.catalog(), name);
+                if self.supervisor.connections.is_suspended() {
+                    status = None;
+                }
+                let reason = running.sessions.end_if(|idle_since| status?.end_reason(idle_since));
+                if let Some(reason) = reason {
+                    tracing::info!(queue = %name, reason, "deleting a queue whose lifetime has ended");
+                }
+                reason.is_some()
             };
-            may_end.ok_or_else(|| Error::QueueRejected(format!("queue {name} is in use")))?;
-            ending.push(EndingQueue(&self.supervisor, running));
+            if !may_end {
+                return Err(Error::QueueRejected(format!("queue {name} is in use")));
+            }
+            ending.push(EndingQueue { supervisor: &self.supervisor, queue: running });
         }
         Ok(ending)
     }
 
-    /// The number of ready records of a queue, unless they prevent its removal.
+    /// Returns the number of a queue's records that are ready for delivery. Fails with
+    /// [`CatalogError::QueueNotEmpty`] if there are any, and `only` allows removing only an empty
+    /// queue.
     pub(super) fn check_ready(&self, name: &DeploymentName, only: RemoveIf) -> Result<u64, Error> {
-        match self.count_ready(name, self.db.views.catalog().existing(name)?.id) {
-            1.. if only.empty => Err(CatalogError::QueueNotEmpty(name.clone()).into()),
-            ready => Ok(ready),
+        let ready = self.count_ready(name, self.db.views.catalog().existing(name)?.id);
+        if ready > 0 && only.empty {
+            return Err(CatalogError::QueueNotEmpty(name.clone()).into());
         }
+        Ok(ready)
     }
 
-    /// The records of a closed session count at once, although its lanes release them a moment later.
+    /// Counts a queue's records that are ready for delivery, meaning neither settled nor leased.
+    /// The records of a closed session count at once, although the lanes release them a moment
+    /// later.
     pub(crate) fn count_ready(&self, name: &DeploymentName, id: DeploymentId) -> u64 {
         let running = self.supervisor.get(name);
         let catalog = self.db.views.catalog();
-        // A lane gives up the excess before it delivers another record.
+        // A lane drops the records beyond the queue's maximum length before it delivers another.
         let max = catalog.settings(name).and_then(|settings| settings.queue()?.drops_beyond());
+
         let mut ready = 0;
         for (lane, cursor) in self.db.views.lanes_of(id) {
             let closed = cursor.leases.sessions().filter(|(session, _)| {
                 running.as_ref().is_none_or(|queue| !queue.sessions.is_open(*session))
             });
             let leased = cursor.leases.len() as u64 - closed.map(|(_, count)| count).sum::<u64>();
-            ready += self
-                .db
-                .lanes
-                .lag(lane, &cursor)
-                .saturating_sub(leased)
-                .min(max.unwrap_or(u64::MAX));
+            let unleased = self.db.lanes.lag(lane, &cursor).saturating_sub(leased);
+            ready += unleased.min(max.unwrap_or(u64::MAX));
         }
         ready
     }

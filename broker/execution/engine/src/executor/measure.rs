@@ -1,4 +1,6 @@
-//! Determines this shard's part of the quantities that a plan depends on.
+//! Computes this shard's part of *measures*: quantities that a plan depends on, such as the number
+//! of records that deleting a topic would lose. The controller shard adds up the parts of all
+//! shards.
 
 use logmill_catalog::{DeploymentMeasure, Measure, TopicMeasure};
 use logmill_model::{DeploymentName, OnFull, PartitionId, TopicName, TopicPolicy};
@@ -9,7 +11,8 @@ use crate::executor::Executor;
 use crate::limits::TRANSACTIONAL_PRODUCER;
 
 impl Executor {
-    /// `is_forwarding` returns whether records for a topic have yet to leave this shard.
+    /// Returns this shard's part of each measure, in order. `is_forwarding` returns whether this
+    /// shard still has records to forward to a topic in another shard.
     pub(crate) async fn measure(
         &self,
         measures: &[Measure],
@@ -29,6 +32,8 @@ impl Executor {
         Ok(parts)
     }
 
+    /// Returns this shard's part of a measure of a topic, or 0 if the shard does not have the
+    /// topic.
     async fn measure_topic(
         &self,
         name: &TopicName,
@@ -57,6 +62,8 @@ impl Executor {
         })
     }
 
+    /// Returns this shard's part of a measure of a deployment, or 0 if the shard does not have the
+    /// deployment.
     async fn measure_deployment(
         &self,
         name: &DeploymentName,
@@ -72,6 +79,7 @@ impl Executor {
             partition.is_some_and(|partition| !db.log.ends(partition).is_empty())
         };
         let has_state = has_records(PartitionId::state_of(id));
+
         Ok(match what {
             DeploymentMeasure::Lag(source) => catalog
                 .lanes(id, [source])
@@ -97,10 +105,10 @@ impl Executor {
             DeploymentMeasure::WithState => has_state.into(),
             DeploymentMeasure::WithClaims => has_records(PartitionId::claims_of(id)).into(),
             DeploymentMeasure::WithHistoryBeyond(ms) => {
-                let since = ms.map_or_else(
-                    || db.state_history.default_since(),
-                    |ms| db.clock.confirmed_now().minus_ms(ms),
-                );
+                let since = match ms {
+                    Some(ms) => db.clock.confirmed_now().minus_ms(*ms),
+                    None => db.state_history.default_since(),
+                };
                 (has_state && since > db.state_history.configured_since(id)).into()
             }
             DeploymentMeasure::StartedClocks => db
@@ -112,7 +120,8 @@ impl Executor {
             DeploymentMeasure::DeadLetters => {
                 let Some(dlq) = settings.dlq() else { return Ok(0) };
                 let open = self.dead_letters.count_open_in(&catalog, dlq);
-                // The undelivered confirmations of a subscription are of no further use.
+                // The undelivered confirmation requests of an SNS subscription are of no further
+                // use, so they do not count.
                 let may_be_confirmations = open > 0
                     && settings.webhook_subscriber().is_some()
                     && *dlq == name.dead_letter_topic()

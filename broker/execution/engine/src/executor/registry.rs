@@ -1,5 +1,7 @@
-//! Commits cron entries and tokens. They have internal topics and a lock of their own, so that no deploy delays a
-//! revocation.
+//! Commits changes to cron entries and tokens, which together are called the *registry*.
+//!
+//! They are stored outside the catalog, in internal topics of their own, and have their own lock,
+//! so that no deploy delays the revocation of a token.
 
 use logmill_catalog::planner::crons::first_occurrence;
 use logmill_model::{CommitClass, CronName, PartitionId, Record, RecordBatch, TokenName};
@@ -11,7 +13,8 @@ use crate::Error;
 use crate::executor::{ApplyError, Executor, Request};
 
 impl Executor {
-    /// Plans the cron entries and tokens among these commands again, and commits each.
+    /// Plans again those commands in `part` that change a cron entry or a token, and commits each
+    /// separately. `part` holds indexes of the request's commands.
     pub(super) async fn commit_registry(
         &self,
         request: &mut Request,
@@ -21,6 +24,7 @@ impl Executor {
         if part.is_empty() {
             return Ok(());
         }
+
         let lock = self.registry.lock().await;
         let mut tokens = Vec::new();
         for step in self.prepare(request, &part).await?.steps {
@@ -35,40 +39,33 @@ impl Executor {
             request.outcomes[step.index] = step.outcome;
         }
         drop(lock);
+
         for token in tokens {
-            if let Err(error) =
-                self.delete_private_orphans_of(&token, self.db.clock.confirmed_now()).await
-            {
+            let now = self.db.clock.confirmed_now();
+            if let Err(error) = self.delete_private_orphans_of(&token, now).await {
                 tracing::warn!(%token, %error, "failed to delete the private queues of a token; retrying");
             }
         }
         Ok(())
     }
 
-    /// An occurrence of a replaced entry that is due is still produced, with the new record.
+    /// Stores a cron entry, or deletes it if `entry` is `None`. If the entry that it replaces is
+    /// already due, that occurrence is still produced, with the new entry's record.
     async fn commit_cron(&self, name: CronName, entry: Option<CronEntry>) -> Result<(), Error> {
         let ids = &self.db.schedule_ids;
         let _firing = ids.locks.lock(ids.for_cron(&name)).await;
         let Some(entry) = entry else {
-            return self
-                .append(
-                    PartitionId::SCHEDULES,
-                    SchedulesRecord::Cron(name, None).encode(),
-                    CommitClass::Housekeeping,
-                )
-                .await;
+            let tombstone = SchedulesRecord::Cron(name, None).encode();
+            return self.append(PartitionId::SCHEDULES, tombstone, CommitClass::Housekeeping).await;
         };
+
         let now = self.db.clock.now();
         let old = self.db.views.schedules().crons().get(&name).cloned();
         let last_ts = old.as_ref().and_then(|old| old.last_ts);
+        let has_same_schedule =
+            |old: &CronEntry| old.expression == entry.expression && old.timezone == entry.timezone;
         let next_ts = match old {
-            Some(old)
-                if old.next_ts <= now
-                    || (old.entry.expression == entry.expression
-                        && old.entry.timezone == entry.timezone) =>
-            {
-                old.next_ts
-            }
+            Some(old) if old.next_ts <= now || has_same_schedule(&old.entry) => old.next_ts,
             // The clock may have been set back since the last record.
             _ => first_occurrence(&entry, last_ts.map_or(now, |last| last.max(now)))?,
         };
@@ -77,6 +74,7 @@ impl Executor {
         self.append(PartitionId::SCHEDULES, record.encode(), CommitClass::Produce).await
     }
 
+    /// Stores a token, or revokes it if `token` is `None`.
     async fn commit_token(
         &self,
         name: &TokenName,
@@ -89,14 +87,12 @@ impl Executor {
         if !was_valid && token.as_ref().is_some_and(|new| new.is_valid_at(now)) {
             self.delete_private_orphans_of(name, now).await?;
         }
-        self.append(
-            PartitionId::TOKENS,
-            TokensRecord(name.clone(), token).encode(),
-            CommitClass::Housekeeping,
-        )
-        .await
+
+        let record = TokensRecord(name.clone(), token).encode();
+        self.append(PartitionId::TOKENS, record, CommitClass::Housekeeping).await
     }
 
+    /// Commits one record to the partition of an internal topic, and waits until it is durable.
     async fn append(
         &self,
         partition: PartitionId,
@@ -104,11 +100,7 @@ impl Executor {
         class: CommitClass,
     ) -> Result<(), Error> {
         let appends = vec![Append::new(partition, RecordBatch::from_records([&record])?)];
-        Ok(self
-            .db
-            .committer
-            .commit(Commit { appends, class, ..Commit::default() })
-            .await
-            .map(drop)?)
+        self.db.committer.commit(Commit { appends, class, ..Commit::default() }).await?;
+        Ok(())
     }
 }

@@ -1,4 +1,8 @@
-//! Copies the definitions that a shard needs from the controller's catalog to its own, with their cursors.
+//! Copies the definitions that a shard needs from the controller's catalog to its own, and creates
+//! their cursors.
+//!
+//! A *resource* is a topic or a deployment, and a shard's copy of one is a *replica*. In this file,
+//! `all` is the controller's catalog and `own` is this shard's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,15 +17,19 @@ use crate::Error;
 use crate::limits::REPLICATION_WAIT;
 use crate::reconciler::{Reconciler, Starts};
 
-/// The number of cursors at which a commit takes no further resource.
+/// A commit of replicas takes no further resource once it has this many cursor records.
 const COMMIT_CURSORS: usize = 4096;
 
-/// Where the lanes of the replicas began that were created since the shard was opened.
+/// The initial offsets of the lanes of each deployment whose replica was created since the shard
+/// was opened. The controller requests them to complete the result of a deploy.
 pub(crate) type FirstStarts = parking_lot::Mutex<BTreeMap<DeploymentName, Vec<StartOffset>>>;
 
-/// Where the lanes of a source begin, so that they skip no record that has arrived since it was `added`.
+/// Translates the start position `from` of a source that was added to a deployment at time `added`.
+/// This shard may learn of that later, at `now`, and its lanes must skip no record that has arrived
+/// in between.
 fn start(from: StartPosition, added: Timestamp, now: Timestamp) -> StartPosition {
-    // While the request waits for this shard, its client has produced nothing since. Its bindings may have.
+    // While the deploy request still waits for this shard, its client has produced nothing since,
+    // although its bindings may have.
     let is_awaited = added.ms_until(now) < as_ms(REPLICATION_WAIT) / 2;
     match from {
         StartPosition::Latest if is_awaited => StartPosition::after(added),
@@ -34,8 +42,9 @@ fn start(from: StartPosition, added: Timestamp, now: Timestamp) -> StartPosition
 }
 
 impl Reconciler {
-    /// Applies the `changed` resources of the controller's catalog, `all`. When it returns, the lanes run the
-    /// active versions, or are stopped until their module is compiled.
+    /// Updates this shard's replicas of the `changed` resources from the controller's catalog,
+    /// `all`. When this returns, the lanes run the active versions, or are stopped until their
+    /// module is compiled. The initial offsets of new deployments are added to `first`.
     pub(crate) async fn replicate(
         &self,
         all: &Catalog,
@@ -49,6 +58,7 @@ impl Reconciler {
             ResourceName::Deployment(name) => Some(name.clone()),
             ResourceName::Topic(_) => None,
         }));
+
         let _change = self.supervisor.control.begin().await;
         let mut starts = Starts::new();
         for name in &deployments {
@@ -64,20 +74,19 @@ impl Reconciler {
                 && self.db.peers.is_current()
                 && self.supervisor.modules.is_compiled(digest)
             {
-                // Loaded while the lanes still run. The activation reports an error.
+                // Load the module while the lanes still run. If that fails, the activation reports
+                // it.
                 let _ = self.supervisor.modules.get(digest).await;
             }
         }
+
         let _locks = self.lock(&deployments).await;
-        self.while_stopped(
-            &deployments,
-            &starts,
-            Box::pin(self.commit_replicas(all, &names, &starts, first)),
-        )
-        .await
+        let commit = Box::pin(self.commit_replicas(all, &names, &starts, first));
+        self.while_stopped(&deployments, &starts, commit).await
     }
 
-    /// Whether this shard's copy of a resource is outdated, or lacks a cursor.
+    /// Returns whether this shard's replica of a resource differs from its definition in `all`, or
+    /// lacks a lane.
     fn differs(&self, own: &Catalog, all: &Catalog, name: &ResourceName) -> bool {
         let name = match name {
             ResourceName::Topic(name) => {
@@ -91,30 +100,31 @@ impl Reconciler {
         else {
             return true;
         };
+
         let settings = &active.settings;
-        let count = |catalog: &Catalog, topic: &TopicName| {
+        let partitions = |catalog: &Catalog, topic: &TopicName| {
             catalog.topic(topic).map(|topic| topic.partitions)
         };
         let lacks_lanes = || {
-            settings
-                .inputs()
-                .chain(settings.tables())
-                .any(|topic| count(own, topic) != count(all, topic))
-                || own
-                    .lanes(record.id, settings.inputs())
-                    .iter()
-                    .any(|lane| self.db.views.cursor(*lane).is_none())
-        };
-        **record
-            != DeploymentRecord {
-                records_before: record.records_before,
-                ..DeploymentRecord::clone(wanted)
+            let mut topics = settings.inputs().chain(settings.tables());
+            if topics.any(|topic| partitions(own, topic) != partitions(all, topic)) {
+                return true;
             }
+            let lanes = own.lanes(record.id, settings.inputs());
+            lanes.iter().any(|lane| self.db.views.cursor(*lane).is_none())
+        };
+        // Each shard has its own record count.
+        let expected = DeploymentRecord {
+            records_before: record.records_before,
+            ..DeploymentRecord::clone(wanted)
+        };
+        **record != expected
             || own.version_numbers(name) != all.version_numbers(name)
             || (self.supervisor.has_lanes_of(record) && lacks_lanes())
     }
 
-    /// Commits the copies of these resources. If that takes several commits, the shard accepts no records in between.
+    /// Commits the replicas of the resources in `names`. If that takes several commits, the shard
+    /// accepts no records in between.
     async fn commit_replicas(
         &self,
         all: &Catalog,
@@ -125,7 +135,8 @@ impl Reconciler {
         while !names.is_empty() {
             let plan = |own: &CatalogCopy| {
                 let mut transition = self.transition(own, all, starts);
-                let (mut bytes, mut done) = (0, 0);
+                let mut bytes = 0;
+                let mut done = 0;
                 while done < names.len()
                     && bytes < COMMIT_BYTES
                     && transition.change.cursors.len() < COMMIT_CURSORS
@@ -141,6 +152,7 @@ impl Reconciler {
                 if done < names.len() {
                     self.db.peers.set_current(false);
                 }
+
                 let is_new = |name: &DeploymentName| {
                     all.deployment(name)
                         .is_some_and(|record| own.deployment_name(record.id).is_none())
@@ -153,15 +165,18 @@ impl Reconciler {
                         first.remove(name);
                     }
                 }
-                first.extend(transition.began.into_iter().filter(|(name, _)| is_new(name)));
+                first.extend(transition.start_offsets.into_iter().filter(|(name, _)| is_new(name)));
                 Ok::<_, Error>((transition.change, done))
             };
-            names = &names[self.db.catalog_writer.change(plan).await?..];
+            let done = self.db.catalog_writer.change(plan).await?;
+            names = &names[done..];
         }
         Ok(())
     }
 
-    /// Starts all deployments, or stops them because their definitions may have changed.
+    /// Records whether this shard's replicas are known to be up to date. If they become so, starts
+    /// all deployments. If they no longer are, stops all deployments, because their definitions may
+    /// have changed.
     pub(crate) async fn set_current(&self, is_current: bool) {
         if self.db.peers.set_current(is_current) == is_current {
             return;

@@ -1,4 +1,4 @@
-//! Deletes the state of removed lanes, so that a recreated lane starts without state.
+//! Deletes the module state of removed lanes, so that a recreated lane starts without state.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -11,27 +11,24 @@ use logmill_state::store::DiskReads;
 use crate::reconciler::Reconciler;
 use crate::{Error, StateError};
 
-/// The keys that are read and deleted at once.
+/// The maximum number of state keys that are read and deleted at once.
 const DELETED_KEYS_MAX: usize = 4096;
-/// The bytes of these keys and their values.
+/// The maximum total size of the keys and values that are read for one deletion, in bytes.
 const DELETED_BYTES_MAX: usize = 4 << 20;
 
 impl Reconciler {
     /// Deletes the state of a deployment's removed lanes. Must run before lanes are created: a new lane of the
     /// same source would find the old state.
     pub(crate) async fn clear_state(&self, name: &DeploymentName) -> Result<(), Error> {
-        let consumer = self
-            .db
-            .views
-            .catalog()
-            .deployment(name)
-            .filter(|record| record.world == World::Consumer)
-            .map(|record| record.id);
-        let Some(deployment) = consumer else { return Ok(()) };
+        let deployment = match self.db.views.catalog().deployment(name) {
+            Some(record) if record.world == World::Consumer => record.id,
+            _ => return Ok(()),
+        };
         // A new deployment has no removed lanes.
         if self.supervisor.get(name).is_none() {
             return Ok(());
         }
+
         let deployment_store = self.deployment_store(name, deployment).await?;
         for (source, _) in deployment_store.all() {
             if self.db.views.cursor(LaneId { deployment, source }).is_some() {
@@ -42,14 +39,15 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Like [`clear_state`](Self::clear_state), after a change that has taken effect.
+    /// Calls [`clear_state`](Self::clear_state), and only logs a failure. For use after a change
+    /// that has already taken effect.
     pub(crate) async fn clear_state_or_warn(&self, name: &DeploymentName) {
         if let Err(error) = self.clear_state(name).await {
             tracing::warn!(deployment = %name, %error, "failed to delete the state of removed lanes; the next deploy will retry");
         }
     }
 
-    /// Deletes the state of these lanes, none of which is running.
+    /// Deletes the module state of `lanes`. None of them may be running.
     pub(crate) async fn forget_state(
         &self,
         name: &DeploymentName,
@@ -79,7 +77,7 @@ impl Reconciler {
             let page = page.await.map_err(|_| StateError::ShuttingDown)??;
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
-            // The index is last, and goes with its entries.
+            // The index sorts after all other keys, and is deleted together with its entries.
             let deletions = page.into_iter().map(|(key, _)| (key, None)).collect();
             store.write(&self.db, source, deletions).await?;
         }
@@ -87,7 +85,7 @@ impl Reconciler {
         Ok(())
     }
 
-    /// The recovered state of a deployment.
+    /// Returns the store with a deployment's module state, once that state is recovered.
     pub(crate) async fn deployment_store(
         &self,
         name: &DeploymentName,

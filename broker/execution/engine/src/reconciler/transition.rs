@@ -1,6 +1,7 @@
-//! The commit that takes a shard from its catalog to a wanted one.
+//! Builds the commit that takes a shard from its own catalog to a *wanted* one.
 //!
-//! A shard's copy of a resource has the IDs and settings of its definition, but cursors and counts of its own.
+//! A *resource* is a topic or a deployment. A shard's copy of a resource, its *replica*, has the
+//! IDs and settings of the wanted definition, but its own cursors and record counts.
 
 use std::collections::BTreeMap;
 
@@ -16,19 +17,24 @@ use logmill_wire::StartOffset;
 use crate::Error;
 use crate::reconciler::{Reconciler, Starts};
 
-/// A commit in the making. Add topics before deployments.
+/// A builder for the commit that updates a shard's replicas. Topics must be added before the
+/// deployments that use them.
 pub(crate) struct Transition<'a> {
     reconciler: &'a Reconciler,
+    /// The catalog with the definitions that the shard is to have.
     wanted: &'a Catalog,
     starts: &'a Starts,
-    /// The shard's catalog, with the topics that were added.
+    /// The shard's catalog, including the topic changes that were added so far.
     own: Catalog,
+    /// The commit that has been built so far.
     pub(crate) change: CatalogChange,
-    /// Where the lanes of each added deployment continue.
-    pub(crate) began: BTreeMap<DeploymentName, Vec<StartOffset>>,
+    /// The offsets at which the lanes of each added deployment start or continue.
+    pub(crate) start_offsets: BTreeMap<DeploymentName, Vec<StartOffset>>,
 }
 
 impl Reconciler {
+    /// Starts an empty transition from the shard's catalog `own` to `wanted`. New lanes will begin
+    /// at `starts`.
     pub(crate) fn transition<'a>(
         &'a self,
         own: &Catalog,
@@ -42,19 +48,22 @@ impl Reconciler {
             starts,
             own: own.clone(),
             change,
-            began: BTreeMap::new(),
+            start_offsets: BTreeMap::new(),
         }
     }
 
-    pub(super) fn topic_replica(&self, all: &Catalog, name: &TopicName) -> Option<TopicRecord> {
-        let mut topic = TopicRecord::clone(all.topic(name)?);
+    /// Returns the record that this shard stores for a topic of `wanted`, or `None` if `wanted`
+    /// has no such topic.
+    pub(super) fn topic_replica(&self, wanted: &Catalog, name: &TopicName) -> Option<TopicRecord> {
+        let mut topic = TopicRecord::clone(wanted.topic(name)?);
         topic.layout.here = self.db.directory.shard;
         Some(topic)
     }
 }
 
 impl Transition<'_> {
-    /// Creates, changes or deletes the copy of a resource.
+    /// Adds the records that create, change or delete the replica of a resource, so that it matches
+    /// the wanted catalog.
     pub(crate) fn add(&mut self, name: &ResourceName) -> Result<(), Error> {
         match name {
             ResourceName::Topic(name) => self.add_topic(name),
@@ -63,24 +72,31 @@ impl Transition<'_> {
         Ok(())
     }
 
+    /// Adds the records that update a topic's replica. If the wanted topic is missing or has
+    /// another ID, the existing one is deleted first.
     fn add_topic(&mut self, name: &TopicName) {
         let wanted = self.reconciler.topic_replica(self.wanted, name);
-        let deleted = self
-            .own
-            .topic(name)
-            .filter(|own| wanted.as_ref().is_none_or(|wanted| wanted.id != own.id));
-        if let Some(deleted) = deleted {
-            self.change
-                .segments
-                .extend(self.reconciler.db.topics.start_tombstones(deleted.stored_partitions()));
+        if let Some(own) = self.own.topic(name)
+            && wanted.as_ref().is_none_or(|wanted| wanted.id != own.id)
+        {
+            let tombstones = self.reconciler.db.topics.start_tombstones(own.stored_partitions());
+            self.change.segments.extend(tombstones);
+            self.put_topic(name, None);
         }
-        for topic in [deleted.map(|_| None), wanted.map(Some)].into_iter().flatten() {
-            let record = CatalogRecord::Topic(name.clone(), topic);
-            self.own.apply(&record);
-            self.change.catalog.push(record);
+        if let Some(wanted) = wanted {
+            self.put_topic(name, Some(wanted));
         }
     }
 
+    /// Adds a topic's record, or its tombstone if `topic` is `None`, to both the commit and `own`.
+    fn put_topic(&mut self, name: &TopicName, topic: Option<TopicRecord>) {
+        let record = CatalogRecord::Topic(name.clone(), topic);
+        self.own.apply(&record);
+        self.change.catalog.push(record);
+    }
+
+    /// Adds the records that update a deployment's replica, its versions and its cursors. If the
+    /// wanted deployment is missing or has another ID, the existing one is deleted first.
     fn add_deployment(&mut self, name: &DeploymentName) -> Result<(), Error> {
         let Reconciler { db, supervisor, .. } = self.reconciler;
         let wanted = self.wanted.deployment(name);
@@ -91,6 +107,7 @@ impl Transition<'_> {
         let Some((wanted, settings)) = wanted.zip(self.wanted.settings(name)) else {
             return Ok(());
         };
+
         let records_before = match &own {
             Some(own) if own.active_version == wanted.active_version => own.records_before,
             Some(own) => self.end_version(name, own, settings),
@@ -98,49 +115,49 @@ impl Transition<'_> {
         };
         let mut replica = DeploymentRecord { records_before, ..DeploymentRecord::clone(wanted) };
         // Each shard resets its own lanes.
-        if let Some(own) = own.as_ref().filter(|own| {
-            own.state == DesiredState::Resetting || wanted.state == DesiredState::Resetting
-        }) {
+        if let Some(own) = &own
+            && (own.state == DesiredState::Resetting || wanted.state == DesiredState::Resetting)
+        {
             replica.state = own.state.clone();
         }
-        let known = own.map(|_| self.own.version_numbers(name)).unwrap_or_default();
+
+        let known = if own.is_some() { self.own.version_numbers(name) } else { Vec::new() };
         let records = &mut self.change.catalog;
-        for (number, version) in
-            self.wanted.stored_versions(name).filter(|(number, _)| !known.contains(number))
-        {
-            records.push(CatalogRecord::Version(
-                name.clone(),
-                number,
-                Some(VersionRecord { records: 0, ..version.clone() }),
-            ));
+        for (number, version) in self.wanted.stored_versions(name) {
+            if !known.contains(&number) {
+                let version = VersionRecord { records: 0, ..version.clone() };
+                records.push(CatalogRecord::Version(name.clone(), number, Some(version)));
+            }
         }
         records.push(CatalogRecord::Deployment(name.clone(), Some(replica)));
-        for number in
-            known.into_iter().filter(|number| self.wanted.version(name, *number).is_none())
-        {
-            records.push(CatalogRecord::Version(name.clone(), number, None));
+        for number in known {
+            if self.wanted.version(name, number).is_none() {
+                records.push(CatalogRecord::Version(name.clone(), number, None));
+            }
         }
         if !supervisor.has_lanes_of(wanted) {
             return Ok(());
         }
-        // The lane that sends HTTP requests outlives the grants, since it may have pending ones.
-        let sends = !settings.http().is_empty() && db.views.requests_lane(wanted.id).is_none();
-        if let Some(source) = PartitionId::requests_of(wanted.id).filter(|_| sends) {
-            self.change
-                .start_lane(LaneId { deployment: wanted.id, source }, db.log.start_offset(source));
+
+        // The lane that sends HTTP requests is created with the first HTTP grant. It outlives the
+        // grants, since it may have pending requests.
+        if !settings.http().is_empty()
+            && db.views.requests_lane(wanted.id).is_none()
+            && let Some(source) = PartitionId::requests_of(wanted.id)
+        {
+            let lane = LaneId { deployment: wanted.id, source };
+            self.change.start_lane(lane, db.log.start_offset(source));
         }
         let start = |source| {
-            self.starts
-                .get(name)
-                .and_then(|starts| starts.get(&source))
-                .copied()
-                .unwrap_or_default()
+            let offset = self.starts.get(name).and_then(|starts| starts.get(&source));
+            offset.copied().unwrap_or_default()
         };
-        let began = db.lanes.plan(wanted.id, settings, start, &self.own, &mut self.change)?;
-        self.began.insert(name.clone(), began);
+        let offsets = db.lanes.plan(wanted.id, settings, start, &self.own, &mut self.change)?;
+        self.start_offsets.insert(name.clone(), offsets);
         Ok(())
     }
 
+    /// Adds the tombstones of a deployment, its versions, its cursors and its own partitions.
     fn delete_deployment(&mut self, name: &DeploymentName, record: &DeploymentRecord) {
         let Self { reconciler, own, change, .. } = self;
         change.catalog.push(CatalogRecord::Deployment(name.clone(), None));
@@ -159,7 +176,9 @@ impl Transition<'_> {
             .extend(record.partition_ids().map(|partition| SegmentsRecord::Start(partition, None)));
     }
 
-    /// Finalizes the record count of the active version. Returns the baseline for the next one.
+    /// Stores the final record count of a deployment's active version, which is being replaced by
+    /// one with the settings `next`. Returns the `records_before` for that next version: the
+    /// records already settled by the lanes that remain.
     fn end_version(
         &mut self,
         name: &DeploymentName,
@@ -178,6 +197,7 @@ impl Transition<'_> {
                 Some(ended),
             ));
         }
+
         // Lanes on other topics are removed, with their counts.
         let kept = self
             .own
@@ -188,7 +208,8 @@ impl Transition<'_> {
     }
 }
 
-/// The number of records that a deployment has settled since its version was activated.
+/// Returns the number of records that a deployment has settled in this shard since its current
+/// version was activated.
 pub(crate) fn settled_by_version(db: &Database, record: &DeploymentRecord) -> u64 {
     let settled: u64 =
         db.views.lanes_of(record.id).iter().map(|(_, cursor)| cursor.record.counts.settled()).sum();
