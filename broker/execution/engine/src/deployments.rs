@@ -1,4 +1,9 @@
-//! Describes deployments, leases the records of queues, and moves cursors.
+//! Operations on existing deployments: describes them ([`Reports`]), leases the records of queues
+//! ([`queues`]), and moves cursors ([`reset`]).
+//!
+//! A *deployment* is a module, a queue, a binding or a webhook. Its definition is changed by the
+//! executor, not here. A *binding* copies the matching records of its source topics to other
+//! topics.
 
 mod advance;
 mod credentials;
@@ -30,7 +35,8 @@ use crate::{Error, OwnerConnection, Principal};
 
 pub use lag::Lag;
 
-/// Describes modules, queues, bindings and webhooks, and reads their state and logs. It changes nothing.
+/// The handle for describing modules, queues, bindings and webhooks, and for reading their state
+/// and logs. It changes nothing.
 #[derive(Clone)]
 pub struct Reports {
     pub(crate) db: Arc<Database>,
@@ -39,11 +45,12 @@ pub struct Reports {
     pub(crate) dead_letters: DeadLetters,
     /// Limits the blocking threads that read module state for queries.
     pub(crate) state_queries: Arc<tokio::sync::Semaphore>,
-    /// When a failed read for the lag of a queue was last logged.
+    /// When a failure to read a queue's oldest records was last logged, to rate-limit that warning.
     pub(crate) lag_warned_at: Arc<parking_lot::Mutex<Option<std::time::Instant>>>,
 }
 
 impl Reports {
+    /// Returns the ID of the deployment `name`. Fails if there is no such deployment.
     pub(crate) fn deployment_id(&self, name: &DeploymentName) -> Result<DeploymentId, Error> {
         let catalog = self.db.views.catalog();
         let record =
@@ -57,10 +64,12 @@ impl Reports {
         self.db.views.catalog().deployment(name).is_some()
     }
 
-    /// Whether a binding exists, perhaps with other conditions.
+    /// Returns whether `binding` exists, even if with other conditions. `connection` is the
+    /// client's connection, which must match if a connection owns the binding's queue.
     ///
     /// # Errors
-    /// [`CatalogError::QueueLocked`]; [`CatalogError::DeploymentRejected`] if its name belongs to something else.
+    /// [`CatalogError::QueueLocked`] if another connection owns the queue;
+    /// [`CatalogError::DeploymentRejected`] if the binding's name belongs to something else.
     pub fn is_bound(
         &self,
         binding: &Binding,
@@ -74,14 +83,16 @@ impl Reports {
         Ok(exists)
     }
 
-    /// The settings of a deployment's active version, without its secrets.
+    /// Returns the settings of a deployment's active version without its secrets, or `None` if the
+    /// deployment does not exist.
     #[must_use]
     pub fn displayed_settings(&self, name: &DeploymentName) -> Option<DeploymentSpec> {
         let catalog = self.db.views.catalog();
         catalog.active_version(name).map(|version| version.settings.without_secrets())
     }
 
-    /// The same for the queues and webhooks that read a topic, or for all, by name.
+    /// Returns the queues and webhooks that read the topic `source`, or all of them if it is
+    /// `None`, sorted by name. Their settings omit secrets.
     #[must_use]
     pub fn subscribers(&self, source: Option<&TopicName>) -> Vec<(DeploymentName, DeploymentSpec)> {
         let catalog = self.db.views.catalog();
@@ -94,13 +105,14 @@ impl Reports {
         all.into_iter().map(|(name, settings)| (name.clone(), settings.without_secrets())).collect()
     }
 
-    /// A binding that has one source and one destination.
+    /// Returns the deployment `name` if it is a binding with one source and one destination.
     #[must_use]
     pub fn binding(&self, name: &DeploymentName) -> Option<Binding> {
         Binding::find(&self.db.views.catalog(), name)
     }
 
-    /// The bindings that have one source and one destination, by name: those from a topic, or all.
+    /// Returns the bindings that have one source and one destination, sorted by name. If `source`
+    /// is set, returns only the bindings from that topic.
     #[must_use]
     pub fn bindings(&self, source: Option<&TopicName>) -> Vec<Binding> {
         let catalog = self.db.views.catalog();
@@ -113,7 +125,8 @@ impl Reports {
         }
     }
 
-    /// Adds the lanes of the other shards to the result of a deploy that they have applied.
+    /// Completes the result of a deploy with the start offsets of the deployment's lanes in other
+    /// shards. Those shards must already have applied the deploy.
     ///
     /// # Errors
     /// [`StateError::ShardUnavailable`].
@@ -121,19 +134,10 @@ impl Reports {
         let mut shards =
             self.db.views.catalog().shards_of(&ResourceName::Deployment(deployed.name.clone()));
         shards.retain(|shard| *shard != self.db.directory.shard);
+        let is_new = deployed.previous_version.is_none();
         for shard in &shards {
-            deployed.start.extend(
-                self.db
-                    .peers
-                    .call(
-                        *shard,
-                        PeerRequest::starts(
-                            deployed.name.clone(),
-                            deployed.previous_version.is_none(),
-                        ),
-                    )
-                    .await?,
-            );
+            let request = PeerRequest::starts(deployed.name.clone(), is_new);
+            deployed.start.extend(self.db.peers.call(*shard, request).await?);
         }
         if !shards.is_empty() {
             deployed.start.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
@@ -141,13 +145,15 @@ impl Reports {
         Ok(())
     }
 
-    /// See [`Principal::sees_deployment`].
+    /// Returns whether `principal` may see the deployment `name`; see
+    /// [`Principal::sees_deployment`].
     #[must_use]
     pub fn is_visible(&self, principal: &Principal, name: &DeploymentName) -> bool {
         principal.sees_deployment(&self.db.views.catalog(), name)
     }
 
-    /// The limits of a deployment's instances.
+    /// Returns the resource limits, such as memory and time, of the instances of a deployment's
+    /// module.
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`].

@@ -1,8 +1,11 @@
-//! A shard's work for the other shards of its cluster, and with them.
+//! The work that a shard does for and with the other shards of its cluster.
 //!
-//! No commit spans shards. A record for a partition of another shard is committed to a local *forwarding
-//! queue*, and [sent](forwarder) from there. Its shard [appends](receive) it together with its position in that
-//! queue, so it arrives exactly once and in order. The controller shard commits all definitions, and the others [replicate](replication) them.
+//! No commit spans shards. A record for a partition of another shard is committed to a local
+//! *forwarding queue*, and [sent](forwarder) from there. The owning shard [appends](receive) the
+//! record together with its position in that queue, so it arrives exactly once and in order.
+//!
+//! The *controller* shard commits all definitions of *resources* (topics and deployments), and the
+//! other shards [replicate](replication) them.
 
 mod forwarder;
 mod merge;
@@ -40,49 +43,52 @@ use crate::{Error, StateError};
 
 pub use room::RoomPermit;
 
-/// Connects a shard to the others. All clones share one state.
+/// The handle for a shard's communication with the other shards of its cluster. Clones share their
+/// state.
 #[derive(Clone)]
 pub struct Shards {
     db: Arc<Database>,
     topics: Topics,
-
     transactions: Transactions,
     forwarders: Arc<forwarder::Forwarders>,
+    /// How far the other shards have acknowledged each forwarding queue.
     acknowledged: forwarder::Acknowledged,
-    /// In the controller shard: what the others have reported since it was opened.
+    /// The latest replication progress that each other shard has reported since this one was
+    /// opened. Used only in the controller shard.
     replication: watch::Sender<BTreeMap<ShardId, Replication>>,
-    /// In any other shard: the error that keeps it from being current.
+    /// The latest error in fetching or applying the controller's catalog, or `None` if there is
+    /// none. Unused in the controller shard.
     stall: Arc<parking_lot::Mutex<Option<String>>>,
     first_starts: Arc<FirstStarts>,
     room_locks: Arc<room::Locks>,
-    /// Permits to forward a large record.
+    /// Limits the concurrent forwarding requests that carry a record larger than a batch.
     large_requests: Arc<tokio::sync::Semaphore>,
 }
 
 impl Shards {
     pub(crate) fn new(topics: Topics, transactions: Transactions) -> Self {
-        let (forwarders, replication, first_starts) = Default::default();
         Self {
             db: Arc::clone(&topics.db),
             topics,
             transactions,
-            forwarders,
+            forwarders: Arc::default(),
             acknowledged: watch::Sender::default(),
-            replication,
-            first_starts,
+            replication: watch::Sender::default(),
+            first_starts: Arc::default(),
             stall: Arc::default(),
             room_locks: Arc::default(),
             large_requests: Arc::new(tokio::sync::Semaphore::new(crate::limits::FORWARD_LARGE_MAX)),
         }
     }
 
-    /// Provides the links to the other shards. Until then, all requests to them fail and are retried.
+    /// Sets the links over which requests reach the other shards. Until this is called, all such
+    /// requests fail and are retried.
     pub fn connect(&self, links: Arc<dyn ShardLinks>) {
         self.db.peers.connect(links);
     }
 
-    /// The shards that store a topic or run a deployment, from that of partition 0 on; empty unless this shard's
-    /// catalog has it.
+    /// Returns the shards that store a topic or run a deployment, starting with the shard of
+    /// partition 0. Empty if this shard's catalog does not have the resource.
     #[must_use]
     pub fn of(&self, name: &ResourceName) -> Vec<ShardId> {
         self.db.views.catalog().shards_of(name)
@@ -94,17 +100,23 @@ impl Shards {
         self.of(name).contains(&self.db.directory.shard)
     }
 
-    /// See [`Directory::require_part`](logmill_state::database::directory::Directory::require_part).
+    /// Checks that this shard has partitions or lanes of a resource. An unknown resource passes.
+    ///
+    /// # Errors
+    /// [`StateError::OtherShard`].
     pub fn require_part(&self, name: &ResourceName) -> Result<(), Error> {
         Ok(self.db.directory.require_part(name)?)
     }
 
-    /// See [`ClusterDefinitions::with_catalog`](logmill_state::database::ClusterDefinitions::with_catalog).
+    /// Calls `read` with the catalog of the whole cluster. Outside the controller shard, that may
+    /// be slightly out of date; see
+    /// [`ClusterDefinitions::with_catalog`](logmill_state::database::ClusterDefinitions::with_catalog).
     pub fn with_definitions<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
         self.db.definitions.with_catalog(read)
     }
 
-    /// Fetches the changes of the [definitions](Self::with_definitions) that the controller has committed so far.
+    /// Updates this shard's copy of the cluster's [definitions](Self::with_definitions) with all
+    /// changes that the controller has committed so far.
     ///
     /// # Errors
     /// [`StateError::ShardUnavailable`].
@@ -112,7 +124,9 @@ impl Shards {
         Ok(self.db.definitions.fetch(None).await?)
     }
 
-    /// Copies the new rows of tables also for lanes that have no records, so that retention does not overtake them.
+    /// Periodically copies the new rows of the tables that this shard's running stream modules read
+    /// from other shards. A lane does that itself when it has records; this covers idle lanes, so
+    /// that retention does not overtake them. Returns at once in a standalone broker.
     pub(crate) async fn copy_tables(self) {
         while self.db.directory.shard_count() > 1 {
             tokio::time::sleep(TABLE_DELAY).await;
@@ -120,9 +134,9 @@ impl Shards {
             let running = catalog.deployments_in(DeploymentSet::Modules).filter(|(_, record)| {
                 record.state == DesiredState::Running && self.topics.supervisor.has_lanes_of(record)
             });
-            for version in
-                running.filter_map(|(name, _)| catalog.active_version(name)).collect::<Vec<_>>()
-            {
+            let versions =
+                Vec::from_iter(running.filter_map(|(name, _)| catalog.active_version(name)));
+            for version in versions {
                 if let Err(error) = self.db.table_copies.update(version.settings.tables()).await {
                     // A lane that needs the rows reports this.
                     tracing::debug!(%error, "failed to copy the rows of a table");
@@ -135,10 +149,11 @@ impl Shards {
         Traces::new(&self.topics.supervisor)
     }
 
-    /// Runs the request of another shard. Confirm the ownership of this shard before responding.
+    /// Serves a request from another shard. The caller must [confirm](crate::Engine::confirm) that
+    /// it still owns this shard before it sends the response.
     ///
     /// # Errors
-    /// Those of the request.
+    /// Any error with which the request fails.
     pub async fn serve(&self, request: PeerRequest) -> Result<PeerResponse, Error> {
         request.serve(self).await
     }
@@ -148,7 +163,8 @@ impl PeerHandler for Shards {
     type Error = Error;
 
     async fn forward(&self, records: Forward) -> Result<Vec<(PartitionId, Offset)>, Error> {
-        // Spawned, so that a lost link leaves no commit in flight without the gate.
+        // Spawned, so that the task keeps the backup gate locked until its commits are done, even
+        // if the link is lost.
         let rules = Arc::clone(&self.topics.supervisor.rules);
         let received = tokio::spawn(receive::receive(Arc::clone(&self.db), rules, records)).await;
         received.map_err(|_| StateError::Panicked("appending forwarded records panicked"))?
@@ -206,8 +222,10 @@ impl PeerHandler for Shards {
     }
 
     async fn starts(&self, name: DeploymentName, is_new: bool) -> Result<Vec<StartOffset>, Error> {
-        let first = self.first_starts.lock().get(&name).cloned().filter(|_| is_new);
-        Ok(first.unwrap_or_else(|| self.topics.executor.reconciler.lane_starts(&name)))
+        if is_new && let Some(first) = self.first_starts.lock().get(&name) {
+            return Ok(first.clone());
+        }
+        Ok(self.topics.executor.reconciler.lane_starts(&name))
     }
 
     async fn compile(&self, digest: ModuleDigest) -> Result<bool, Error> {
@@ -260,7 +278,8 @@ impl PeerHandler for Shards {
     }
 
     async fn transaction(&self, step: Box<TransactionRequest>) -> Result<(), Error> {
-        // Spawned, so that a lost link leaves no commit in flight without the gate.
+        // Spawned, so that the task keeps the backup gate locked until its commit is done, even if
+        // the link is lost.
         let served = tokio::spawn(self.transactions.clone().serve(*step)).await;
         served.map_err(|_| StateError::Panicked("a step of a transaction panicked"))?
     }

@@ -1,4 +1,7 @@
-//! Advances the watermark of a stream module for an operator.
+//! Advances the watermark of a stream module at an operator's request.
+//!
+//! The *watermark* is the event time up to which a lane considers its input complete. Each lane
+//! stores it in the cursor of its partition of the module's timers topic.
 
 use logmill_model::{CommitClass, DeploymentName, EventTime, LaneId, Timestamp};
 use logmill_state::database::CatalogChange;
@@ -13,11 +16,14 @@ use crate::reconciler::run_to_completion;
 use crate::{CatalogError, Error, StateError};
 
 impl Cursors {
-    /// Durably asks this shard's lanes to advance their watermarks, each once it has read the records that it has now.
+    /// Makes this shard's lanes of a stream module advance their watermarks to `request.to`. The
+    /// request is stored durably, and each lane applies it once it has read the records that it has
+    /// now.
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`]; [`Error::NoWatermark`]; [`StateError::Quarantined`];
-    /// [`CatalogError::ConfirmationRequired`]; those of a commit.
+    /// [`CatalogError::ConfirmationRequired`] unless the request's mode accepts the impact; any
+    /// error of a commit.
     pub async fn advance_watermark(&self, request: ModuleAdvance) -> Result<(), Error> {
         let ModuleAdvance { name, to, mode } = request;
         let (event_time, _) = self.timed_lanes(&name)?;
@@ -31,13 +37,12 @@ impl Cursors {
         if to > self.db.clock.now() {
             text += "; that time is in the future";
         }
-        CatalogError::unless_accepted(
-            &mode,
-            vec![Impact::new(ImpactKind::ChangesTime, &name, text)],
-        )?;
+        let impact = Impact::new(ImpactKind::ChangesTime, &name, text);
+        CatalogError::unless_accepted(&mode, vec![impact])?;
         if mode == Mode::DryRun {
             return Ok(());
         }
+
         let this = self.clone();
         run_to_completion(async move {
             this.while_stopped(&name, Box::pin(this.commit_advance(&name, to))).await
@@ -45,12 +50,15 @@ impl Cursors {
         .await
     }
 
+    /// Commits a pending advance to the time `to` in the cursor of each lane of a stopped stream
+    /// module. An advance to a later time that is already pending keeps its time.
     async fn commit_advance(&self, name: &DeploymentName, to: Timestamp) -> Result<(), Error> {
         let requested_ts = self.db.entry_time();
         let plan = || {
             let mut change =
                 CatalogChange { class: CommitClass::Progress, ..CatalogChange::default() };
-            for (lane, cursor) in self.timed_lanes(name)?.1 {
+            let (_, lanes) = self.timed_lanes(name)?;
+            for (lane, cursor) in lanes {
                 let changes = Delivery::change_progress(&cursor, |progress| {
                     let to = progress.advance.map_or(to, |pending| pending.to.max(to));
                     progress.advance = Some(WatermarkAdvance { to, requested_ts });
@@ -63,7 +71,9 @@ impl Cursors {
         self.db.catalog_writer.change(|_| plan()).await
     }
 
-    /// The event time of a deployment that has one, and the cursors with the clocks of its local lanes.
+    /// Returns where a stream module takes its event time from, and the cursors that store the
+    /// clocks of its lanes in this shard. Fails with [`Error::NoWatermark`] unless the deployment
+    /// is a stream module with event time.
     fn timed_lanes(
         &self,
         name: &DeploymentName,
@@ -75,6 +85,7 @@ impl Cursors {
             .and_then(|settings| settings.stream())
             .filter(|stream| !stream.event_time.is_none())
             .ok_or_else(|| Error::NoWatermark(name.clone()))?;
+
         let mut lanes = Vec::new();
         for lane in catalog.lanes(id, [&stream.timers]) {
             if let Some(why) = self.db.quarantine.lane(lane) {

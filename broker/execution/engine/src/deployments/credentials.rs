@@ -1,4 +1,7 @@
-//! Encrypts and compares the credentials of SNS subscribers.
+//! Encrypts and compares the credentials that webhooks send to SNS subscribers.
+//!
+//! A secret header is encrypted for one webhook name and URL, and cannot be decrypted for any
+//! other.
 
 use http::header::AUTHORIZATION;
 use logmill_catalog::egress::url::parse as parse_url;
@@ -14,10 +17,12 @@ use crate::Error;
 use crate::deployments::Reports;
 
 impl Reports {
-    /// Encrypts the `authorization` header for a webhook with this name and URL, which need not exist yet.
+    /// Encrypts the `authorization` header for a webhook with this name and URL. The webhook need
+    /// not exist yet.
     ///
     /// # Errors
-    /// [`CatalogError::DeploymentRejected`] if the URL or the value is invalid; [`Secret`](crate::StateError::Secret).
+    /// [`CatalogError::DeploymentRejected`] if the URL or the value is invalid;
+    /// [`StateError::Secret`](crate::StateError::Secret) if the broker cannot encrypt it.
     pub fn seal_authorization(
         &self,
         name: &DeploymentName,
@@ -31,8 +36,8 @@ impl Reports {
         Ok(SecretHeader { name: header.to_string(), value: Some(sealed) })
     }
 
-    /// Decrypts a header of a webhook with this name and URL, and compares it with `value`. False if it cannot
-    /// be decrypted.
+    /// Returns whether an encrypted `header` of the webhook with this name and URL equals `value`.
+    /// Returns `false` if the header cannot be decrypted.
     #[must_use]
     pub fn header_equals(
         &self,
@@ -42,13 +47,14 @@ impl Reports {
         value: &Secret,
     ) -> bool {
         let Ok(url) = parse_url(url) else { return false };
-        // Hashes, so that the time of the comparison reveals no prefix of the secret.
+        // Compare hashes, so that the duration of the comparison reveals no prefix of the secret.
         unseal_header(&self.secrets, name, &url, header)
             .is_ok_and(|known| Sha256::digest(known.expose()) == Sha256::digest(value.expose()))
     }
 
-    /// Returns `header` if it can be decrypted for a webhook with this name and URL. Otherwise, returns the
-    /// webhook's current header of that name if that can: an operator may have set it again.
+    /// Returns `header` if it can be decrypted for a webhook with this name and URL. Otherwise
+    /// returns the webhook's current header of the same name, since an operator may have set it
+    /// again. Returns `None` if neither can be decrypted.
     #[must_use]
     pub fn readable_header(
         &self,

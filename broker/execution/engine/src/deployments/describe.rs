@@ -1,4 +1,8 @@
-//! Describes deployments and their lanes, and reads their logs.
+//! Describes deployments and their lanes for clients, and reads the logs of modules.
+//!
+//! A lane's *wait reason* is the text that explains why it makes no progress. It can name other
+//! resources, so the caller passes a `format` function that hides the names which its client may
+//! not see. A lane is *lost* if retention has removed its next records.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,25 +31,39 @@ use crate::deployments::Reports;
 use crate::deployments::stream_lanes::partition_status;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
 
+/// The wait reason of a queue's lane that has records, but no worker that polls for them.
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
 
-/// What the descriptions of a deployment's lanes have in common.
-struct Described<'a> {
+/// The facts about a deployment that are needed to describe each of its lanes.
+struct LaneContext<'a> {
     name: &'a DeploymentName,
     world: World,
     settings: &'a DeploymentSpec,
+    /// The deployment's state in the supervisor, or `None` if the supervisor does not know it yet.
     running: Option<&'a Deployment>,
+    /// The timers topic of a stream module; `None` for any other deployment.
     timers: Option<&'a Arc<TopicRecord>>,
     stream_lanes: &'a [StreamLaneDescription],
-    /// Whether it is a queue that no worker has polled for long.
+    /// Whether the deployment is a running queue that no worker has polled recently.
     is_abandoned: bool,
     now: Timestamp,
     format: FormatReason<'a>,
 }
 
+impl<'a> LaneContext<'a> {
+    /// Returns the table offsets that were lost to the stream lane which reads the source
+    /// partition of `lane`. `None` if there are none, or the deployment is no stream module.
+    fn lost_table(&self, lane: LaneId) -> Option<&'a SkippedLane> {
+        let number = self.settings.stream()?.lane_of(lane.source.index);
+        let index = self.stream_lanes.binary_search_by_key(&number, |lane| lane.lane).ok()?;
+        self.stream_lanes[index].lost_table.as_ref()
+    }
+}
+
 impl Reports {
-    /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters. It reports
-    /// no lag if only aborted records remain, and no missing worker if records only await their expiry.
+    /// Describes all deployments of this shard like [`list`](Self::list), but more precisely, which
+    /// may read the log. It first updates the counts of dead letters, and reports no lag where only
+    /// aborted records remain, and no missing worker where records only await their expiry.
     pub async fn report_all(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {
         self.dead_letters.index_shared().await;
         let mut all = self.list(format);
@@ -56,7 +74,7 @@ impl Reports {
         all
     }
 
-    /// One deployment, as in [`report_all`](Self::report_all).
+    /// Describes one deployment, as precisely as [`report_all`](Self::report_all).
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`].
@@ -72,8 +90,9 @@ impl Reports {
         Ok(deployment)
     }
 
-    /// The deployments that run in this shard, by name. In a shared dead-letter topic, `open_dead_letters` is an upper bound.
-    /// `format` formats the wait reasons of lanes.
+    /// Describes the deployments that run in this shard, sorted by name, from memory only. If
+    /// deployments share a dead-letter topic, `open_dead_letters` is an upper bound. `format`
+    /// renders the wait reasons of lanes.
     #[must_use]
     pub fn list(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {
         let catalog = self.db.views.catalog();
@@ -84,7 +103,8 @@ impl Reports {
             .collect()
     }
 
-    /// One deployment, as in [`list`](Self::list), with unredacted wait reasons.
+    /// Describes one deployment from memory only, like [`list`](Self::list). Its wait reasons are
+    /// not redacted.
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`].
@@ -98,11 +118,12 @@ impl Reports {
         format: FormatReason<'_>,
     ) -> Result<DeploymentDescription, Error> {
         let catalog = self.db.views.catalog();
-        Ok(self
-            .description(&catalog, name, format)
-            .ok_or_else(|| self.db.quarantine.no_deployment(name))?)
+        let description = self.description(&catalog, name, format);
+        description.ok_or_else(|| self.db.quarantine.no_deployment(name).into())
     }
 
+    /// Describes a deployment and its lanes in this shard, or returns `None` if `catalog` does not
+    /// have it.
     fn description(
         &self,
         catalog: &Catalog,
@@ -119,7 +140,7 @@ impl Reports {
             is_running && running.as_ref().is_some_and(|running| running.is_abandoned(now));
         let timers = version.settings.timers().and_then(|topic| catalog.topic(topic));
         let stream_lanes = self.stream_lanes(catalog, name, format);
-        let described = Described {
+        let context = LaneContext {
             name,
             world: record.world,
             settings: &version.settings,
@@ -130,13 +151,15 @@ impl Reports {
             now,
             format,
         };
+
         let mut counts = Counts::default();
         let mut lanes = Vec::new();
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
             counts.add(&cursor.record.counts);
             let Some(topic) = catalog.topic_name(lane.source.topic) else { continue };
-            lanes.push(self.lane_description(&described, topic, lane, &cursor));
+            lanes.push(self.lane_description(&context, topic, lane, &cursor));
         }
+
         Some(DeploymentDescription {
             name: name.clone(),
             world: record.world,
@@ -168,59 +191,64 @@ impl Reports {
         })
     }
 
+    /// Describes one lane of a deployment, which reads a partition of `topic`.
     fn lane_description(
         &self,
-        of: &Described<'_>,
+        context: &LaneContext<'_>,
         topic: &TopicName,
         lane: LaneId,
         cursor: &LaneCursor,
     ) -> LaneDescription {
-        let Described {
-            name,
-            world,
-            settings,
-            running,
-            timers,
-            stream_lanes,
-            is_abandoned,
-            now,
-            format,
-        } = *of;
-        let order = settings.delivery().map(|delivery| delivery.order);
-        let filter = settings.selection().filter;
-        let lost = self.db.lanes.lost(world, lane, cursor);
-        let is_recent = |time: &Timestamp| time.ms_until(now) < QUEUE_REMOVAL_REPORTED_MS;
-        let status = partition_status(running, lane, timers);
+        let LaneContext { name, settings, now, .. } = *context;
+        let lost = self.db.lanes.lost(context.world, lane, cursor);
+        let status = partition_status(context.running, lane, context.timers);
         let lag = self.db.lanes.lag(lane, cursor);
         let in_flight = status.in_flight + cursor.leases.len() as u64;
-        // A loss has priority over the condition that a partition inherits from its lane.
-        let reported = status.waiting.as_ref().filter(|_| lost.is_none() || status.is_corrupt);
-        let waiting = reported.map(format).or_else(|| match (lost, cursor.first_failed()) {
-            (Some(lost), _) => Some(lost_reason(name, lost)),
-            _ if let Some(filter) = filter.as_ref().filter(|_| lag > 0)
-                && let Err(error) = self.supervisor.filter_of(filter, topic) =>
-            {
-                Some(error.to_string())
-            }
-            (None, Some((offset, failed)))
-                if order == Some(Order::Partition) && failed.attempts > 0 =>
-            {
-                Some(retry_reason(offset, failed, now))
-            }
-            _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
-            _ if lag > in_flight => status.throttled.clone(),
-            _ => None,
-        });
-        let lost_table = settings
-            .stream()
-            .and_then(|stream| {
-                let number = stream.lane_of(lane.source.index);
-                let at = stream_lanes.binary_search_by_key(&number, |lane| lane.lane).ok()?;
-                stream_lanes[at].lost_table.as_ref()
-            })
-            .filter(|_| lost.is_none() && !status.is_corrupt);
-        let waiting = lost_table.map(|table| lost_table_reason(name, table)).or(waiting);
+        let lost_table =
+            if lost.is_none() && !status.is_corrupt { context.lost_table(lane) } else { None };
+        let is_ordered =
+            settings.delivery().is_some_and(|delivery| delivery.order == Order::Partition);
+
+        // Report the most important wait reason. Lost records take priority over the reason that a
+        // partition inherits from its stream lane.
+        let waiting = if let Some(table) = lost_table {
+            Some(lost_table_reason(name, table))
+        } else if let Some(reason) = &status.waiting
+            && (lost.is_none() || status.is_corrupt)
+        {
+            Some((context.format)(reason))
+        } else if let Some(lost) = lost {
+            Some(lost_reason(name, lost))
+        } else if lag > 0
+            && let Some(filter) = &settings.selection().filter
+            && let Err(error) = self.supervisor.filter_of(filter, topic)
+        {
+            Some(error.to_string())
+        } else if is_ordered
+            && let Some((offset, failed)) = cursor.first_failed()
+            && failed.attempts > 0
+        {
+            Some(retry_reason(offset, failed, now))
+        } else if context.is_abandoned && lag > 0 && in_flight == 0 {
+            Some(NO_WORKER.to_owned())
+        } else if lag > in_flight {
+            status.throttled.clone()
+        } else {
+            None
+        };
+
+        let state = if status.is_corrupt {
+            LaneState::Corrupt
+        } else if lost.is_some() || lost_table.is_some() {
+            LaneState::Lost
+        } else if status.is_halted {
+            LaneState::Halted
+        } else {
+            LaneState::Running
+        };
         let open = status.limit.as_ref().map_or(0, |limit| limit.records);
+        let is_recent = |time: &Timestamp| time.ms_until(now) < QUEUE_REMOVAL_REPORTED_MS;
+        let open_transaction = self.db.views.first_open(lane.source);
         LaneDescription {
             topic: topic.clone(),
             partition: lane.source.index,
@@ -228,51 +256,40 @@ impl Reports {
             lag,
             parked: cursor.parked().max(open.saturating_sub(in_flight)),
             in_flight,
-            state: match lost {
-                _ if status.is_corrupt => LaneState::Corrupt,
-                Some(_) => LaneState::Lost,
-                None if lost_table.is_some() => LaneState::Lost,
-                None if status.is_halted => LaneState::Halted,
-                None => LaneState::Running,
-            },
+            state,
             lost: status.lost.or(lost),
             removed_ts: cursor.record.removed_ts.filter(is_recent),
-            blocked_at: self
-                .db
-                .views
-                .first_open(lane.source)
-                .filter(|first| *first <= cursor.record.next),
+            blocked_at: open_transaction.filter(|first| *first <= cursor.record.next),
             waiting: with_limit(waiting, status.limit.map(|limit| limit.reason)),
         }
     }
 
-    /// The state of a deployment, and the reason for it.
+    /// Returns whether a deployment is running, compiling, paused or failed, and the reason if
+    /// there is one.
     fn state(
         &self,
         record: &DeploymentRecord,
         running: Option<&Deployment>,
     ) -> (DeploymentStatus, Option<String>) {
-        let condition = running.map_or(ModuleStatus::Compiling, Deployment::module_status);
-        let halted = self.db.quarantine.everything();
-        match (record.state.pause_reason(), condition) {
-            _ if let Some(why) = halted => (DeploymentStatus::Paused, Some(why.to_owned())),
+        let module = running.map_or(ModuleStatus::Compiling, Deployment::module_status);
+        if let Some(why) = self.db.quarantine.everything() {
+            return (DeploymentStatus::Paused, Some(why.to_owned()));
+        }
+        match (record.state.pause_reason(), module) {
             (_, ModuleStatus::Failed(reason)) => (DeploymentStatus::Failed, Some(reason)),
             (Some(reason), _) => (DeploymentStatus::Paused, Some(reason.to_owned())),
-            (None, ModuleStatus::Compiling) => {
-                let waits = !self.db.peers.is_current();
-                let reason = || {
-                    format!(
-                        "shard {} waits for its definition from shard 0",
-                        self.db.directory.shard
-                    )
-                };
-                (DeploymentStatus::Compiling, waits.then(reason))
+            (None, ModuleStatus::Compiling) if !self.db.peers.is_current() => {
+                let shard = self.db.directory.shard;
+                let reason = format!("shard {shard} waits for its definition from shard 0");
+                (DeploymentStatus::Compiling, Some(reason))
             }
+            (None, ModuleStatus::Compiling) => (DeploymentStatus::Compiling, None),
             (None, _) => (DeploymentStatus::Running, None),
         }
     }
 
-    /// The HTTP requests of a consumer's module; None if it has none.
+    /// Describes the outgoing HTTP requests and calls of a deployment's module. Returns `None` if
+    /// the deployment has no lane that sends requests.
     fn describe_requests(
         &self,
         deployment: DeploymentId,
@@ -304,7 +321,9 @@ impl Reports {
         })
     }
 
-    /// The calls of a consumer's module. The cursors count them, also while it is paused, and `pending` has their tries.
+    /// Describes a module's HTTP calls, which are requests whose response returns to the handler.
+    /// The counts come from the cursors, so they are also available while the deployment is paused.
+    /// `pending` adds the tries of the calls in progress.
     fn describe_calls(&self, deployment: DeploymentId, pending: CallsStatus) -> CallsDescription {
         let mut calls = CallsDescription { retrying: pending.retrying, ..Default::default() };
         for (_, cursor) in self.db.views.lanes_of(deployment) {
@@ -327,8 +346,9 @@ impl Reports {
         calls
     }
 
-    /// Lines of a deployment's log after number `after`, at most `max`. With `wait`, waits until there is at
-    /// least one.
+    /// Returns at most `max` lines of a module's log, starting after the sequence number `after`,
+    /// or at the oldest line if that is `None`. With `wait`, waits until there is at least one
+    /// line.
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`].
@@ -344,8 +364,12 @@ impl Reports {
         Ok(if wait { log.next(after, max).await } else { log.read(after, max) })
     }
 
-    /// Reads this shard's log of a spread deployment, and numbers its future lines from `floor` at least.
-    /// Also returns a sequence that no later line is below.
+    /// Reads this shard's part of the log of a module that runs in several shards, so that the
+    /// caller can merge the parts. Lines that are written from now on get sequence numbers of at
+    /// least `floor`.
+    ///
+    /// Returns at most `max` lines after the sequence number `after`, and a lower bound for the
+    /// numbers of all later lines.
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`].
@@ -360,7 +384,8 @@ impl Reports {
         Ok(self.supervisor.get(name).ok_or_else(unknown)?.log.read_part(after, max, floor))
     }
 
-    /// The topics that a deployment reads and writes, including its dead-letter topic, but not its tables.
+    /// Returns the topics that a deployment reads and writes, including its dead-letter topic but
+    /// not its tables. Empty if the deployment does not exist.
     #[must_use]
     pub fn topics_with_dlq(&self, name: &DeploymentName) -> Vec<TopicName> {
         let catalog = self.db.views.catalog();
@@ -381,7 +406,8 @@ impl Reports {
         topics
     }
 
-    /// The topics that a deployment reads and writes.
+    /// Returns the sources and outputs of a deployment's active version. Empty if the deployment
+    /// does not exist.
     #[must_use]
     pub fn topics_of(&self, name: &DeploymentName) -> Vec<TopicName> {
         let catalog = self.db.views.catalog();
@@ -390,7 +416,8 @@ impl Reports {
     }
 }
 
-/// Adds the limit that a lane has reached to its wait reason. A missing worker is the cause of both.
+/// Combines a lane's wait reason with the description of a limit that the lane has reached. "No
+/// worker" is reported alone, since it also explains the limit.
 fn with_limit(waiting: Option<String>, limit: Option<String>) -> Option<String> {
     match (limit, waiting) {
         (Some(limit), Some(why)) if why != NO_WORKER => Some(format!("{limit}; {why}")),
@@ -398,7 +425,7 @@ fn with_limit(waiting: Option<String>, limit: Option<String>) -> Option<String> 
     }
 }
 
-/// Why a lane waits for a failed record, as text for the user.
+/// Formats the wait reason of a lane that awaits the retry of the failed record at `offset`.
 fn retry_reason(offset: Offset, failed: &FailedAttempts, now: Timestamp) -> String {
     let FailedAttempts { attempts, retry_at, .. } = failed;
     let ms = now.ms_until(*retry_at);
@@ -407,7 +434,7 @@ fn retry_reason(offset: Offset, failed: &FailedAttempts, now: Timestamp) -> Stri
     )
 }
 
-/// Why a lane is lost, as text for the user.
+/// Formats the wait reason of a lane whose next records were removed by retention.
 fn lost_reason(name: &DeploymentName, LostOffsets { from, to }: LostOffsets) -> String {
     format!(
         "retention removed the lane's next records, {from} to {to} (exclusive); \
@@ -415,7 +442,8 @@ fn lost_reason(name: &DeploymentName, LostOffsets { from, to }: LostOffsets) -> 
     )
 }
 
-/// Why a stream module's lane is lost if the cause is a table, as text for the user.
+/// Formats the wait reason of a stream module's lane if retention has removed rows of a table
+/// before the lane copied them.
 fn lost_table_reason(name: &DeploymentName, table: &SkippedLane) -> String {
     let SkippedLane { topic, partition, lost: LostOffsets { from, to } } = table;
     format!(

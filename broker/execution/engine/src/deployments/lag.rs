@@ -1,12 +1,17 @@
-//! Measures the lag of consumers, for the metrics and for descriptions.
+//! Measures the lag of deployments, for metrics and descriptions.
+//!
+//! Some queues exist only to delay records: they have no worker, and route each record to another
+//! topic when its time to live (TTL) expires. Such an *intended delay* does not count as lag.
 
 use std::time::Instant;
 
 use logmill_model::{
-    Counts, DeploymentName, DeploymentSpec, DesiredState, Offset, PartitionId, RecordBatch, expiry,
+    Counts, DeploymentName, DeploymentSpec, DesiredState, LaneId, Offset, PartitionId, RecordBatch,
+    Timestamp, expiry,
 };
 use logmill_runtime::rules::wait::WaitReason;
 use logmill_state::database::backlog::{Backlog, Lookup};
+use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::{DeploymentDescription, DeploymentStatus, LaneDescription};
 
 use crate::deployments::Reports;
@@ -14,31 +19,35 @@ use crate::deployments::stream_lanes::partition_status;
 use crate::limits::{LAG_WARNING_INTERVAL, QUEUE_DELAY_SAMPLE_BYTES};
 use crate::{Error, StateError};
 
-/// The lag of a consumer, over all its lanes.
+/// The lag of a deployment, over all its lanes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lag {
-    /// The deployment.
+    /// The name of the deployment.
     pub name: DeploymentName,
-    /// Whether its desired state is running.
+    /// Whether the deployment is meant to run, rather than being paused or reset.
     pub runs: bool,
-    /// Records without an outcome.
+    /// The number of records that have no outcome yet.
     pub records: u64,
-    /// The parked records among them, which await a retry or are blocked by one with the same key.
+    /// The number of parked records, which await a retry or are blocked behind one with the same
+    /// key. They are included in `records`.
     pub parked: u64,
-    /// The HTTP requests and calls of its module that have no result yet.
+    /// The number of the module's HTTP requests and calls that have no result yet.
     pub requests: u64,
-    /// The age of the oldest of them, without redriven ones, in milliseconds; None if it cannot be read.
-    /// In a queue that only delays records, it counts from the end of that record's TTL.
+    /// The age of the oldest record without an outcome, in milliseconds, or `None` if that cannot
+    /// be read. Redriven records are ignored. In a queue that only delays records, the age counts
+    /// from the end of the record's TTL.
     pub age_ms: Option<u64>,
-    /// How far the lowest watermark of a stream module with event time is behind the broker's clock, in
-    /// milliseconds. A watermark that has never moved counts from the first deploy.
+    /// How far the lowest watermark is behind the broker's clock, in milliseconds. A watermark that
+    /// has never moved counts from the first deploy. `None` unless the deployment is a stream
+    /// module with event time.
     pub watermark_ms: Option<u64>,
-    /// The highest timer lag of a stream module's lanes, in milliseconds.
+    /// How long the most overdue timer of any lane has been due, in milliseconds. `None` unless the
+    /// deployment is a stream module.
     pub timers_ms: Option<u64>,
 }
 
 impl Lag {
-    /// Adds the lanes that another shard has of the same deployment.
+    /// Adds `part`, the lag of the same deployment's lanes in another shard.
     pub fn merge(&mut self, part: &Self) {
         self.runs &= part.runs;
         self.records += part.records;
@@ -50,15 +59,18 @@ impl Lag {
     }
 }
 
-/// Whether a lane with these counts holds the records that have a TTL on purpose. That applies to a queue that
-/// routes its expired records, unless a worker has ever acknowledged one.
+/// Returns whether a lane with these counts belongs to a queue that only delays records: the queue
+/// routes its expired records, and no worker has ever acknowledged one.
 fn delays_records(settings: &DeploymentSpec, counts: &Counts) -> bool {
     counts.done == 0 && settings.dead_letter_route().is_some()
 }
 
 impl Reports {
-    /// How long a lane holds its oldest record, at `from`, on purpose, in milliseconds. Unless its queue has a TTL,
-    /// all of the oldest records need their own. May read from disk.
+    /// Returns the intended delay of a lane's oldest record, which is at offset `from`, in
+    /// milliseconds. May read from disk.
+    ///
+    /// The delay is the queue's TTL or else the record's own. Returns `None` if the queue does not
+    /// only delay records, or if it has no TTL and some of its oldest records have none either.
     async fn intended_delay_ms(
         &self,
         settings: &DeploymentSpec,
@@ -72,11 +84,17 @@ impl Reports {
         if let Some(ttl_ms) = settings.queue_ttl_ms() {
             return Some(ttl_ms);
         }
-        let sampled = Box::pin(self.oldest_ttl_ms(source, from)).await;
-        sampled.inspect_err(|error| self.report_unreadable(source, error)).ok()?
+        match Box::pin(self.oldest_ttl_ms(source, from)).await {
+            Ok(ttl_ms) => ttl_ms,
+            Err(error) => {
+                self.report_unreadable(source, &error);
+                None
+            }
+        }
     }
 
-    /// The TTL of the record at `from`, in milliseconds. None unless all of the oldest records have one.
+    /// Returns the TTL of the record at `from`, in milliseconds. Returns `None` if any record in
+    /// the [`QUEUE_DELAY_SAMPLE_BYTES`] from there on has no TTL.
     async fn oldest_ttl_ms(&self, source: PartitionId, from: Offset) -> Result<Option<u64>, Error> {
         let batches = self.db.reader.read(source, from, QUEUE_DELAY_SAMPLE_BYTES).await?;
         let mut oldest_ms = None;
@@ -101,7 +119,8 @@ impl Reports {
         Ok(oldest_ms)
     }
 
-    /// Logs a failed read of a queue's oldest records, unless one was logged recently: each scrape repeats it.
+    /// Logs a failed read of a queue's oldest records, unless one was logged recently, since each
+    /// scrape of the metrics repeats the failure.
     fn report_unreadable(&self, source: PartitionId, error: &Error) {
         // Records may be removed after the cursor was read.
         if matches!(
@@ -121,13 +140,15 @@ impl Reports {
         tracing::warn!(%topic, partition = source.index, %error, "failed to read the TTLs of a queue's oldest records; their delay counts as lag");
     }
 
-    /// Stops reporting a missing worker for the lanes whose records only await their expiry.
+    /// Removes the wait reason "no worker" from those lanes of a description whose records only
+    /// await the end of an intended delay.
     pub(super) async fn clear_intended_waits(&self, deployment: &mut DeploymentDescription) {
         let lacks_worker =
             |lane: &LaneDescription| lane.waiting.as_deref() == Some(LaneDescription::NO_WORKER);
         if !deployment.lanes.iter().any(lacks_worker) {
             return;
         }
+
         let db = &self.db;
         let Some(id) = db.views.catalog().deployment(&deployment.name).map(|record| record.id)
         else {
@@ -135,9 +156,12 @@ impl Reports {
         };
         let cursors = db.views.lanes_of(id);
         for described in &mut deployment.lanes {
+            if !lacks_worker(described) {
+                continue;
+            }
             let source = db.topics.partition(&described.topic, described.partition).ok();
             let found = cursors.iter().find(|(lane, _)| Some(lane.source) == source);
-            let Some((lane, cursor)) = found.filter(|_| lacks_worker(described)) else { continue };
+            let Some((lane, cursor)) = found else { continue };
             let counts = &cursor.record.counts;
             let from = cursor.low_watermark();
             let delay_ms =
@@ -150,84 +174,90 @@ impl Reports {
         }
     }
 
-    /// The lag of each consumer, except temporary queues.
+    /// Returns the lag of each deployment that has lanes, except temporary queues. `lookup` says
+    /// whether finding the oldest records may read from storage.
     pub async fn lags(&self, lookup: Lookup) -> Vec<Lag> {
-        let db = &self.db;
+        let catalog = self.db.views.catalog();
+        let now = self.db.clock.now();
         let mut lags = Vec::new();
-        let catalog = db.views.catalog();
-        let now = db.clock.now();
-        for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
-            if catalog
-                .active_version(name)
-                .is_some_and(|active| active.settings.queue_lifetime().is_temporary())
-            {
+        for (name, record) in catalog.deployments() {
+            let settings = catalog.active_version(name).map(|version| &version.settings);
+            let is_temporary =
+                settings.is_some_and(|settings| settings.queue_lifetime().is_temporary());
+            if !record.world.has_lanes() || is_temporary {
                 continue;
             }
-            let runs = record.state == DesiredState::Running;
-            let records = 0;
-            let parked = 0;
-            let age_ms = Some(0);
+
             let stream_lanes = self.stream_lanes(&catalog, name, &WaitReason::to_string);
-            let timers_ms = stream_lanes.iter().map(|lane| lane.timer_lag_ms).max();
-            let stream = catalog.active_version(name).and_then(|version| version.settings.stream());
-            let watermark_ms =
-                stream.filter(|stream| !stream.event_time.is_none()).and_then(|stream| {
-                    let created_ts = catalog.topic(&stream.timers)?.created_ts;
-                    let watermarks =
-                        stream_lanes.iter().map(|lane| lane.watermark.unwrap_or(created_ts));
-                    Some(watermarks.min()?.ms_until(now))
-                });
-            let requests_lane = db.views.requests_lane(record.id);
-            let requests = requests_lane.map_or(0, |(lane, cursor)| db.lanes.lag(lane, &cursor));
+            let timed_stream = settings
+                .and_then(DeploymentSpec::stream)
+                .filter(|stream| !stream.event_time.is_none());
+            let watermark_ms = timed_stream.and_then(|stream| {
+                let created_ts = catalog.topic(&stream.timers)?.created_ts;
+                let watermarks =
+                    stream_lanes.iter().map(|lane| lane.watermark.unwrap_or(created_ts));
+                Some(watermarks.min()?.ms_until(now))
+            });
+            let requests_lane = self.db.views.requests_lane(record.id);
             let mut lag = Lag {
                 name: name.clone(),
-                runs,
-                records,
-                parked,
-                requests,
-                age_ms,
+                runs: record.state == DesiredState::Running,
+                records: 0,
+                parked: 0,
+                requests: requests_lane
+                    .map_or(0, |(lane, cursor)| self.db.lanes.lag(lane, &cursor)),
+                age_ms: Some(0),
                 watermark_ms,
-                timers_ms,
+                timers_ms: stream_lanes.iter().map(|lane| lane.timer_lag_ms).max(),
             };
-            for (lane, cursor) in db.views.lanes_of(record.id) {
-                lag.parked += cursor.parked();
-                lag.requests += cursor.parked_records.calling() as u64;
-                // Exclude redriven records, whose age does not indicate lag.
-                let backlog =
-                    Backlog::find(&db.reader, lookup, lane.source, cursor.low_watermark()).await;
-                if backlog == Backlog::Empty {
-                    lag.records += cursor.lag(0);
-                } else {
-                    lag.records += db.lanes.lag(lane, &cursor);
-                    let counts = &cursor.record.counts;
-                    let from = cursor.low_watermark();
-                    let delay_ms = match catalog.active_version(name) {
-                        // The intended delay may need a read, and the age means nothing without it.
-                        Some(version)
-                            if lookup == Lookup::Memory
-                                && delays_records(&version.settings, counts) =>
-                        {
-                            lag.age_ms = None;
-                            continue;
-                        }
-                        Some(version) => {
-                            self.intended_delay_ms(&version.settings, counts, lane.source, from)
-                                .await
-                        }
-                        None => None,
-                    };
-                    let age_ms =
-                        backlog.age_ms(now).map(|ms| ms.saturating_sub(delay_ms.unwrap_or(0)));
-                    lag.age_ms = lag.age_ms.zip(age_ms).map(|(a, b)| a.max(b));
-                }
+            for (lane, cursor) in self.db.views.lanes_of(record.id) {
+                self.add_lane_lag(&mut lag, settings, lane, &cursor, lookup, now).await;
             }
             lags.push(lag);
         }
         lags
     }
 
-    /// Clears the lag of lanes that have only aborted records and markers left. It reads the log only for
-    /// a deployment that does not run, since running lanes pass those by themselves.
+    /// Adds the records of one lane, and the age of its oldest, to the `lag` of its deployment.
+    async fn add_lane_lag(
+        &self,
+        lag: &mut Lag,
+        settings: Option<&DeploymentSpec>,
+        lane: LaneId,
+        cursor: &LaneCursor,
+        lookup: Lookup,
+        now: Timestamp,
+    ) {
+        lag.parked += cursor.parked();
+        lag.requests += cursor.parked_records.calling() as u64;
+
+        // This offset excludes redriven records, whose age does not indicate lag.
+        let from = cursor.low_watermark();
+        let backlog = Backlog::find(&self.db.reader, lookup, lane.source, from).await;
+        if backlog == Backlog::Empty {
+            lag.records += cursor.lag(0);
+            return;
+        }
+        lag.records += self.db.lanes.lag(lane, cursor);
+
+        let counts = &cursor.record.counts;
+        let mut delay_ms = 0;
+        if let Some(settings) = settings {
+            // The intended delay may need a read, and the age means nothing without it.
+            if lookup == Lookup::Memory && delays_records(settings, counts) {
+                lag.age_ms = None;
+                return;
+            }
+            let intended = self.intended_delay_ms(settings, counts, lane.source, from).await;
+            delay_ms = intended.unwrap_or(0);
+        }
+        let age_ms = backlog.age_ms(now).map(|ms| ms.saturating_sub(delay_ms));
+        lag.age_ms = lag.age_ms.zip(age_ms).map(|(others, own)| others.max(own));
+    }
+
+    /// Sets the lag to 0 in those lanes of a description that have only aborted records and
+    /// transaction markers left. Reads the log only for a deployment that is not running, since
+    /// running lanes pass such records by themselves.
     pub(super) async fn clear_aborted_lag(&self, deployment: &mut DeploymentDescription) {
         if deployment.state == DeploymentStatus::Running {
             return;

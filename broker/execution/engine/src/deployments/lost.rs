@@ -1,4 +1,8 @@
-//! Skips the lost records of lanes whose next record, of a source or a table, was removed by retention.
+//! Lets lost lanes continue, by skipping their lost records.
+//!
+//! A lane is *lost*, and halts, if retention has removed its next record. That record may be in a
+//! source, or in a *table*, which is a topic whose latest values a stream module copies into its
+//! state.
 
 use itertools::Itertools as _;
 use logmill_catalog::Catalog;
@@ -14,21 +18,21 @@ use crate::reconciler::run_to_completion;
 use crate::{CatalogError, Error};
 
 impl Cursors {
-    /// Moves each lost lane to the first available record. The
-    /// skipped records of sources are counted as `lost`, durably. Those of tables are only returned.
+    /// Moves each lost lane of a deployment to the first available record, and returns the skipped
+    /// offsets. Records skipped in sources are added to the lane's durable `lost` count; those in
+    /// tables are not.
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`].
     pub async fn skip_lost(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
         let this = self.clone();
         let name = name.clone();
-        run_to_completion(
-            async move { this.while_stopped(&name, Box::pin(this.skip_all(&name))).await },
-        )
-        .await
+        let skip = async move { this.while_stopped(&name, Box::pin(this.skip_all(&name))).await };
+        run_to_completion(skip).await
     }
 
-    /// Moves all lost lanes, as many in one commit as fit. The parked records of one may take several.
+    /// Moves all lost lanes of a stopped deployment, and returns the skipped offsets. Each commit
+    /// moves as many lanes as fit; a lane with many parked records may take several commits.
     async fn skip_all(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
         require_complete_reset(&self.db.views.catalog(), name)?;
         let mut all = Vec::<(LaneId, SkippedLane)>::new();
@@ -36,18 +40,22 @@ impl Cursors {
             let skipped =
                 self.db.catalog_writer.change(|catalog| self.plan_skip(name, catalog)).await?;
             if skipped.is_empty() {
-                let all = all.into_iter().unique_by(|(id, lane)| {
-                    (*id, lane.topic.clone(), lane.partition, lane.lost.to)
-                });
-                // Each lane of a stream module has its own position in a table.
-                let key =
-                    |lane: &SkippedLane| (lane.topic.clone(), lane.partition, lane.lost.from.0);
-                return Ok(all.map(|(_, lane)| lane).unique_by(key).collect());
+                break;
             }
             all.extend(skipped);
         }
+
+        // A lane that took several commits is listed once per commit.
+        let per_lane = all
+            .into_iter()
+            .unique_by(|(id, lane)| (*id, lane.topic.clone(), lane.partition, lane.lost.to));
+        // Each lane of a stream module has its own position in a table. Report equal ones once.
+        let key = |lane: &SkippedLane| (lane.topic.clone(), lane.partition, lane.lost.from.0);
+        Ok(per_lane.map(|(_, lane)| lane).unique_by(key).collect())
     }
 
+    /// Builds the next commit that moves lost lanes, and lists the offsets that it skips in each
+    /// lane. The list is empty once no lane is lost.
     fn plan_skip(
         &self,
         name: &DeploymentName,
@@ -55,11 +63,12 @@ impl Cursors {
     ) -> Result<(CatalogChange, Vec<(LaneId, SkippedLane)>), Error> {
         let unknown = || Error::Catalog(CatalogError::UnknownDeployment(name.clone()));
         let record = catalog.deployment(name).ok_or_else(unknown)?;
+
         let mut change = CatalogChange::default();
         let mut skipped = Vec::new();
         let tables =
             catalog.active_version(name).map_or(&[][..], |version| version.settings.tables());
-        let mut positions = 0;
+        let mut table_positions = 0;
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
             let (changes, lost) = if let Some(lost) =
                 self.db.lanes.lost(record.world, lane, &cursor)
@@ -78,8 +87,10 @@ impl Cursors {
                 });
                 (changes, lost)
             };
-            positions += cursor.record.stream.as_ref().map_or(0, |progress| progress.tables.len());
-            if change.cursors.len() + positions > OPEN_CHANGES_MAX && !skipped.is_empty() {
+
+            table_positions +=
+                cursor.record.stream.as_ref().map_or(0, |progress| progress.tables.len());
+            if change.cursors.len() + table_positions > OPEN_CHANGES_MAX && !skipped.is_empty() {
                 break;
             }
             change.cursors.extend(changes.records(lane));
@@ -91,7 +102,8 @@ impl Cursors {
     }
 }
 
-/// Names the partition of lost offsets; `None` if its topic was deleted.
+/// Describes a partition's lost offsets for a client, with the topic's name. Returns `None` if the
+/// topic was deleted.
 pub(super) fn describe_loss(
     catalog: &Catalog,
     (partition, lost): (PartitionId, LostOffsets),

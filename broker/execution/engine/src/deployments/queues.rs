@@ -1,9 +1,15 @@
-//! Leases queue records to workers, and settles the leases.
+//! Leases the records of queues to workers, and settles the leases.
+//!
+//! A *lease* is a worker's hold on a record. The worker *settles* it with a disposition, such as
+//! ack or retry. A *poll* is one request that both settles leases and receives new ones. Each
+//! partition of a queue is served by a lane, a task to which this file sends requests over a
+//! channel.
 
 pub(crate) mod session;
 pub(crate) mod state;
 pub(crate) mod unlimited;
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -38,22 +44,25 @@ use crate::executor::Executor;
 use crate::limits::{QUEUE_RESTART_WAIT, QUEUE_SESSION_RECORDS_MAX};
 use crate::{CatalogError, Error, Principal, QueuedRecord};
 
+/// How long a request sleeps before it tries again to reach a queue that is restarting.
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The result of a queue poll.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Polled {
     /// The result of settling each lease, in request order.
     pub outcomes: Vec<logmill_wire::SettleOutcome>,
-    /// The topic of the records.
+    /// The topic from which `records` were leased. Empty if there are none.
     pub topic: String,
-    /// Their partition.
+    /// The partition from which `records` were leased.
     pub partition: u32,
-    /// When their leases expire.
+    /// When the leases of `records` expire.
     pub until: Timestamp,
-    /// The records, with the ids of their leases.
+    /// The newly leased records, each with the ID of its lease.
     pub records: Vec<(LeaseId, QueuedRecord)>,
 }
 
-/// Leases the records of queues to workers, and settles them.
+/// The handle for leasing the records of queues to workers, and for settling those leases.
 #[derive(Clone)]
 pub struct Queues {
     pub(crate) db: Arc<Database>,
@@ -63,11 +72,12 @@ pub struct Queues {
 
 impl Queues {
     /// Settles a worker's leases, and leases new records to it. Returns when both are durable.
-    /// `format` formats the reasons of failed outcomes.
+    /// `format` renders the reason why a settlement has failed.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`], [`Error::QueueRejected`]; nothing has changed then.
-    /// [`CatalogError::Forbidden`] if the queue reads other topics by the time it leases records.
+    /// [`CatalogError::UnknownDeployment`] or [`Error::QueueRejected`], in which case nothing has
+    /// changed; [`CatalogError::Forbidden`] if, by the time records are leased, the queue reads a
+    /// topic that `principal` may not consume.
     pub async fn poll(
         &self,
         principal: &Principal,
@@ -76,26 +86,28 @@ impl Queues {
     ) -> Result<Polled, Error> {
         check(&poll)?;
         let until = Instant::now() + Duration::from_millis(poll.wait_ms);
-        let answers = async {
-            match poll.answers.is_empty() {
-                true => Ok(Vec::new()),
-                false => self.settle_leased(&poll).await,
+        let settling = async {
+            if poll.answers.is_empty() {
+                return Ok(Vec::new());
             }
+            self.settle_leased(&poll).await
         };
-        let received = async {
-            match poll.max {
-                0 => Ok(None),
-                _ => self.lease_records(principal, &poll, None, until).await,
+        let leasing = async {
+            if poll.max == 0 {
+                return Ok(None);
             }
+            self.lease_records(principal, &poll, None, until).await
         };
-        // Run concurrently, so that they can share a commit.
-        let (outcomes, received) = tokio::join!(answers, received);
-        let outcomes: Result<Vec<_>, Error> =
-            outcomes.map(|all| all.iter().map(|outcome| outcome.to_wire(format)).collect());
-        let polled = received?.unwrap_or_default();
-        Ok(Polled { outcomes: outcomes?, ..polled })
+
+        // Run both concurrently, so that they can share a commit.
+        let (settled, leased) = tokio::join!(settling, leasing);
+        let polled = leased?.unwrap_or_default();
+        let outcomes = settled?.iter().map(|outcome| outcome.to_wire(format)).collect();
+        Ok(Polled { outcomes, ..polled })
     }
 
+    /// Converts the records that a lane has leased into the result of a poll, with an ID for each
+    /// lease.
     fn to_polled(&self, queue: &Queue, lane: LaneId, leased: Leased) -> Polled {
         let Leased { id, until, records, .. } = leased;
         let records =
@@ -105,35 +117,40 @@ impl Queues {
         Polled { outcomes: Vec::new(), topic, partition, until, records }
     }
 
-    /// Checks the limits of a poll, before it is divided among shards.
+    /// Checks that a poll is within all limits. A caller uses this before it divides a poll among
+    /// shards.
     ///
     /// # Errors
-    /// [`Error::QueueRejected`].
+    /// [`Error::QueueRejected`] with the limit that is exceeded.
     pub fn check_poll(poll: &QueuePoll) -> Result<(), Error> {
         check(poll)
     }
 
-    /// Waits until a record may be available, and leases nothing.
+    /// Waits until a record of the queue may be available, without leasing it. May also return
+    /// because the queue restarts or is deleted.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`], [`Error::QueueRejected`].
+    /// [`CatalogError::UnknownDeployment`]; [`Error::QueueRejected`] if the queue is not running.
     pub async fn wait_for_records(&self, name: &DeploymentName) -> Result<(), Error> {
         let queue = self.queue(name).await?;
         let mut available = queue.available.subscribe();
         for (_, requests) in queue.round_robin(self.db.clock.now()) {
             if requests.send(QueueRequest::Watch).await.is_err() {
                 // The queue is restarting after a change.
-                tokio::time::sleep(Duration::from_millis(5)).await;
+                tokio::time::sleep(RESTART_POLL_INTERVAL).await;
                 return Ok(());
             }
         }
-        // So that the wait also ends when the queue is restarted or deleted.
+        // Release the queue, so that its channel closes, and the wait ends, if it is restarted or
+        // deleted.
         drop(queue);
         let _ = available.changed().await;
         Ok(())
     }
 
-    /// Whether this queue may have issued a lease: its id is not forged. It may have expired.
+    /// Returns `false` if the ID of `lease` is forged, meaning that this queue never issued it. An
+    /// issued lease may have expired. Returns `true` if the queue is not running, since it cannot
+    /// be checked then.
     #[must_use]
     pub fn has_issued(&self, queue: &DeploymentName, lease: &LeaseId) -> bool {
         let running = self.supervisor.get(queue).and_then(|running| running.queue());
@@ -152,20 +169,22 @@ impl Queues {
         Ok(settings.clone())
     }
 
-    /// Skips the records that wait for a worker, and returns their number once that is durable. Leased
-    /// and redriven records stay.
+    /// Purges a queue: skips all records that wait for a worker, and returns their number once that
+    /// is durable. Leased and redriven records stay.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`], [`CatalogError::NotAQueue`]; [`Error::QueueRejected`] if a lane cannot
-    /// commit now. Other lanes may have skipped their records then.
+    /// [`CatalogError::UnknownDeployment`]; [`CatalogError::NotAQueue`]; [`Error::QueueRejected`]
+    /// if a lane cannot commit now, in which case other lanes may already have skipped their
+    /// records.
     pub async fn skip_waiting(&self, name: &DeploymentName) -> Result<u64, Error> {
         self.skip_waiting_before(name, None).await
     }
 
-    /// As [`skip_waiting`](Self::skip_waiting), for the records before an offset of each partition. None skips all.
+    /// Like [`skip_waiting`](Self::skip_waiting), but skips only the records below the offset
+    /// `before` in each partition. `None` skips all.
     ///
     /// # Errors
-    /// As [`skip_waiting`](Self::skip_waiting).
+    /// The same as for `skip_waiting`.
     pub async fn skip_waiting_before(
         &self,
         name: &DeploymentName,
@@ -184,25 +203,28 @@ impl Queues {
         Ok(skipped)
     }
 
-    /// In the controller shard: makes the later messages of a queue no duplicates of the earlier ones.
+    /// Records the time of a purge in the catalog, so that later messages of the queue are not
+    /// deduplicated against earlier ones. Works only in the controller shard.
     ///
     /// # Errors
-    /// As a change of the catalog.
+    /// Any error of a change to the catalog.
     pub async fn note_purge(&self, name: &DeploymentName) -> Result<(), Error> {
         self.executor.maintain(name, Maintenance::NotePurge(self.db.clock.now())).await.map(drop)
     }
 
-    /// Counts the records that are in a queue's topics, but whose delay has not passed. If only some records
-    /// have a delay, it examines the first 4 MiB of each partition within it.
+    /// Counts the records that are in a queue's topics, but whose delivery delay has not passed. If
+    /// the delay applies to only some records, this examines at most 4 MiB of each partition,
+    /// starting at the oldest record that could still be delayed.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`]; an error of reading the log.
+    /// [`CatalogError::UnknownDeployment`]; any error of reading the log.
     pub async fn count_delayed(&self, name: &DeploymentName) -> Result<u64, Error> {
         let settings = self.settings(name)?;
         let Some(queue) = settings.queue() else { return Ok(0) };
         let for_all_ms = queue.delay_ms;
         let delay_ms = if for_all_ms > 0 { for_all_ms } else { queue.default_delay_ms };
         let Some(age_ms) = delay_ms.checked_sub(1) else { return Ok(0) };
+
         let id = self.db.views.catalog().existing(name)?.id;
         let mut delayed = 0;
         for (lane, cursor) in self.db.views.lanes_of(id) {
@@ -229,7 +251,7 @@ impl Queues {
         Ok(delayed)
     }
 
-    /// All queues by name, with their settings.
+    /// Returns all queues with their settings, sorted by name.
     #[must_use]
     pub fn list(&self) -> Vec<(DeploymentName, DeploymentSpec)> {
         let catalog = self.db.views.catalog();
@@ -237,14 +259,15 @@ impl Queues {
         queues.map(|(name, spec)| (name.clone(), spec.clone())).collect()
     }
 
-    /// The queues that read a topic, by name.
+    /// Returns the names of the queues that read `topic`, in order.
     #[must_use]
     pub fn readers_of(&self, topic: &TopicName) -> Vec<DeploymentName> {
         let catalog = self.db.views.catalog();
         catalog.queues_on(topic).map(|(name, _)| name.clone()).collect()
     }
 
-    /// The running queue with this name. Waits briefly if it is restarting.
+    /// Returns the running queue with this name. If it is restarting, waits for up to
+    /// [`QUEUE_RESTART_WAIT`].
     async fn queue(&self, name: &DeploymentName) -> Result<Arc<Queue>, Error> {
         let until = Instant::now() + QUEUE_RESTART_WAIT;
         loop {
@@ -259,10 +282,11 @@ impl Queues {
                 )));
             }
             // The queue is restarting after a change.
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(RESTART_POLL_INTERVAL).await;
         }
     }
 
+    /// Settles the leases in a poll, and returns their outcomes in order once they are durable.
     async fn settle_leased(&self, poll: &QueuePoll) -> Result<Vec<SettleOutcome>, Error> {
         let settling = Settling {
             position: if poll.retries_last {
@@ -276,8 +300,9 @@ impl Queues {
         Ok(self.submit(&poll.queue, &poll.answers, settling).await?.await)
     }
 
-    /// Sends settlements to their lanes, which process them before any later request. The returned future
-    /// waits for their outcomes.
+    /// Sends settlements to their lanes, which process them before any later request. Returns a
+    /// future that waits for their outcomes, in the order of `answers`. A lease that the queue has
+    /// not issued counts as lost.
     async fn submit(
         &self,
         name: &DeploymentName,
@@ -286,45 +311,52 @@ impl Queues {
     ) -> Result<impl Future<Output = Vec<SettleOutcome>> + use<>, Error> {
         let queue = self.queue(name).await?;
         queue.sessions.touch(self.db.clock.now());
+
         let mut outcomes = vec![SettleOutcome::LeaseLost; answers.len()];
+        // The indexes in `answers` of each lane's leases.
         let mut by_lane = BTreeMap::<LaneId, Vec<usize>>::new();
-        for (at, (id, _)) in answers.iter().enumerate() {
+        for (index, (id, _)) in answers.iter().enumerate() {
             if queue.has_issued(id) {
-                by_lane.entry(id.lane).or_default().push(at);
+                by_lane.entry(id.lane).or_default().push(index);
             }
         }
+
         let mut replies = Vec::new();
         for (lane, mut indices) in by_lane {
             if settling.is_in_order {
                 // The acks of an earlier delivery must not follow that of a record which was delivered again.
-                indices.sort_by_key(|at| (answers[*at].0.lease, answers[*at].0.offset));
+                indices.sort_by_key(|index| {
+                    let (id, _) = &answers[*index];
+                    (id.lease, id.offset)
+                });
             }
             // The lane was removed, and its leases with it.
             let Some((_, requests)) = queue.lanes.iter().find(|(id, _)| *id == lane) else {
                 continue;
             };
             let (reply, replied) = oneshot::channel();
-            let answers = indices.iter().map(|at| answers[*at].clone()).collect();
+            let answers = indices.iter().map(|index| answers[*index].clone()).collect();
             let _ = requests.send(QueueRequest::Disposition(answers, settling, reply)).await;
             replies.push((indices, replied));
         }
+
         Ok(async move {
             for (indices, replied) in replies {
-                let failed = || {
-                    SettleOutcome::Failed(
-                        "the queue is being restarted; try again".to_owned().into(),
-                    )
-                };
-                let replied = replied.await.unwrap_or_else(|_| vec![failed(); indices.len()]);
-                for (at, outcome) in indices.into_iter().zip(replied) {
-                    outcomes[at] = outcome;
+                let lane_outcomes = replied.await.unwrap_or_else(|_| {
+                    let why = "the queue is being restarted; try again".to_owned();
+                    vec![SettleOutcome::Failed(why.into()); indices.len()]
+                });
+                for (index, outcome) in indices.into_iter().zip(lane_outcomes) {
+                    outcomes[index] = outcome;
                 }
             }
             outcomes
         })
     }
 
-    /// Polls the partitions round-robin, and waits if none has a record.
+    /// Leases records from one partition of a queue, trying the partitions round-robin. If none has
+    /// a record, waits until the deadline `until`. Returns `None` after that, or during a shutdown.
+    /// With a `session`, the leases belong to it and have no timeout.
     async fn lease_records(
         &self,
         principal: &Principal,
@@ -351,19 +383,18 @@ impl Queues {
                     queue.sessions.admit_poll(&poll.queue)?;
                 }
             }
+
             let mut available = queue.available.subscribe();
             let mut has_stopped = false;
             let catalog = self.db.views.catalog();
             for (lane, requests) in queue.round_robin(self.db.clock.now()) {
                 // While the request waited, another tenant may have taken the queue's name.
-                principal.require(Right::Consume, catalog.topic_name(lane.source.topic)).map_err(
-                    |_| {
-                        principal
-                            .denial(Right::Consume, &format!("a topic of queue {}", poll.queue))
-                    },
-                )?;
-                principal
-                    .authorize_state_topics(&catalog, catalog.topic_name(lane.source.topic))?;
+                let topic = catalog.topic_name(lane.source.topic);
+                principal.require(Right::Consume, topic).map_err(|_| {
+                    principal.denial(Right::Consume, &format!("a topic of queue {}", poll.queue))
+                })?;
+                principal.authorize_state_topics(&catalog, topic)?;
+
                 let (reply, replied) = oneshot::channel();
                 let receive = Receive {
                     records_max: poll.max.min(max) as usize,
@@ -390,8 +421,9 @@ impl Queues {
                     Err(_) => has_stopped = true,
                 }
             }
+
             if has_stopped && Instant::now() < until {
-                tokio::time::sleep(Duration::from_millis(5)).await;
+                tokio::time::sleep(RESTART_POLL_INTERVAL).await;
                 continue;
             }
             match timeout_at(until, available.changed()).await {
@@ -402,17 +434,19 @@ impl Queues {
     }
 }
 
-/// Awaits a lane's reply to a receive.
+/// A receive request that awaits its lane's reply. If a session's request is canceled, dropping
+/// this releases the records that the lane has already leased for it.
 struct PendingReceive<'a> {
     replied: oneshot::Receiver<Leased>,
-    /// The lane, if the lease has no timeout, and must be released when its reply is never read.
+    /// The lane to which the records of an unread reply are released. `None` if their leases have a
+    /// timeout, and so end by themselves.
     release_to: Option<&'a mpsc::Sender<QueueRequest>>,
 }
 
 impl Drop for PendingReceive<'_> {
     fn drop(&mut self) {
         let Some(requests) = self.release_to else { return };
-        // The lane itself releases what it cannot send from now on.
+        // From now on, the lane fails to send its reply, and releases the records itself.
         self.replied.close();
         if let Ok(unread) = self.replied.try_recv() {
             // If the lane is overloaded or has stopped, the lease ends with its session.
@@ -421,7 +455,7 @@ impl Drop for PendingReceive<'_> {
     }
 }
 
-/// The durable state of a queue's lane.
+/// A snapshot of the durable leases of one lane of a queue.
 struct LaneLeases {
     id: LaneId,
     topic: TopicName,
@@ -429,7 +463,8 @@ struct LaneLeases {
 }
 
 impl LaneLeases {
-    /// The matching records after an offset, in order.
+    /// Iterates over the leased records that match `only`, in offset order, starting after the
+    /// offset `after` if that is set.
     fn matching<'a>(
         &'a self,
         only: &'a LeaseFilter,
@@ -458,19 +493,23 @@ impl LaneLeases {
     }
 }
 
+/// Returns the name of the worker that holds a lease, or `None` if the worker gave no name.
 fn worker_of(lease: &Lease) -> Option<&String> {
     lease.lessee.as_ref().map(|lessee| &lessee.worker)
 }
 
+/// Returns how long a worker has held a lease, in milliseconds, or `None` if the worker gave no
+/// name.
 fn age_ms(lease: &Lease, now: Timestamp) -> Option<u64> {
     lease.lessee.as_ref().map(|_| lease.since.ms_until(now))
 }
 
 impl Queues {
-    /// Lists a page of the leased records, by topic, partition and offset.
+    /// Lists one page of a queue's leased records, sorted by topic, partition and offset.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`]; [`Error::QueueRejected`] with the reason.
+    /// [`CatalogError::UnknownDeployment`]; [`Error::QueueRejected`] if the page size or the filter
+    /// is invalid.
     pub fn pending(&self, request: &QueuePending) -> Result<PendingPage, Error> {
         let QueuePending { queue, only, after, max } = request;
         if !(1..=PendingPage::LEASES_MAX).contains(max) {
@@ -479,34 +518,41 @@ impl Queues {
                 "max must be between 1 and {limit}, got {max}"
             )));
         }
-        let after = after.as_ref().map(|(at, offset)| (at.topic.as_str(), at.partition, *offset));
+
         let now = self.db.clock.now();
-        let lanes = self.select_lanes(queue, only)?;
-        let mut rest = lanes
-            .iter()
-            .filter(|lane| {
-                let at = (lane.topic.as_str(), lane.id.source.index);
-                after.is_none_or(|(topic, partition, _)| at >= (topic, partition))
-            })
-            .flat_map(|lane| {
-                let at = (lane.topic.as_str(), lane.id.source.index);
-                let after = after.filter(|(topic, partition, _)| at == (*topic, *partition));
-                let matching = lane.matching(only, after.map(|(.., offset)| offset), now);
-                matching.map(move |(offset, leased)| lane.describe(offset, leased, now))
-            });
-        let leases: Vec<_> = rest.by_ref().take(*max as usize).collect();
-        let next = leases.last().filter(|_| rest.next().is_some()).map(|last| {
-            (TopicPartition { topic: last.topic.clone(), partition: last.partition }, last.offset)
-        });
-        Ok(PendingPage { leases, next })
+        let mut leases: Vec<PendingLease> = Vec::new();
+        for lane in self.select_lanes(queue, only)? {
+            let mut after_offset = None;
+            if let Some((previous, offset)) = after {
+                let own = (lane.topic.as_str(), lane.id.source.index);
+                match own.cmp(&(previous.topic.as_str(), previous.partition)) {
+                    Ordering::Less => continue,
+                    Ordering::Equal => after_offset = Some(*offset),
+                    Ordering::Greater => {}
+                }
+            }
+            for (offset, leased) in lane.matching(only, after_offset, now) {
+                if leases.len() == *max as usize {
+                    // More leases follow, so the next page continues after the last of this one.
+                    let next = leases.last().map(|last| {
+                        let topic = last.topic.clone();
+                        (TopicPartition { topic, partition: last.partition }, last.offset)
+                    });
+                    return Ok(PendingPage { leases, next });
+                }
+                leases.push(lane.describe(offset, leased, now));
+            }
+        }
+        Ok(PendingPage { leases, next: None })
     }
 
-    /// Returns the matching leased records to the queue, without counting an attempt. Returns when
-    /// that is durable.
+    /// Returns the leased records that match the request's filter to the queue, without counting an
+    /// attempt. Returns when that is durable. A dry run only counts them.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`], [`CatalogError::ConfirmationRequired`]; nothing has changed then.
-    /// [`Error::QueueRejected`] with the reason, which states whether some records were released.
+    /// [`CatalogError::UnknownDeployment`] or [`CatalogError::ConfirmationRequired`], in which case
+    /// nothing has changed; [`Error::QueueRejected`], whose text states whether some records were
+    /// released.
     pub async fn release(
         &self,
         request: &QueueRelease,
@@ -523,26 +569,25 @@ impl Queues {
             let consequence = format!(
                 "release leased records of queue {name} ({count}), so those that are in progress may be processed twice"
             );
-            CatalogError::unless_accepted(
-                mode,
-                vec![Impact::new(ImpactKind::RepeatsRecords, name, consequence)],
-            )?;
+            let impact = Impact::new(ImpactKind::RepeatsRecords, name, consequence);
+            CatalogError::unless_accepted(mode, vec![impact])?;
         }
+
         let queue = self.queue(name).await?;
         let mut released = 0;
         for lane in &lanes {
             let mut after = None;
             loop {
-                let next = lane.matching(only, after, now).take(QueuePoll::ANSWERS_MAX);
-                let answers =
-                    Vec::from_iter(next.map(|(offset, LeasedRecord { lease, record })| {
-                        (
-                            queue.sign(lane.id, offset, lease.id, record.next_attempt()),
-                            Disposition::Release,
-                        )
-                    }));
+                let mut answers = Vec::new();
+                for (offset, LeasedRecord { lease, record }) in
+                    lane.matching(only, after, now).take(QueuePoll::ANSWERS_MAX)
+                {
+                    let id = queue.sign(lane.id, offset, lease.id, record.next_attempt());
+                    answers.push((id, Disposition::Release));
+                }
                 let Some((last, _)) = answers.last() else { break };
                 after = Some(last.offset);
+
                 for outcome in self.submit(name, &answers, Settling::default()).await?.await {
                     if let SettleOutcome::Failed(why) = &outcome {
                         let why = format(why);
@@ -557,7 +602,8 @@ impl Queues {
         Ok(ReleasedLeases { released })
     }
 
-    /// The lanes of a queue that a filter leaves, by topic and partition.
+    /// Returns the lanes of a queue that match the topic and partition of `only`, sorted by those.
+    /// Fails if there is none, or if `only` has an offset and several lanes match.
     fn select_lanes(
         &self,
         name: &DeploymentName,
@@ -575,6 +621,7 @@ impl Queues {
                 lanes.push(LaneLeases { id, topic: topic.clone(), cursor });
             }
         }
+
         lanes.sort_by_cached_key(|lane| (lane.topic.to_string(), lane.id.source.index));
         match (lanes.len(), only.offset) {
             (0, _) => Err(Error::QueueRejected(format!(
@@ -588,6 +635,8 @@ impl Queues {
     }
 }
 
+/// Checks that a poll's lease durations, retry delays, number of settlements, worker name and wait
+/// are within their limits.
 fn check(poll: &QueuePoll) -> Result<(), Error> {
     let extended = poll.answers.iter().filter_map(|(_, answer)| match answer {
         Disposition::Extend { lease_ms } => Some(*lease_ms),
@@ -601,6 +650,7 @@ fn check(poll: &QueuePoll) -> Result<(), Error> {
             logmill_model::format_duration(ms)
         )));
     }
+
     let delays = poll.answers.iter().filter_map(|(_, answer)| match answer {
         Disposition::Retry { after_ms, .. } => *after_ms,
         _ => None,
@@ -612,6 +662,7 @@ fn check(poll: &QueuePoll) -> Result<(), Error> {
             logmill_model::format_duration(ms)
         )));
     }
+
     if poll.answers.len() > QueuePoll::ANSWERS_MAX {
         let max = QueuePoll::ANSWERS_MAX;
         return Err(Error::QueueRejected(format!(

@@ -1,4 +1,9 @@
-//! Resets the cursors of a deployment.
+//! Resets a deployment: moves the cursors of its lanes to another position, so that they reprocess
+//! or skip records.
+//!
+//! An *impact* is a consequence, such as repeated HTTP requests, that the request's mode must
+//! accept. A stream module's lane also has a cursor in its *home*, a partition of the module's
+//! timers topic, which stores the lane's clocks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,20 +29,36 @@ use crate::deployments::Reports;
 use crate::reconciler::{Reconciler, Starts, run_to_completion};
 use crate::{CatalogError, Error, Principal, StateError};
 
-/// Cursors that one commit moves. Each has up to 800 bytes.
+/// The maximum number of cursors that one commit moves. Each takes up to 800 bytes.
 const MOVES_MAX: usize = 2000;
 
 /// The planned move of a lane's cursor.
 struct Move {
     lane: LaneId,
+    /// The cursor before the move.
     cursor: LaneCursor,
+    /// The changes that move the cursor, to be committed.
     changes: DeliveryChanges,
+    /// The move as it is reported to the client.
     moved: MovedLane,
-    /// Whether it is in the timers topic of a stream module.
+    /// Whether the cursor is in the timers topic of a stream module. Such moves are not reported to
+    /// the client.
     is_home: bool,
 }
 
-/// Moves the cursors of this shard's lanes.
+impl Move {
+    /// The number of offsets that the lane has already read and will read again.
+    fn repeated(&self) -> u64 {
+        self.cursor.record.next.0.saturating_sub(self.moved.to.0)
+    }
+}
+
+/// Returns the moves that are reported to the client: those in the deployment's sources.
+fn source_moves(moves: Vec<Move>) -> Vec<MovedLane> {
+    moves.into_iter().filter(|planned| !planned.is_home).map(|planned| planned.moved).collect()
+}
+
+/// The handle for moving the cursors of this shard's lanes.
 #[derive(Clone)]
 pub struct Cursors {
     pub(crate) db: Arc<Database>,
@@ -56,29 +77,30 @@ impl Cursors {
         self.reconciler.while_stopped(&[name.clone()].into(), &Starts::new(), change).await
     }
 
-    /// Moves the cursors of a deployment: all, or those of a topic or partition. Pending retries
-    /// are discarded, and their records are reprocessed when the cursor reaches them. Unhandled
-    /// redriven records become open dead letters again. Counts are kept.
+    /// Moves a deployment's cursors: all of them, or those in one topic or partition. Returns the
+    /// moves.
     ///
-    /// A stream module is reset as a whole, with its state, timers and clocks. If that is interrupted, it
-    /// stays paused until a reset is complete.
+    /// Pending retries are discarded, and their records are reprocessed when the cursor reaches
+    /// them. Redriven records that were not handled yet become open dead letters again. Counts are
+    /// kept.
+    ///
+    /// A stream module is reset as a whole, with its state, timers and clocks. If that is
+    /// interrupted, the module stays paused until a reset completes.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`]; [`Error::ResetRejected`] with the reason; [`StateError::OffsetOutOfRange`];
-    /// [`StateError::Quarantined`]; [`CatalogError::ConfirmationRequired`]. Nothing has changed then. After any other error
-    /// some lanes may have moved; the same request moves the others.
+    /// Nothing has changed after [`CatalogError::UnknownDeployment`], [`Error::ResetRejected`],
+    /// [`StateError::OffsetOutOfRange`], [`StateError::Quarantined`] or
+    /// [`CatalogError::ConfirmationRequired`]. After any other error, some lanes may have moved;
+    /// repeating the request moves the others.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
         if request.mode != Mode::Force {
             let moves = self.plan_moves(&request).await?;
             if request.mode == Mode::DryRun {
-                return Ok(moves
-                    .into_iter()
-                    .filter(|planned| !planned.is_home)
-                    .map(|planned| planned.moved)
-                    .collect());
+                return Ok(source_moves(moves));
             }
             Box::pin(self.check_impacts(&request, &moves)).await?;
         }
+
         let this = self.clone();
         run_to_completion(async move {
             this.while_stopped(&request.name, Box::pin(this.move_lanes(&request))).await
@@ -86,10 +108,12 @@ impl Cursors {
         .await
     }
 
-    /// Checks this shard's part of a [reset](Self::reset) of all shards, and changes nothing.
+    /// Checks this shard's part of the [reset](Self::reset) of a deployment that is spread over
+    /// several shards. Changes nothing.
     ///
     /// # Errors
-    /// [`CatalogError::ConfirmationRequired`]; those of a reset.
+    /// The errors with which `reset` rejects a request; [`Error::ResetRejected`] also for a reset
+    /// to an offset, or of a stream module that is not paused.
     pub async fn check_spread_reset(&self, request: &ResetRequest) -> Result<(), Error> {
         let name = &request.name;
         if matches!(request.to, StartPosition::Offset(_)) {
@@ -98,6 +122,7 @@ impl Cursors {
                 "an offset requires a single partition; specify the topic and the partition, or use a time",
             ));
         }
+
         let moves = self.plan_moves(request).await?;
         // A lane that is reset would adopt the clocks of lanes that are not reset yet.
         let is_paused = self.db.views.catalog().existing(name)?.state != DesiredState::Running;
@@ -110,16 +135,17 @@ impl Cursors {
         Box::pin(self.check_impacts(request, &moves)).await
     }
 
-    /// [Resets](Self::reset) a queue.
+    /// [Resets](Self::reset) the cursors of a queue.
     ///
     /// # Errors
-    /// [`CatalogError::ConfirmationRequired`]; [`CatalogError::NotAQueue`]; those of a reset.
+    /// [`CatalogError::NotAQueue`], or any error of `reset`.
     pub async fn seek(&self, request: QueueSeek) -> Result<Vec<MovedLane>, Error> {
         require_queue(&request.queue, self.db.views.catalog().existing(&request.queue)?.world)?;
         self.reset(request.into()).await
     }
 
-    /// Checks that a request accepts the impacts of its moves.
+    /// Lists the impacts of a reset's `moves`, and fails with
+    /// [`CatalogError::ConfirmationRequired`] unless the request's mode accepts them all.
     async fn check_impacts(&self, request: &ResetRequest, moves: &[Move]) -> Result<(), Error> {
         let ResetRequest { name, to, mode, .. } = request;
         let catalog = self.db.views.catalog();
@@ -142,6 +168,7 @@ impl Cursors {
                 ),
             ),
         }
+
         impacts.extend(self.resending(request, moves));
         impacts.extend(self.abandoned_calls(request, moves));
         impacts.extend(self.ignored_corrections(moves));
@@ -160,7 +187,8 @@ impl Cursors {
         Ok(CatalogError::unless_accepted(mode, impacts)?)
     }
 
-    /// The impact of discarding the HTTP calls of the moved lanes' unfinished records; None if there are none.
+    /// Returns the impact of discarding the HTTP calls that unfinished records of the moved lanes
+    /// have made, or `None` if there are no such records.
     fn abandoned_calls(&self, request: &ResetRequest, moves: &[Move]) -> Option<Impact> {
         let cursors = moves.iter().filter_map(|planned| self.db.views.cursor(planned.lane));
         let records: usize = cursors.map(|cursor| cursor.parked_records.with_calls().count()).sum();
@@ -171,8 +199,8 @@ impl Cursors {
         (records > 0).then(|| Impact::new(ImpactKind::AbandonsCalls, &request.name, text))
     }
 
-    /// One impact for each topic with corrections in which a cursor moves back. Lanes read the original records, so the
-    /// reprocessed records lack their corrections.
+    /// Returns one impact for each topic in which a cursor moves back and that has corrections from
+    /// a repair. Lanes read the original records, so they reprocess them without the corrections.
     fn ignored_corrections(&self, moves: &[Move]) -> Vec<Impact> {
         let catalog = self.db.views.catalog();
         let mut topics = BTreeSet::new();
@@ -193,10 +221,12 @@ impl Cursors {
         topics.into_iter().map(impact).collect()
     }
 
+    /// Describes the consequences of resetting a queue, for the client to confirm: how many records
+    /// are skipped or delivered again, and what happens to leases and dead letters.
     async fn describe_seek(&self, request: &ResetRequest, moves: &[Move]) -> Result<String, Error> {
         let to = request.to;
         let sum = |count: fn(&Move) -> u64| moves.iter().map(count).sum::<u64>();
-        let repeated = sum(|lane| lane.cursor.record.next.0.saturating_sub(lane.moved.to.0));
+        let repeated = sum(Move::repeated);
         let mut consequence = format!(
             "move queue {} to {to}, skip unsettled records (up to {}), deliver records again (up to {repeated}) and revoke leases ({})",
             request.name,
@@ -209,6 +239,7 @@ impl Cursors {
                 consequence += " and are dead-lettered, even if they were before";
             }
         }
+
         let reopened = sum(|lane| lane.cursor.dead_letters().count() as u64);
         let open =
             self.reports.report(&request.name, &WaitReason::to_string).await?.open_dead_letters;
@@ -227,7 +258,8 @@ impl Cursors {
         Ok(effects.join(", and "))
     }
 
-    /// Whether a lane that moves back reads a topic whose expired records become dead letters.
+    /// Returns whether any lane that moves back reads a topic whose expired records become dead
+    /// letters.
     fn dead_letters_expired_records(&self, moves: &[Move]) -> bool {
         let catalog = self.db.views.catalog();
         moves
@@ -237,6 +269,7 @@ impl Cursors {
             .any(|topic| topic.policy.on_expired == OnExpired::DeadLetter)
     }
 
+    /// Plans and commits a reset. The deployment's lanes must be stopped.
     async fn move_lanes(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let catalog = self.db.views.catalog();
         let sources = catalog.active_version(&request.name).map(|version| &version.settings.on);
@@ -245,20 +278,23 @@ impl Cursors {
         if moves.is_empty() {
             return Ok(Vec::new());
         }
-        // The lanes have advanced since the impacts were accepted.
+
+        // The lanes may have advanced since the impacts were first checked.
         let impacts = [self.resending(request, &moves), self.abandoned_calls(request, &moves)];
         CatalogError::unless_accepted(&request.mode, impacts.into_iter().flatten().collect())?;
         if request.forget_state {
-            // The pause and the deletions are not undone, so the later steps must be possible.
+            // The pause and the deletions cannot be undone, so first check that the later steps are
+            // possible.
             self.db.committer.check_space(CommitClass::Progress)?;
-            self.reconciler
-                .deployment_store(&request.name, self.reports.deployment_id(&request.name)?)
-                .await?;
+            let id = self.reports.deployment_id(&request.name)?;
+            self.reconciler.deployment_store(&request.name, id).await?;
         }
         if !moves.iter().any(|planned| planned.is_home) {
             return self.apply_moves(request, moves).await;
         }
-        // The reset takes several commits, and no lane may run on a part of the old state or clocks.
+
+        // Resetting a stream module takes several commits, and no lane may run on a part of the old
+        // state or clocks. So the module is in the state `Resetting` until the last one.
         let name = &request.name;
         let mut state = self.db.views.catalog().existing(name)?.state.clone();
         if state == DesiredState::Resetting {
@@ -276,6 +312,8 @@ impl Cursors {
         Ok(moved)
     }
 
+    /// Commits the planned `moves`, after deleting the lanes' state and claims if the request says
+    /// so. Returns the moves to report.
     async fn apply_moves(
         &self,
         request: &ResetRequest,
@@ -286,28 +324,24 @@ impl Cursors {
             self.reconciler.forget_state(&request.name, &lanes).await?;
         }
         // Forget the claims in the first commit, or else the moved lanes would find their records claimed.
-        let mut claims = match lanes.first().filter(|_| request.forget_claims) {
-            Some(lane) => self.truncate_claims(*lane).await,
-            None => Vec::new(),
+        let mut claims = match lanes.first() {
+            Some(lane) if request.forget_claims => self.truncate_claims(*lane).await,
+            _ => Vec::new(),
         };
         for moves in moves.chunks(MOVES_MAX) {
             self.commit_moves(moves, std::mem::take(&mut claims)).await?;
         }
-        Ok(moves
-            .into_iter()
-            .filter(|planned| !planned.is_home)
-            .map(|planned| planned.moved)
-            .collect())
+        Ok(source_moves(moves))
     }
 
-    /// The impact of moves that repeat HTTP requests.
+    /// Returns the impact of sending HTTP requests again for reprocessed records. `None` if the
+    /// deployment sends none, or if no lane moves back.
     fn resending(&self, request: &ResetRequest, moves: &[Move]) -> Option<Impact> {
         let catalog = self.db.views.catalog();
         let sends = catalog.active_version(&request.name).is_some_and(|version| {
             version.settings.webhook().is_some() || !version.settings.http().hosts.is_empty()
         });
-        let repeated = |lane: &Move| lane.cursor.record.next.0.saturating_sub(lane.moved.to.0);
-        let records: u64 = moves.iter().map(repeated).sum();
+        let records: u64 = moves.iter().map(Move::repeated).sum();
         let consequence = format!(
             "reprocess records ({records}) and send their HTTP requests again under new idempotency keys, so receivers will not recognize them as duplicates"
         );
@@ -315,20 +349,22 @@ impl Cursors {
             .then(|| Impact::new(ImpactKind::RepeatsRecords, &request.name, consequence))
     }
 
-    /// Start records after all claims of the lane's deployment, which forget them. None of its lanes is
+    /// Returns the records that delete all claims (processed idempotency keys) of the deployment of
+    /// `lane`, by moving the start of their partitions to the end. No lane of the deployment may be
     /// running.
     async fn truncate_claims(&self, lane: LaneId) -> Vec<SegmentsRecord> {
         // A page of keys may follow the last commit of a lane.
         self.db.sequencer.wait_for_proposed().await;
         let partitions =
-            [PartitionId::claims_of, PartitionId::keys_of].map(|of| of(lane.deployment));
+            [PartitionId::claims_of(lane.deployment), PartitionId::keys_of(lane.deployment)];
         let at_end =
             |id| SegmentsRecord::Start(id, Some(StartRecord::at(self.db.log.end_offset(id))));
         partitions.into_iter().flatten().map(at_end).collect()
     }
 
-    /// Moves lanes in one commit, which may also forget the claims of their deployment. Later commits delete
-    /// their parked and leased records, and turn the redriven ones back into open dead letters.
+    /// Moves lanes in one commit, together with the `claims` records that forget their deployment's
+    /// claims, if there are any. Later commits delete the lanes' parked and leased records, and
+    /// turn the redriven ones back into open dead letters.
     async fn commit_moves(&self, moves: &[Move], claims: Vec<SegmentsRecord>) -> Result<(), Error> {
         let plan = |_: &CatalogCopy| {
             let cursors =
@@ -348,6 +384,8 @@ impl Cursors {
         self.db.catalog_writer.change(plan).await
     }
 
+    /// Validates a reset request, and computes the move of each lane that it selects in this shard.
+    /// Changes nothing.
     async fn plan_moves(&self, request: &ResetRequest) -> Result<Vec<Move>, Error> {
         let ResetRequest { name, to, topic, partition, forget_claims, .. } = request;
         if *forget_claims && (topic.is_some() || partition.is_some()) {
@@ -372,6 +410,7 @@ impl Cursors {
                 return Err(rejected(name, &format!("{why}; add --forget-state")));
             }
         }
+
         let mut moves = Vec::new();
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
             let Some(source) = catalog.topic_name(lane.source.topic) else { continue };
@@ -384,6 +423,7 @@ impl Cursors {
             if let Some(why) = self.db.quarantine.lane(lane) {
                 return Err(StateError::Quarantined(why.to_owned()).into());
             }
+
             let is_home = timers == Some(source);
             let to = if is_home { StartPosition::Latest } else { *to };
             let to = self.db.reader.position(lane.source, to).await?;
@@ -407,6 +447,7 @@ impl Cursors {
             });
             moves.push(Move { lane, cursor, changes, moved, is_home });
         }
+
         let is_source =
             |topic| catalog.settings(name).is_some_and(|settings| settings.on.contains(topic));
         let has_remote_lanes =
@@ -427,6 +468,7 @@ impl Cursors {
     }
 }
 
+/// Returns the error that rejects a reset of `deployment` for the reason `what`.
 fn rejected(deployment: &DeploymentName, what: &str) -> Error {
     Error::ResetRejected { deployment: deployment.clone(), what: what.to_owned() }
 }

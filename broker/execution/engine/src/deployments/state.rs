@@ -1,4 +1,8 @@
-//! Queries of module state, and waiting until a record is processed.
+//! Reads the key-value state of modules for clients, and waits until a record is processed, so that
+//! a client can read the effect of its own write.
+//!
+//! A repair replaces a module's state in one step, called a *swap*. A read that overlaps a swap
+//! could mix old and new values, so it is repeated.
 
 mod outcome;
 mod page;
@@ -21,11 +25,12 @@ use tokio::time::timeout;
 use crate::deployments::Reports;
 use crate::limits::STATE_READY_WAIT;
 use crate::{CatalogError, Error, MissingGrants, Principal, StateError};
-use outcome::Lookup;
+use outcome::{Failure, OutcomeLookup};
 use page::{PageQuery, QueriedLane};
 
 impl Reports {
-    /// The grants that a principal lacks to read the state of an existing deployment.
+    /// Returns the grants that `principal` lacks to read the module state of an existing
+    /// deployment.
     #[must_use]
     pub fn missing_state_grants(
         &self,
@@ -35,13 +40,16 @@ impl Reports {
         principal.missing_state_grants(&self.db.views.catalog(), name)
     }
 
-    /// A page of a module's state. It includes every commit that was durable when the call began.
+    /// Returns a page of a module's state, which reflects every commit that was durable when the
+    /// call began.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`]; [`Error::InvalidParameter`]; [`StateError::Quarantined`] while some of it
-    /// may be lost; [`StateError::StateNotReady`], or another retryable error, while it is loaded or rebuilt.
+    /// [`CatalogError::UnknownDeployment`]; [`Error::InvalidParameter`];
+    /// [`StateError::Quarantined`] while some of the state may be lost;
+    /// [`StateError::StateNotReady`], or another retryable error, while the state is being loaded
+    /// or rebuilt.
     pub async fn read_state(&self, request: &StateRequest) -> Result<StatePage, Error> {
-        // A repair swaps its changes in once, so a second read does not overlap that.
+        // A repair swaps only once, so a second try does not overlap it.
         for _ in 0..2 {
             if let Some(page) = self.read_state_between_swaps(request).await? {
                 return Ok(page);
@@ -50,7 +58,8 @@ impl Reports {
         Err(StateError::StateNotReady(request.name.clone()).into())
     }
 
-    /// `None` if a swap has begun during the read.
+    /// Tries once to read a page of a module's state. Returns `None` if a repair began to swap the
+    /// state during the read.
     async fn read_state_between_swaps(
         &self,
         request: &StateRequest,
@@ -60,12 +69,15 @@ impl Reports {
         let catalog = self.db.views.catalog();
         let settings = active_settings(&catalog, name, id)?;
         let query = PageQuery::new(request, settings.stream().is_some())?;
-        if let Some(topic) = request.topic.as_ref().filter(|topic| !settings.on.contains(topic)) {
+        if let Some(topic) = &request.topic
+            && !settings.on.contains(topic)
+        {
             return Err(no_lanes(name, topic));
         }
         if settings.consumer().is_none() {
             return Ok(Some(StatePage::default()));
         }
+
         let selected = selected_lanes(&catalog, settings, request);
         let store = running.deployment_store(id);
         let swaps = store.swaps.begun();
@@ -88,12 +100,14 @@ impl Reports {
         };
         let lanes = timeout(STATE_READY_WAIT, current_lanes).await;
         let lanes = lanes.map_err(|_| StateError::StateNotReady(name.clone()))??;
+
         let page = self.read_page(query, lanes).await;
         if page.is_err() {
             // The read may have found damage, and a paused deployment has no lane that repairs it. The
             // recovery logs its own failure.
             let _ = timeout(STATE_READY_WAIT, self.recover_state(&running, &store)).await;
         }
+
         if store.swaps.begun() != swaps {
             return Ok(None);
         }
@@ -102,14 +116,18 @@ impl Reports {
         page.map(Some)
     }
 
-    /// Waits until a record of a source has its final outcome, or precedes the lane's start. Later reads
-    /// of the state include its changes, since they wait for the revision of the lane's cursor.
+    /// Waits until a deployment has given a source record its final outcome, or the record is
+    /// before the lane's start. Later reads of the module's state include the record's changes,
+    /// since they wait for the revision of the lane's cursor.
     ///
     /// # Errors
-    /// [`Error::NotProcessed`] after `wait_ms`; [`CatalogError::UnknownDeployment`], also if it is deleted
-    /// meanwhile; [`StateError::UnknownPartition`]; [`Error::InvalidParameter`] if the topic is not a source
-    /// or the offset does not exist yet; [`Error::TooManyWaiters`]; [`Error::RecordFailed`] if the record
-    /// was dead-lettered, dropped without a call, or is known to be lost or skipped.
+    /// - [`Error::NotProcessed`] after `wait_ms` milliseconds.
+    /// - [`Error::RecordFailed`] if the record was dead-lettered, was dropped without a call, or is
+    ///   known to be lost or skipped.
+    /// - [`Error::InvalidParameter`] if the topic is not a source, or the offset does not exist
+    ///   yet.
+    /// - [`CatalogError::UnknownDeployment`], also if the deployment is deleted during the wait.
+    /// - [`StateError::UnknownPartition`]; [`Error::TooManyWaiters`].
     pub async fn wait_until_processed(
         &self,
         name: &DeploymentName,
@@ -122,6 +140,7 @@ impl Reports {
                 "wait must be at most {max}s, got {wait_ms}ms"
             )));
         }
+
         let (id, running) = self.running_deployment(name)?;
         // Subscribe first, so that no commit is missed. A deletion also writes to this partition.
         let mut commits = self.db.views.watch(PartitionId::CURSORS);
@@ -141,12 +160,15 @@ impl Reports {
         let late = |_| Error::NotProcessed { deployment: name.clone(), record: record.clone() };
         let (lane, cursor) =
             timeout(Duration::from_millis(wait_ms), processed).await.map_err(late)??;
-        let lookup = Lookup::new(&self.db.reader, name, lane, cursor, record.offset)?;
+
+        let lookup = OutcomeLookup::new(&self.db.reader, name, lane, cursor, record.offset)?;
         if lookup.is_known_done() {
             return Ok(());
         }
         let _permit = self.state_queries.acquire().await;
-        let Some((outcome, reason)) = lookup.failure(&self.db.reader).await? else { return Ok(()) };
+        let Some(Failure { outcome, reason }) = lookup.failure(&self.db.reader).await? else {
+            return Ok(());
+        };
         Err(Error::RecordFailed {
             deployment: name.clone(),
             record: record.clone(),
@@ -155,7 +177,8 @@ impl Reports {
         })
     }
 
-    /// The lane of a record and its cursor, once the record is processed.
+    /// Returns the lane that reads `record`, and that lane's cursor, if the lane has finished with
+    /// the record. Returns `None` while the record is still waiting.
     fn processed_by(
         &self,
         name: &DeploymentName,
@@ -180,11 +203,18 @@ impl Reports {
                 "{record} is beyond the end of the partition; use the offset of a produced record"
             )));
         }
+
         let lane = LaneId { deployment, source };
-        let cursor = self.db.views.cursor(lane).filter(|at| at.waiting(name, *offset).is_none());
-        Ok(cursor.map(|cursor| (lane, cursor.record)))
+        match self.db.views.cursor(lane) {
+            Some(cursor) if cursor.waiting(name, *offset).is_none() => {
+                Ok(Some((lane, cursor.record)))
+            }
+            _ => Ok(None),
+        }
     }
 
+    /// Returns a deployment's ID and its state in the supervisor. Fails with the retryable
+    /// [`StateError::StateNotReady`] if the supervisor does not know it yet.
     fn running_deployment(
         &self,
         name: &DeploymentName,
@@ -196,7 +226,8 @@ impl Reports {
         Ok((id, running))
     }
 
-    /// Recovers the state if it is not ready. That continues on its own task if the query is dropped.
+    /// Recovers a deployment's module state unless it is ready. The recovery runs in a task of its
+    /// own, and continues if the query is dropped.
     async fn recover_state(
         &self,
         running: &Deployment,
@@ -215,11 +246,12 @@ impl Reports {
                 tracing::warn!(deployment = %name, %error, "failed to load the module state for a query");
             })
         });
-        Ok(recovery
-            .await
-            .map_err(|_| StateError::Panicked("the recovery of module state panicked"))??)
+        let panicked = |_| StateError::Panicked("the recovery of module state panicked");
+        Ok(recovery.await.map_err(panicked)??)
     }
 
+    /// Reads a page from the state of `lanes` on a blocking thread, once the limit on concurrent
+    /// queries allows it.
     async fn read_page(
         &self,
         query: PageQuery,
@@ -234,18 +266,23 @@ impl Reports {
     }
 }
 
-/// The active settings of a deployment, unless the name now belongs to another one.
+/// Returns the settings of a deployment's active version. Fails if `name` no longer refers to the
+/// deployment with this `id`.
 fn active_settings<'a>(
     catalog: &'a Catalog,
     name: &DeploymentName,
     id: DeploymentId,
 ) -> Result<&'a DeploymentSpec, Error> {
     let is_same = catalog.deployment(name).is_some_and(|record| record.id == id);
-    let version = catalog.active_version(name).filter(|_| is_same);
-    Ok(&version.ok_or_else(|| CatalogError::UnknownDeployment(name.clone()))?.settings)
+    match catalog.active_version(name) {
+        Some(version) if is_same => Ok(&version.settings),
+        _ => Err(CatalogError::UnknownDeployment(name.clone()).into()),
+    }
 }
 
-/// The lanes that read the partitions which a request selects, by the partition that identifies their state.
+/// Returns the local lanes that read the partitions which `request` selects. The key is the
+/// partition that identifies a lane's state: its source partition or, for a stream module, its
+/// partition of the timers topic. The value is the label that clients see.
 fn selected_lanes(
     catalog: &Catalog,
     settings: &DeploymentSpec,
@@ -257,9 +294,10 @@ fn selected_lanes(
         let Some(topic) = catalog.topic(name) else { continue };
         for source in topic.local_partitions() {
             if request.partition.is_none_or(|only| only == source.index) {
-                let home = timers.map_or(source, |home| {
-                    PartitionId::new(home.id, source.index % home.partitions)
-                });
+                let home = match timers {
+                    Some(timers) => PartitionId::new(timers.id, source.index % timers.partitions),
+                    None => source,
+                };
                 lanes.insert(home, lane_label(settings.stream(), name, source.index));
             }
         }
@@ -267,7 +305,8 @@ fn selected_lanes(
     lanes
 }
 
-/// Does not reveal whether the topic exists.
+/// Returns the error for a topic in which a deployment has no lanes. Its text does not reveal
+/// whether the topic exists.
 fn no_lanes(name: &DeploymentName, topic: &TopicName) -> Error {
     Error::InvalidParameter(format!("{name} has no lanes of topic {topic}"))
 }

@@ -1,4 +1,9 @@
-//! Describes the lanes of stream modules: their clocks, and what holds them back.
+//! Describes the lanes of stream modules: their clocks, and what holds those back.
+//!
+//! A stream module's lane reads a share of the partitions of all sources. Its *home* is its
+//! partition of the module's timers topic, which identifies its state and clocks. Its *watermark*
+//! is the event time up to which it considers its input complete. A *straggler* is the partition or
+//! upstream module that keeps the watermark from advancing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,17 +24,19 @@ use logmill_wire::StreamLaneDescription;
 use crate::deployments::Reports;
 use crate::deployments::lost::describe_loss;
 
-/// What holds a watermark.
+/// The partition or upstream module that keeps a lane's watermark from advancing.
 #[derive(Clone)]
 struct Straggler {
-    /// A noun phrase, followed by the remedy.
+    /// The description for the user: a noun phrase that names the straggler, followed by the
+    /// remedy.
     cause: String,
-    /// Whether it needs an operator's attention.
+    /// Whether the watermark is stuck until an operator acts.
     is_stalled: bool,
 }
 
-/// The status of a partition. If a stream module reads it, that includes the condition of its whole lane,
-/// which the lane reports for its partition of the `timers` topic.
+/// Returns the status that a deployment reports for one source partition. `timers` is the timers
+/// topic of a stream module. For such a module, a partition without a wait reason of its own
+/// inherits the status that its lane reports for its home.
 pub(super) fn partition_status(
     running: Option<&Deployment>,
     lane: LaneId,
@@ -37,7 +44,9 @@ pub(super) fn partition_status(
 ) -> LaneStatus {
     let status = |lane| running.and_then(|running| running.lane_status(lane)).unwrap_or_default();
     let mut own = status(lane);
-    if let Some(timers) = timers.filter(|_| own.waiting.is_none()) {
+    if let Some(timers) = timers
+        && own.waiting.is_none()
+    {
         let source = PartitionId::new(timers.id, lane.source.index % timers.partitions);
         let home = status(LaneId { source, ..lane });
         own.waiting = home.waiting;
@@ -47,7 +56,8 @@ pub(super) fn partition_status(
 }
 
 impl Reports {
-    /// The lanes of a stream module; empty for other kinds. Reads only memory.
+    /// Describes this shard's lanes of a stream module, from memory only. Returns no lanes for any
+    /// other kind of deployment.
     pub(super) fn stream_lanes(
         &self,
         catalog: &Catalog,
@@ -61,13 +71,21 @@ impl Reports {
         let running = self.supervisor.get(name);
         let store = running.as_ref().and_then(|running| running.ready_store(record.id));
         let cursors = BTreeMap::from_iter(self.db.views.lanes_of(record.id));
-        let timed = cursors.iter().filter(|(_, cursor)| cursor.record.event_ts.is_some());
-        let timed_lanes = BTreeSet::from_iter(timed.map(|(id, _)| stream.lane_of(id.source.index)));
         let now = self.db.clock.now();
-        let unread = cursors
-            .iter()
-            .filter(|(id, cursor)| cursor.record.next < self.db.log.end_offset(id.source));
-        let behind = BTreeSet::from_iter(unread.map(|(id, _)| stream.lane_of(id.source.index)));
+
+        // The numbers of the lanes that have seen an event time, and of those with unread records.
+        let mut timed_lanes = BTreeSet::new();
+        let mut behind = BTreeSet::new();
+        for (id, cursor) in &cursors {
+            if cursor.record.event_ts.is_some() {
+                timed_lanes.insert(stream.lane_of(id.source.index));
+            }
+            if cursor.record.next < self.db.log.end_offset(id.source) {
+                behind.insert(stream.lane_of(id.source.index));
+            }
+        }
+
+        // Explains why a source partition holds back a watermark. `writers` caches that per topic.
         let mut writers = BTreeMap::<TopicId, Straggler>::new();
         let mut straggler = |source: PartitionId| {
             let cursor = cursors.get(&LaneId { deployment: record.id, source })?;
@@ -85,12 +103,14 @@ impl Reports {
                 quiet_straggler(&partition, cursor, stream, others_have_time)
             })
         };
+
         let mut lanes = Vec::new();
         for home in catalog.lanes(record.id, [&stream.timers]) {
             let progress = cursors.get(&home).and_then(|cursor| cursor.record.stream.as_deref());
             let clocks = progress.map(|progress| progress.clocks).unwrap_or_default();
             let status = running.as_ref().and_then(|running| running.lane_status(home));
             let status = status.unwrap_or_default();
+
             // A lane without work commits nothing, but its clocks advance.
             let is_current = record.state == DesiredState::Running
                 && status.stream.is_some()
@@ -109,18 +129,16 @@ impl Reports {
             let timer_lags = TimeDomain::ALL.into_iter().filter_map(|domain| {
                 Some(status.next_due[domain as usize]?.ms_until(clocks.get(domain)))
             });
+
             let held = status.watermark_straggler.and_then(&mut straggler);
             let lost = cursors.get(&home).and_then(|cursor| {
-                self.db
-                    .lanes
-                    .lost_tables(catalog, &stream.tables, home, &cursor.record)
-                    .first()
-                    .copied()
+                let lost = self.db.lanes.lost_tables(catalog, &stream.tables, home, &cursor.record);
+                lost.first().copied()
             });
-            let moved = |time: Timestamp| Some(time).filter(|time| *time > Timestamp::ZERO);
+            let moved = |time: Timestamp| (time > Timestamp::ZERO).then_some(time);
             lanes.push(StreamLaneDescription {
                 lane: home.source.index,
-                watermark: moved(watermark).filter(|_| !stream.event_time.is_none()),
+                watermark: if stream.event_time.is_none() { None } else { moved(watermark) },
                 processing_time: moved(processing),
                 state_bytes: store.as_ref().map(|store| store.lane(home.source).bytes()),
                 is_stalled: held.as_ref().is_some_and(|straggler| straggler.is_stalled),
@@ -138,7 +156,8 @@ impl Reports {
         lanes
     }
 
-    /// The writer of a source that holds the watermark of a module that takes it from upstream.
+    /// Describes the slowest module that writes `topic`, as the straggler of a module that takes
+    /// its watermark from upstream.
     fn upstream_straggler(
         &self,
         catalog: &Catalog,
@@ -168,7 +187,9 @@ impl Reports {
     }
 }
 
-/// A partition that is read to its end. It stalls its lane if it has had no record, unlike others.
+/// Describes a straggler that is a partition without unread records. The lane counts as stalled if
+/// that partition has never had a record while others of the lane have (`others_have_time`), and
+/// the module does not ignore idle partitions.
 fn quiet_straggler(
     partition: &str,
     cursor: &LaneCursor,

@@ -1,4 +1,4 @@
-//! Lists and compares versions.
+//! Lists and compares the stored versions of a deployment.
 
 use logmill_catalog::planner::difference;
 use logmill_model::DeploymentName;
@@ -11,7 +11,8 @@ use crate::deployments::Reports;
 use crate::reconciler::transition::settled_by_version;
 
 impl Reports {
-    /// The versions of a deployment that are kept, newest first.
+    /// Returns the stored versions of a deployment, newest first, each with its differences from
+    /// the previous one.
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`].
@@ -19,30 +20,32 @@ impl Reports {
         let catalog = self.db.views.catalog();
         let deployment = catalog.existing(name)?;
         let mut versions = Vec::<VersionDescription>::new();
-        let mut before = None;
+        let mut previous = None;
         for number in catalog.version_numbers(name) {
             let Some(version) = catalog.version(name, number) else { continue };
             let active = number == deployment.active_version;
-            let now = if active { settled_by_version(&self.db, deployment) } else { 0 };
+            // The stored count of the active version lacks the records since its activation.
+            let recent = if active { settled_by_version(&self.db, deployment) } else { 0 };
             versions.push(VersionDescription {
                 version: number,
                 digest: version.digest,
                 active,
                 created_ts: version.created_ts,
                 note: version.note.clone(),
-                records: version.records + now,
-                changed: before.map(|before| difference(before, version)).unwrap_or_default(),
+                records: version.records + recent,
+                changed: previous.map(|previous| difference(previous, version)).unwrap_or_default(),
             });
-            before = Some(version);
+            previous = Some(version);
         }
         versions.reverse();
         Ok(versions)
     }
 
-    /// The differences between the settings of two versions.
+    /// Returns the settings that differ between the versions `from` and `to` of a deployment.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`]; [`CatalogError::DeploymentRejected`] if a version is not kept.
+    /// [`CatalogError::UnknownDeployment`]; [`CatalogError::DeploymentRejected`] if either version
+    /// is no longer stored.
     pub fn compare_versions(
         &self,
         name: &DeploymentName,

@@ -1,10 +1,20 @@
-//! Sends the records of forwarding queues to their shards.
+//! Sends the records of forwarding queues to the shards that own their partitions.
 //!
-//! Each topic has one task per shard, so a topic that rejects records blocks no other. Topics that stream modules read
-//! together share a task instead, so that **the records of one shard reach a lane in the order of their commits**.
+//! A *forwarding queue* is a local partition that holds this shard's records for a partition of
+//! another shard. A *route* is a set of queues that go to one shard in one order, and a *forwarder*
+//! is the task that sends them. Each topic has one route per shard, so a topic that rejects records
+//! blocks no other. Topics that stream modules read together share a route instead, so that **the
+//! records of one shard reach a lane in the order of their commits**.
 //!
-//! A task has one request in flight, sends only durable records, and removes them once their shard has acknowledged
-//! them. It stores no position: after a restart, it begins at the start of the queues, and the response skips ahead.
+//! A forwarder has one request in flight, sends only durable records, and removes them once the
+//! other shard has acknowledged them. It stores no position: after a restart, it begins at the
+//! start of the queues, and the response skips ahead.
+//!
+//! Requests also report *output watermarks*: the event time up to which this shard's stream modules
+//! have written all their outputs to a topic. A watermark must never arrive before those outputs.
+//!
+//! A *relay* is a topic whose records are copied by bindings only on arrival, and so may be
+//! forwarded twice.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -28,85 +38,106 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Shards;
-use super::merge::Merge;
+use super::merge::{Merge, Merged};
 use crate::limits::{FORWARD_RETRY_WAIT, FORWARD_UPDATE_EVERY};
 use crate::{Error, StateError};
 
-/// The running forwarder of each topic and destination.
+/// The running forwarder of each topic and destination shard.
 pub(super) type Forwarders = Mutex<BTreeMap<(TopicId, ShardId), Arc<Forwarder>>>;
 
-/// For each queue, the first offset that its shard has not acknowledged, if that is after its start.
+/// For each forwarding queue, the first offset that the receiving shard has not acknowledged. A
+/// queue without an entry is unacknowledged from its start.
 pub(super) type Acknowledged = watch::Sender<HashMap<PartitionId, Offset>>;
 
 /// The output watermarks of this shard, by topic.
 type Watermarks = Vec<(TopicId, Upstream)>;
 
-/// What a forwarder has reported about its watermarks.
+/// A forwarder's state for reporting output watermarks to the other shard.
 #[derive(Default)]
-struct Reports {
-    /// The last report, and when it was acknowledged.
+struct WatermarkReports {
+    /// The last reported watermarks, and when the other shard acknowledged them.
     last: Option<(Watermarks, Instant)>,
-    /// During a backlog: a report that holds once the queues are forwarded up to these offsets.
+    /// Watermarks that a backlog holds back, and the offset up to which each queue of the route
+    /// must be forwarded before they may be reported.
     pending: Option<(Watermarks, Vec<Offset>)>,
 }
 
-/// Queues for one shard that are sent in one order. A forwarder is replaced when any of this changes.
+/// A set of forwarding queues that are sent to one shard in one order. A forwarder is replaced when
+/// any field of its route changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Route {
+    /// The shard that receives the records.
     to: ShardId,
     topics: BTreeMap<TopicId, TopicName>,
     queues: Vec<PartitionId>,
-    /// See [`Forward::is_ordered`].
+    /// Whether a stream module depends on the order of records across the queues; see
+    /// [`Forward::is_ordered`].
     is_ordered: bool,
-    /// The topics whose watermarks it reports. Even without a reader, the other shard stores them with the batches.
+    /// The topics whose output watermarks are reported. Even if no module reads them, the other
+    /// shard stores them with the batches.
     timed: BTreeSet<TopicId>,
-    /// Whether a stream module takes its watermark from one of them.
+    /// Whether a stream module takes its watermark from one of the route's topics.
     is_followed: bool,
-    /// The local partitions of the relays whose copies it may carry.
+    /// The local partitions of the relays whose copies the route may carry.
     relays: Vec<PartitionId>,
 }
 
+/// The state of the task that sends the queues of one route.
 pub(super) struct Forwarder {
     db: Arc<Database>,
     route: Route,
     acknowledged: Acknowledged,
+    /// Limits the concurrent requests of all forwarders that carry a record larger than a batch.
     large_requests: Arc<Semaphore>,
+    /// Wakes the removal of acknowledged records after a request with records has succeeded.
     has_sent: Notify,
-    /// Set if the last attempt has failed.
+    /// The failure of the last request, or `None` if it has succeeded.
     failure: Mutex<Option<Failure>>,
 }
 
+/// Why a forwarder's requests are failing.
 #[derive(Clone)]
 struct Failure {
     code: ErrorCode,
+    /// The redacted text of the latest error.
     reason: String,
+    /// When the first of the consecutive failures occurred.
     since: Instant,
 }
 
-/// The routes that lead to a stream module, carry watermarks or have had a record. `known` has all of the latter, unless it is
-/// None; only its topics are then visited.
+/// Returns the routes that need a forwarder: those that lead to a stream module, carry watermarks,
+/// or have ever had a record.
+///
+/// `known` is the previous result, if no queue has received its first record since. Then only its
+/// topics are examined for records, rather than all topics.
 fn routes(db: &Database, known: Option<&BTreeSet<Route>>) -> BTreeSet<Route> {
     let catalog = db.views.catalog();
     let mut others: BTreeSet<&TopicName> = match known {
         None => catalog.distributed().map(|(name, _)| name).collect(),
         Some(known) => known.iter().flat_map(|route| route.topics.values()).collect(),
     };
+
     let timed = BTreeSet::from_iter(timed_outputs(&catalog, db.directory.shard));
     others.extend(&timed);
     let ordered = catalog.ordered_sets();
     for name in ordered.iter().flatten() {
         others.remove(name);
     }
-    let sets = ordered.iter().map(|set| (Vec::from_iter(set), true));
+
+    // Each set of topics gets one route per shard. A topic outside the ordered sets is its own set.
+    let ordered_sets = ordered.iter().map(|set| (Vec::from_iter(set), true));
+    let single_topics = others.into_iter().map(|name| (vec![name], false));
     let mut routes = BTreeSet::new();
-    for (set, is_ordered) in sets.chain(others.into_iter().map(|name| (vec![name], false))) {
+    for (set, is_ordered) in ordered_sets.chain(single_topics) {
         let relays = set
             .iter()
             .filter(|name| is_ordered && catalog.is_relay(name))
             .filter_map(|name| catalog.topic(name));
         let relays = Vec::from_iter(relays.flat_map(|topic| topic.local_partitions()));
+
         let mut by_shard = BTreeMap::new();
-        for (name, topic) in set.into_iter().filter_map(|name| Some((name, catalog.topic(name)?))) {
+        for name in set {
+            let Some(topic) = catalog.topic(name) else { continue };
             let is_followed = is_ordered && is_followed(db, name);
             for (queue, to) in topic.queues() {
                 let route = by_shard.entry(to).or_insert_with(|| Route {
@@ -117,10 +148,13 @@ fn routes(db: &Database, known: Option<&BTreeSet<Route>>) -> BTreeSet<Route> {
                 });
                 route.topics.insert(topic.id, name.clone());
                 route.queues.push(queue);
-                route.timed.extend((is_followed || timed.contains(name)).then_some(topic.id));
+                if is_followed || timed.contains(name) {
+                    route.timed.insert(topic.id);
+                }
                 route.is_followed |= is_followed;
             }
         }
+
         let has_had_record = |queue: &PartitionId| db.log.end_offset(*queue) > Offset::ZERO;
         routes.extend(by_shard.into_values().filter(|route| {
             is_ordered || !route.timed.is_empty() || route.queues.iter().any(has_had_record)
@@ -129,14 +163,16 @@ fn routes(db: &Database, known: Option<&BTreeSet<Route>>) -> BTreeSet<Route> {
     routes
 }
 
-/// The first offset of a queue that is not known to have arrived.
+/// Returns the first offset of a forwarding queue that is not known to have arrived in the other
+/// shard.
 fn next(db: &Database, acknowledged: &Acknowledged, queue: PartitionId) -> Offset {
     let acknowledged = acknowledged.borrow().get(&queue).copied().unwrap_or_default();
     acknowledged.max(db.log.start_offset(queue))
 }
 
 impl Shards {
-    /// Runs a forwarder for each route until `stop`.
+    /// Runs one forwarder per route, and replaces them as the routes change, until `stop` is
+    /// canceled. Returns at once in a standalone broker.
     pub(crate) async fn run_forwarders(self, stop: CancellationToken) {
         if self.db.directory.shard_count() == 1 {
             return;
@@ -157,6 +193,7 @@ impl Shards {
             let topics = self.db.views.catalog();
             self.acknowledged
                 .send_modify(|all| all.retain(|queue, _| topics.topic_name(queue.topic).is_some()));
+
             tokio::select! {
                 () = stop.cancelled() => return,
                 Ok(()) = catalog.changed() => known = Some(routes),
@@ -165,12 +202,12 @@ impl Shards {
         }
     }
 
+    /// Spawns and registers the forwarder of a route. Dropping the returned handle stops it.
     fn spawn_forwarder(&self, route: Route, stop: CancellationToken) -> AbortOnDropHandle<()> {
-        let (db, acknowledged) = (Arc::clone(&self.db), self.acknowledged.clone());
         let forwarder = Arc::new(Forwarder {
-            db,
+            db: Arc::clone(&self.db),
             route,
-            acknowledged,
+            acknowledged: self.acknowledged.clone(),
             large_requests: Arc::clone(&self.large_requests),
             has_sent: Notify::new(),
             failure: Mutex::default(),
@@ -182,16 +219,19 @@ impl Shards {
         }))
     }
 
+    /// Returns the first offset of a forwarding queue that the other shard has not acknowledged.
     fn next(&self, queue: PartitionId) -> Offset {
         next(&self.db, &self.acknowledged, queue)
     }
 
+    /// Returns the number of records in a forwarding queue that the other shard has not
+    /// acknowledged.
     fn lag(&self, queue: PartitionId) -> u64 {
         self.next(queue).distance_to(self.db.log.end_offset(queue))
     }
 
-    /// Waits until each of these queues is forwarded up to an offset, or is empty. That may never happen, so the
-    /// caller must set a deadline.
+    /// Waits until each forwarding queue in `ends` is acknowledged up to its offset, or is empty.
+    /// That may never happen, so the caller must set a deadline.
     pub async fn wait_until_forwarded(&self, ends: &[(PartitionId, Offset)]) {
         let is_forwarded =
             |&(queue, end): &(PartitionId, Offset)| self.next(queue) >= end || self.lag(queue) == 0;
@@ -199,7 +239,8 @@ impl Shards {
         while !ends.iter().all(is_forwarded) && progress.changed().await.is_ok() {}
     }
 
-    /// Whether a queue leads to a stream module, and has not been failing for `patience`.
+    /// Returns whether a writer should wait for a forwarding queue to drain: the queue leads to a
+    /// stream module, and its forwarder has not been failing for `patience` or longer.
     #[must_use]
     pub fn is_worth_awaiting(&self, queue: PartitionId, patience: Duration) -> bool {
         let Some(to) = self.db.views.catalog().forwarded_to(queue) else { return false };
@@ -210,15 +251,16 @@ impl Shards {
         })
     }
 
-    /// Whether a queue of a topic has records that its shard has not acknowledged.
+    /// Returns whether any forwarding queue of a topic has records that the other shard has not
+    /// acknowledged.
     pub(super) fn has_backlog(&self, name: &TopicName) -> bool {
-        self.db
-            .topics
-            .get(name)
-            .is_ok_and(|topic| topic.queues().any(|(queue, _)| self.lag(queue) > 0))
+        let Ok(topic) = self.db.topics.get(name) else { return false };
+        topic.queues().any(|(queue, _)| self.lag(queue) > 0)
     }
 
-    /// Responds to [`crate::PeerRequest::InTransit`].
+    /// Returns the age of the oldest record of `topics` that this shard has yet to forward to the
+    /// shard `to`, in milliseconds, or 0 if there is none. Serves
+    /// [`crate::PeerRequest::InTransit`].
     pub(super) async fn backlog_age_ms(
         &self,
         to: ShardId,
@@ -228,10 +270,15 @@ impl Shards {
         let mut queues = Vec::new();
         let mut relays = Vec::new();
         for name in topics.iter().filter_map(|id| catalog.topic_name(*id)) {
-            let (topic, is_relay) = (self.db.topics.get(name)?, catalog.is_relay(name));
+            let topic = self.db.topics.get(name)?;
+            let is_relay = catalog.is_relay(name);
+            // The copies of a relay's records may reach `to` through any other shard.
             queues.extend(topic.queues().filter(|(_, shard)| is_relay || *shard == to));
-            relays.extend(topic.local_partitions().filter(|_| is_relay));
+            if is_relay {
+                relays.extend(topic.local_partitions());
+            }
         }
+
         let mut oldest = Vec::new();
         for (queue, _) in queues {
             match Backlog::find(&self.db.reader, Lookup::Storage, queue, self.next(queue)).await {
@@ -240,14 +287,14 @@ impl Shards {
                 Backlog::Empty => {}
             }
         }
-        let age_ms = |time| {
-            Delay::earliest_commit(&self.db.directory.forwarding_delays(relays), time)
-                .ms_until(self.db.entry_time())
-        };
-        Ok(oldest.into_iter().min().map_or(0, age_ms))
+
+        let Some(appended_ts) = oldest.into_iter().min() else { return Ok(0) };
+        let delays = self.db.directory.forwarding_delays(relays);
+        Ok(Delay::earliest_commit(&delays, appended_ts).ms_until(self.db.entry_time()))
     }
 
-    /// The queues that have records, or whose last request has failed.
+    /// Describes the forwarding of each topic to each shard, if it has a backlog or its last
+    /// request has failed. Sorted by topic.
     #[must_use]
     pub fn queues(&self) -> Vec<ForwardingQueue> {
         let forwarders = self.forwarders.lock();
@@ -270,8 +317,8 @@ impl Shards {
         queues
     }
 
-    /// One of these shards to which forwarding a topic's records fails, with the code and the text of the error. The
-    /// text may name any topic or deployment.
+    /// Returns the first of `shards` to which forwarding the records of `topic` is failing, with
+    /// the code and the text of the error. The text may name any topic or deployment.
     #[must_use]
     pub fn forwarding_failure(
         &self,
@@ -289,7 +336,7 @@ impl Shards {
 }
 
 impl Forwarder {
-    /// Each queue with its next offset to send.
+    /// Returns each queue of the route with its next offset to send.
     fn positions(&self) -> Vec<(PartitionId, Offset)> {
         self.route
             .queues
@@ -298,6 +345,7 @@ impl Forwarder {
             .collect()
     }
 
+    /// Sends records and removes the acknowledged ones, until a topic of the route is deleted.
     async fn run(&self) {
         // Concurrently, since a removal waits for a write to the store.
         tokio::select! {
@@ -306,12 +354,13 @@ impl Forwarder {
         }
     }
 
-    /// Sends records until a topic is deleted.
+    /// Sends requests, retrying after failures and waiting when there is nothing to send, until a
+    /// topic of the route is deleted.
     async fn send_all(&self) {
         let Self { db, route, .. } = self;
         let mut ends: Vec<_> = route.queues.iter().map(|queue| db.views.watch(*queue)).collect();
         let mut merge = Merge::default();
-        let mut reports = Reports::default();
+        let mut reports = WatermarkReports::default();
         let signals =
             Vec::from_iter(route.timed.iter().map(|id| db.watermarks.of(&route.topics[id])));
         let mut writers = Vec::from_iter(signals.iter().map(|topic| topic.writers.subscribe()));
@@ -322,14 +371,13 @@ impl Forwarder {
             match sent {
                 Ok(true) => self.has_sent.notify_one(),
                 Ok(false) => {
+                    // Wait for new records, or until the watermarks may need another report.
                     let changes = ends.iter_mut().map(|end| Box::pin(end.changed()));
                     let next_report = async {
                         sleep(WATERMARK_DELAY).await;
                         if !route.is_followed {
-                            drop(
-                                select_all(writers.iter_mut().map(|all| Box::pin(all.changed())))
-                                    .await,
-                            );
+                            let changes = writers.iter_mut().map(|all| Box::pin(all.changed()));
+                            drop(select_all(changes).await);
                         }
                     };
                     tokio::select! {
@@ -342,7 +390,8 @@ impl Forwarder {
         }
     }
 
-    /// Removes acknowledged records, forever.
+    /// Removes acknowledged records from the route's queues, at most once per
+    /// [`FORWARD_UPDATE_EVERY`]. Never returns.
     async fn trim_all(&self) {
         loop {
             sleep(FORWARD_UPDATE_EVERY).await;
@@ -355,6 +404,8 @@ impl Forwarder {
         }
     }
 
+    /// Stores the result of the latest request, which has failed if `error` is set. Logs only when
+    /// forwarding begins to fail or resumes.
     fn report(&self, error: Option<&Error>) {
         let topic = || itertools::join(self.route.topics.values(), ", ");
         let shard = self.route.to.0;
@@ -367,6 +418,7 @@ impl Forwarder {
             (Some(_), None) => tracing::info!(topic = %topic(), shard, "forwarding resumed"),
             _ => {}
         }
+
         *failure = error.map(|error| Failure {
             code: match error {
                 Error::State(StateError::ShardUnavailable { code, .. }) => *code,
@@ -378,21 +430,23 @@ impl Forwarder {
     }
 
     /// Sends one request if there are records, or watermarks to report. Returns whether there were records.
-    async fn send(&self, merge: &mut Merge, reports: &mut Reports) -> Result<bool, Error> {
+    async fn send(&self, merge: &mut Merge, reports: &mut WatermarkReports) -> Result<bool, Error> {
         let Self { db, route, .. } = self;
-        // Before the queues are read, so that they have all outputs before these watermarks.
+        // Take the watermarks first, so that the queues contain all outputs that precede them.
         let current = Watermarks::from_iter(
             route.timed.iter().map(|id| (*id, slowest_local_writer(db, &route.topics[id]))),
         );
-        let mut read = merge.read(&db.reader, self.positions()).await?;
+
+        let mut merged = merge.read(&db.reader, self.positions()).await?;
         let mut _permit = None;
-        if read.0.iter().any(|(_, batch)| batch.is_large()) {
+        if merged.batches.iter().any(|(_, batch)| batch.is_large()) {
             // Each topic has a forwarder, so they must not all hold a large record while they wait.
-            drop(read);
+            drop(merged);
             _permit = self.large_requests.acquire().await.ok();
-            read = merge.read(&db.reader, self.positions()).await?;
+            merged = merge.read(&db.reader, self.positions()).await?;
         }
-        let (batches, is_complete) = read;
+        let Merged { batches, is_complete } = merged;
+
         let mut upstream = if is_complete {
             reports.pending = None;
             current
@@ -400,7 +454,8 @@ impl Forwarder {
             self.passed_watermarks(current, reports)
         };
         upstream.retain(|(_, watermark)| *watermark != Upstream::NoWriter);
-        // They are repeated for the shard's next owner.
+
+        // Unchanged watermarks are repeated periodically, in case the shard has a new owner.
         let is_reported = reports
             .last
             .as_ref()
@@ -413,22 +468,29 @@ impl Forwarder {
         Ok(has_records)
     }
 
-    /// The watermarks to report during a backlog: earlier ones whose outputs have arrived, if there are any.
-    fn passed_watermarks(&self, current: Watermarks, reports: &mut Reports) -> Watermarks {
+    /// Returns the watermarks to report while the queues have a backlog: earlier ones whose outputs
+    /// have all arrived by now, or else none. Keeps `current` for a later report, unless one is
+    /// still pending.
+    fn passed_watermarks(&self, current: Watermarks, reports: &mut WatermarkReports) -> Watermarks {
         let passed = reports.pending.take_if(|(_, ends)| {
             self.positions().iter().zip(&*ends).all(|((_, next), end)| next >= end)
         });
         let ends = self.route.queues.iter().map(|queue| self.db.log.end_offset(*queue));
         reports.pending.get_or_insert_with(|| (current.clone(), ends.collect()));
-        // A writer may have been added or reset since.
-        let passed = passed.into_iter().flat_map(|(watermarks, _)| watermarks).zip(current);
-        passed
-            .filter(|((_, then), _)| *then != Upstream::NoWriter)
-            .map(|((id, then), (_, now))| (id, slower(then, now)))
-            .collect()
+        let Some((passed, _)) = passed else { return Watermarks::new() };
+
+        let mut watermarks = Watermarks::new();
+        for ((id, then), (_, now)) in passed.into_iter().zip(current) {
+            if then != Upstream::NoWriter {
+                // A writer may have been added or reset since, which lowers the watermark.
+                watermarks.push((id, slower(then, now)));
+            }
+        }
+        watermarks
     }
 
-    /// Sends batches, and notes how far the shard has received each of their queues.
+    /// Sends one request with `batches` and the output watermarks `upstream`, and stores how far
+    /// the other shard has received each queue.
     async fn request(
         &self,
         batches: Vec<(PartitionId, SentBatch)>,
@@ -454,6 +516,7 @@ impl Forwarder {
             }
             .into());
         }
+
         let forwarded = received
             .iter()
             .map(|(queue, end)| next(db, &self.acknowledged, *queue).distance_to(*end));

@@ -1,11 +1,17 @@
-//! Appends the records that another shard has forwarded.
+//! Appends the records that another shard has sent from its *forwarding queues*, which hold its
+//! records for this shard's partitions.
 //!
-//! The *receive cursor* of another shard's forwarding queue has the first offset that is not appended here yet. It moves
-//! in the commit that appends the records, on the condition that it has not moved since it was read. So a
-//! repeated request, or one from a former owner of the other shard, appends nothing twice.
+//! The sender repeats a request after any failure, yet no record may be appended twice. So this
+//! shard keeps a *receive cursor* for each queue: the first offset that is not appended here yet.
+//! The cursor moves in the commit that appends the records, on the condition that it has not moved
+//! since it was read. A repeated request, or one from a former owner of the other shard, therefore
+//! appends nothing twice.
 //!
-//! Lanes order the batches of different partitions by commit. So in an ordered request, the records of two commits of
-//! the sender never share one here. The commits are proposed together up to the first rejection, and a crash leaves a prefix.
+//! Lanes order the batches of different partitions by commit. So in an *ordered* request, records
+//! from two commits of the sender never share a commit here. The commits are proposed together, up
+//! to the first rejection, and a crash leaves a prefix of them.
+//!
+//! A record's *copies* are the records that bindings write to other topics, in the same commit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,42 +34,56 @@ use logmill_state::{Append, Commit, Precondition, Rejection};
 use crate::limits::RECEIVED_BYTES_MAX;
 use crate::{CatalogError, Error, StateError};
 
-/// How long after it is built a commit may be sequenced, in milliseconds, plus one for each of its receive cursors. These state
-/// when it has arrived.
+/// How long after it is built a commit may still be sequenced, in milliseconds. Each of its receive
+/// cursors adds one more. The cursors store this deadline as the time at which the records arrived,
+/// so a later commit is rejected.
 const SEQUENCING_MS: u64 = 20;
 
-/// A request whose records are being appended.
+/// The progress of appending the records of one forwarding request.
 struct Receiving<'a> {
     db: &'a Database,
     rules: &'a Rules,
     table: Arc<RoutingTable>,
     forward: &'a Forward,
-    /// The receive cursors of its queues, including those in `proposed`.
+    /// The receive cursor of each queue in the request, as it will be after the commits in
+    /// `proposed`.
     cursors: BTreeMap<PartitionId, CursorRecord>,
+    /// The commits that were proposed and whose outcome is yet to be awaited.
     proposed: Vec<(CommitHandle, Reach)>,
-    /// The number of its batches that are before the receive cursors.
+    /// The number of leading batches of the request that are entirely before their receive cursors.
     done: usize,
-    /// Whether any of its records are.
+    /// Whether any record of the request is before its receive cursor, from this or an earlier
+    /// request.
     has_progress: bool,
 }
 
-/// The records of one commit.
+/// The records of a request that go into one commit.
 #[derive(Default)]
 struct Part {
     appends: Vec<Append>,
-    /// For each of their queues: when the sender committed the first, and the next offset to receive.
-    queues: BTreeMap<PartitionId, (Timestamp, Offset)>,
-    /// Their size with their copies.
+    /// The move of the receive cursor of each queue that the records come from.
+    queues: BTreeMap<PartitionId, CursorMove>,
+    /// The size of the records and their copies, in bytes.
     bytes: usize,
     records: u64,
-    /// Whether the bindings of their topics are yet to be applied to them.
+    /// Whether the bindings of the records' topics have yet to be applied to them.
     awaits_routing: bool,
 }
 
-/// Appends the first records of a request, and returns the next offset to receive from each of its queues.
+/// How one commit moves the receive cursor of a queue.
+struct CursorMove {
+    /// When the first of the queue's records in the commit was originally committed, at the earliest.
+    committed_ts: Timestamp,
+    /// The next offset to receive after the commit.
+    next: Offset,
+}
+
+/// Appends as many of a request's records as fit into [`RECEIVED_BYTES_MAX`], and returns the next
+/// offset to receive from each of its queues.
 ///
 /// # Errors
-/// The first record cannot be appended, because its topic is missing or full, or one of its bindings is paused.
+/// If not even the first record can be appended, for example because its topic is missing or full,
+/// or one of its bindings is paused.
 pub(super) async fn receive(
     db: Arc<Database>,
     rules: Arc<Rules>,
@@ -71,28 +91,30 @@ pub(super) async fn receive(
 ) -> Result<Vec<(PartitionId, Offset)>, Error> {
     db.peers.wait_until_current().await?;
     let _gate = db.peers.gate.read().await;
-    let (cursors, proposed, done, has_progress) = Default::default();
     let mut receiving = Receiving {
         db: &db,
         rules: &rules,
         table: rules.table(),
         forward: &forward,
-        cursors,
-        proposed,
-        done,
-        has_progress,
+        cursors: BTreeMap::new(),
+        proposed: Vec::new(),
+        done: 0,
+        has_progress: false,
     };
     let result = receiving.propose_all().await;
+
     let Receiving { table, cursors, proposed, done, has_progress, .. } = receiving;
     for (handle, reach) in proposed {
         let committed = db.committer.outcome(handle).await?;
         count_duplicates(&committed.duplicates);
         reach.count_unrouted(&committed);
     }
-    // Otherwise the sender needs the offsets, and its next request gets the error.
+    // After partial progress, the sender needs the offsets. Its next request gets the error.
     if !has_progress {
         result?;
     }
+
+    // The sender's watermarks hold only once all records of the request are appended.
     if done == forward.batches.len() {
         db.peers.upstream.lock().retain(|(id, _), _| table.catalog.topic_name(*id).is_some());
         for (id, upstream) in forward.upstream {
@@ -107,6 +129,7 @@ pub(super) async fn receive(
 }
 
 impl Receiving<'_> {
+    /// Returns the lane ID under which the receive cursor of one of the sender's queues is stored.
     fn lane(&self, queue: PartitionId) -> LaneId {
         LaneId {
             deployment: DeploymentId::forwarder(self.forward.shard, queue.topic),
@@ -114,7 +137,9 @@ impl Receiving<'_> {
         }
     }
 
-    /// The topic of a queue, if its records can be appended. The sender may learn of a change first, and then retries.
+    /// Returns the name of the topic that a queue forwards to, or an error if its records cannot be
+    /// appended here. The sender may have learned of a catalog change before this shard; it then
+    /// retries.
     fn topic_of(&self, queue: PartitionId) -> Result<&TopicName, Error> {
         let topic = self.forward.topics.iter().find(|(id, _)| *id == queue.topic);
         let (_, name) = topic.ok_or(Rejection::NoSuchPartition(queue))?;
@@ -127,7 +152,8 @@ impl Receiving<'_> {
         }
     }
 
-    /// Proposes commits until the records are done, or have reached [`RECEIVED_BYTES_MAX`] with their copies.
+    /// Proposes commits until all records of the request are covered, or they and their copies have
+    /// reached [`RECEIVED_BYTES_MAX`].
     async fn propose_all(&mut self) -> Result<(), Error> {
         let mut batches = Vec::new();
         for (queue, sent) in &self.forward.batches {
@@ -138,6 +164,7 @@ impl Receiving<'_> {
             }
             batches.push((*queue, envelope, batch));
         }
+
         let mut room = RECEIVED_BYTES_MAX;
         loop {
             let is_done = |(queue, envelope, _): &&(_, Envelope, _)| {
@@ -147,6 +174,7 @@ impl Receiving<'_> {
             if self.done == batches.len() || (room == 0 && self.has_progress) {
                 return Ok(());
             }
+
             let part = self.plan(&batches[self.done..], room)?;
             let Part { bytes, records, .. } = part;
             match self.propose(part).await {
@@ -161,7 +189,8 @@ impl Receiving<'_> {
         }
     }
 
-    /// Selects the records of the next commit: at least one, and otherwise at most `room` bytes with their copies.
+    /// Selects the records for the next commit from the start of `batches`: at most `room` bytes
+    /// including their copies, but at least one record.
     fn plan(
         &self,
         batches: &[(PartitionId, Envelope, RecordBatch)],
@@ -174,36 +203,42 @@ impl Receiving<'_> {
             if envelope.awaits_routing != awaits_routing || (is_ordered && envelope.csn != csn) {
                 break;
             }
+
             let topic = self.topic_of(*queue)?;
-            let planned = part.queues.get(queue).map(|(_, next)| *next);
-            let next = planned
-                .or_else(|| Some(self.cursors.get(queue)?.next))
-                .unwrap_or(envelope.base_offset);
+            let next = if let Some(planned) = part.queues.get(queue) {
+                planned.next
+            } else if let Some(cursor) = self.cursors.get(queue) {
+                cursor.next
+            } else {
+                envelope.base_offset
+            };
             if next >= envelope.end_offset() {
                 continue;
             }
             if next < envelope.base_offset {
                 tracing::error!(%topic, shard = shard.0, from = %next, to = %envelope.base_offset, "forwarded records are lost: their queue no longer has them");
             }
+
             let next = next.max(envelope.base_offset);
             let fan_out =
                 if awaits_routing { self.table.topic_fan_out(topic) } else { FanOut::NONE };
             let skipped = envelope.base_offset.distance_to(next);
             let room = room.saturating_sub(part.bytes);
-            let Some(batch) = take(batch.clone(), skipped, fan_out, room, part.records == 0)?
-            else {
-                break;
-            };
+            let is_first = part.records == 0;
+            let Some(batch) = take(batch.clone(), skipped, fan_out, room, is_first)? else { break };
+
             let end = Offset(next.0 + batch.span());
             part.bytes += bytes_with_copies(&batch, fan_out);
             part.records += batch.span();
-            // Otherwise the shards of one relay would inflate each other's delays without end.
+            // A relay is a topic whose records are copied on arrival, and so may be forwarded twice.
+            // Ignore its earlier delays, or its shards would inflate each other's without end.
             let earlier =
                 if self.table.catalog.is_relay(topic) { &[][..] } else { &self.forward.delays };
-            part.queues
-                .entry(*queue)
-                .or_insert_with(|| (Delay::earliest_commit(earlier, envelope.append_ts), end))
-                .1 = end;
+            let cursor_move = part.queues.entry(*queue).or_insert_with(|| CursorMove {
+                committed_ts: Delay::earliest_commit(earlier, envelope.append_ts),
+                next: end,
+            });
+            cursor_move.next = end;
             #[expect(clippy::cast_possible_truncation, reason = "the low bits are stored")]
             let origin = BatchOrigin { shard, csn: envelope.csn, queue_offset: next.0 as u32 };
             part.appends.push(Append {
@@ -218,47 +253,48 @@ impl Receiving<'_> {
         Ok(part)
     }
 
-    /// Proposes records together with their copies and receive cursors. Waits only for a rejection.
+    /// Proposes one commit with the records of a part, their copies and their receive cursors.
+    /// Returns a rejection, but does not wait until the commit is durable.
     async fn propose(
         &mut self,
         Part { mut appends, queues, awaits_routing, .. }: Part,
     ) -> Result<(), Error> {
         let (_copying, reach) = if awaits_routing {
-            // Their writer has committed them, so a binding that fails on one cannot reject it.
+            // The sender has already committed the records, so a binding that fails on one cannot
+            // reject it.
             self.rules.apply(&self.table, &mut appends, OnFailure::Store).await?
         } else {
             omit_records(&self.table.catalog, &mut appends);
             (None, Reach::default())
         };
         upstream::stamp(self.db, &mut appends, None);
-        // Not limited by the backlog of the queues that their copies go to.
+
+        // This class is not limited by the backlog of the queues that the copies go to.
         let mut commit = Commit { appends, class: CommitClass::Progress, ..Commit::default() };
         let permit = self.db.sequencer.reserve(commit.batch_bytes()).await?;
         let now = self.db.entry_time();
         let deadline = now.plus_ms(SEQUENCING_MS + queues.len() as u64);
         commit.preconditions.push(Precondition::Deadline(deadline));
+
         let mut moved = Vec::new();
-        for (queue, (committed, next)) in queues {
+        for (queue, CursorMove { committed_ts, next }) in queues {
             let cursor = self.cursors.get(&queue);
             commit.preconditions.push(revision_precondition(self.lane(queue), cursor));
             // The sender's clock may be ahead of this one.
-            let committed = committed.minus_ms(now.ms_until(self.forward.sent_ts));
+            let committed_ts = committed_ts.minus_ms(now.ms_until(self.forward.sent_ts));
             let known = cursor.and_then(|cursor| cursor.delays.as_deref()).unwrap_or_default();
-            let delays = Some(Delay::add(known, committed, deadline));
+            let delays = Some(Delay::add(known, committed_ts, deadline));
             let revision = cursor.map_or(1, |cursor| cursor.revision + 1);
-            moved.push((
-                queue,
-                CursorRecord { revision, delays, ..LaneCursor::new(1, next).record },
-            ));
+            let record = CursorRecord { revision, delays, ..LaneCursor::new(1, next).record };
+            moved.push((queue, record));
         }
         let cursor_records = moved.iter().map(|(queue, cursor)| {
             CursorsRecord::Cursor(self.lane(*queue), Some(cursor.clone())).encode()
         });
-        commit.appends.extend(
-            RecordBatch::pack(cursor_records)?
-                .into_iter()
-                .map(|batch| Append::new(PartitionId::CURSORS, batch)),
-        );
+        for batch in RecordBatch::pack(cursor_records)? {
+            commit.appends.push(Append::new(PartitionId::CURSORS, batch));
+        }
+
         let handle = self.db.sequencer.propose_in(permit, commit).await?;
         if handle.is_rejected() {
             return Ok(self.db.committer.outcome(handle).await.map(drop)?);
@@ -270,12 +306,14 @@ impl Receiving<'_> {
     }
 }
 
+/// Returns the bytes that a batch adds to a commit, including the copies that `fan_out` allows for.
 fn bytes_with_copies(batch: &RecordBatch, fan_out: FanOut) -> usize {
     fan_out.bytes(batch.record_count() as usize, batch.records_bytes())
 }
 
-/// The records of a batch after the first `skipped` that fit into `room` bytes with their copies; None if none
-/// does and none `is_needed`.
+/// Returns the records of `batch`, after its first `skipped`, that fit into `room` bytes with their
+/// copies, or `None` if none fits. With `is_needed`, the first record is taken even if it does not
+/// fit.
 fn take(
     batch: RecordBatch,
     skipped: u64,
@@ -286,6 +324,7 @@ fn take(
     if skipped == 0 && (batch.record_count() == 0 || bytes_with_copies(&batch, fan_out) <= room) {
         return Ok(Some(batch));
     }
+
     let mut part = BatchBuilder::default();
     let mut bytes = 0;
     let records = batch.decompressed()?;

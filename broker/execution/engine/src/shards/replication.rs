@@ -1,8 +1,12 @@
-//! Keeps the catalog of each shard in step with that of the controller shard.
+//! Keeps the catalog of each shard in step with the catalog of the controller shard.
 //!
-//! A shard polls the controller for changes, applies those that concern it, and reports that with its next poll.
-//! It is not [current](logmill_state::database::peers::Peers::is_current) before its first response, while it fails
-//! to apply one, or while the store shows a newer revision that it cannot fetch.
+//! A shard polls the controller for changes, applies those that concern it, and reports its
+//! progress with the next poll. A *revision* is the end offset of the controller's catalog.
+//!
+//! A shard accepts records only while it is
+//! [current](logmill_state::database::peers::Peers::is_current). It is not current before its first
+//! response, while it fails to apply a response, or while the object store shows a newer revision
+//! that it cannot fetch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +19,10 @@ use crate::limits::{FORWARD_RETRY_WAIT, REPLICATION_POLL, REPLICATION_WAIT};
 use crate::{Error, StateError};
 
 impl Shards {
-    /// In the controller shard: notes another one's progress, and waits for changes that it has not applied.
+    /// Serves another shard's request for the catalog changes after the revision `since`. If the
+    /// request has a `report` of that shard's progress, stores it and waits up to
+    /// [`REPLICATION_POLL`] for a change that the shard has not applied. Works only in the
+    /// controller shard.
     pub(super) async fn next_definitions(
         &self,
         since: Option<Offset>,
@@ -27,7 +34,9 @@ impl Shards {
         }
         if let Some(report) = report {
             let applied = report.applied;
-            self.replication.send_modify(|all| drop(all.insert(report.shard, report)));
+            self.replication.send_modify(|all| {
+                all.insert(report.shard, report);
+            });
             let mut end = self.db.views.watch(PartitionId::CATALOG);
             // After the timeout, the response has no changes.
             let _ = timeout(REPLICATION_POLL, end.wait_for(|end| Some(*end) != applied))
@@ -37,7 +46,8 @@ impl Shards {
         Ok(self.db.definitions.changes_since(since).await)
     }
 
-    /// In the controller shard: waits until these shards have applied all changes of its catalog so far.
+    /// Waits until `shards` have applied all changes that the controller's catalog has now. Returns
+    /// at once in any shard but the controller.
     ///
     /// # Errors
     /// [`Error::NotReplicated`] after 20 seconds.
@@ -46,6 +56,7 @@ impl Shards {
             return Ok(());
         }
         let revision = Some(self.db.views.catalog().end());
+        // Lists the shards that have not applied `revision`, each with its error if it has one.
         let pending = |all: &BTreeMap<ShardId, Replication>| -> Vec<String> {
             let others = shards.iter().filter(|shard| **shard != ShardId::CONTROLLER);
             let describe = |shard: &ShardId| match all.get(shard).cloned().unwrap_or_default() {
@@ -55,46 +66,59 @@ impl Shards {
             };
             others.filter_map(describe).collect()
         };
+
         let mut reports = self.replication.subscribe();
         let is_applied = timeout(REPLICATION_WAIT, reports.wait_for(|all| pending(all).is_empty()))
             .await
             .is_ok();
-        match is_applied {
-            true => Ok(()),
-            false => Err(Error::NotReplicated(pending(&self.replication.borrow()).join(", "))),
+        if !is_applied {
+            return Err(Error::NotReplicated(pending(&self.replication.borrow()).join(", ")));
         }
+        Ok(())
     }
 
-    /// Why this shard accepts no records, if it fails to fetch or apply the catalog.
+    /// Returns this shard's ID and the reason, if the shard accepts no records because it fails to
+    /// fetch or apply the controller's catalog.
     pub(crate) fn stall(&self) -> Option<(ShardId, String)> {
-        let reason = self.stall.lock().clone().filter(|_| !self.db.peers.is_current())?;
+        if self.db.peers.is_current() {
+            return None;
+        }
+        let reason = self.stall.lock().clone()?;
         Some((self.db.directory.shard, reason))
     }
 
-    /// In any other shard: follows the controller.
+    /// Fetches and applies the changes of the controller's catalog until a shutdown, retrying after
+    /// failures. Returns at once in the controller shard.
     pub(crate) async fn replicate(self) {
         let db = &self.db;
         if db.directory.is_controller() {
             return;
         }
+
         let mut progress = Replication { shard: db.directory.shard, applied: None, failure: None };
-        // After a panic, any name may have been taken without being applied.
+        // Begin by checking every resource: if this task has restarted after a panic, a change may
+        // have been taken without being applied.
         let mut changed: BTreeSet<_> =
             db.views.catalog().records().map(|record| record.resource()).collect();
         db.definitions
             .with_catalog(|all| changed.extend(all.records().map(|record| record.resource())));
+
         loop {
             if let Err(error) = db.definitions.fetch(Some(progress.clone())).await {
                 tracing::debug!(%error, "failed to fetch the catalog");
                 *self.stall.lock() = Some(error.redacted());
-                let published =
-                    db.directory.contents().get(&ShardId::CONTROLLER).map(|its| its.revision);
+                let published = db
+                    .directory
+                    .contents()
+                    .get(&ShardId::CONTROLLER)
+                    .map(|contents| contents.revision);
                 if published > progress.applied {
                     self.topics.executor.reconciler.set_current(false).await;
                 }
                 sleep(FORWARD_RETRY_WAIT).await;
                 continue;
             }
+
             self.stall.lock().clone_from(&progress.failure);
             let followed = db.definitions.take_followed();
             changed.extend(followed.changed);

@@ -1,8 +1,10 @@
-//! Admits records to forwarding queues only if their partitions have room for them.
+//! Admits records to a forwarding queue only if their partition, which another shard stores, has
+//! room for them under its topic's size limit.
 //!
-//! The rule is that of a local partition: a batch is accepted unless the partition is full with all earlier
-//! ones, which here include those in its queue. Its shard is asked each time, because other producers fill it,
-//! and retention and consumers free it.
+//! The rule is the same as for a local partition: a batch is accepted unless the partition is full
+//! with all earlier batches, which here include those that are still in the forwarding queue. The
+//! partition's shard is asked each time, because other producers fill the partition, and retention
+//! and consumers free it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -19,22 +21,25 @@ use super::Shards;
 use crate::limits::FORWARD_RETRY_WAIT;
 use crate::{CatalogError, Error, StateError};
 
-/// The locks that are in use, each for the queues of one topic for one shard.
+/// The locks that serialize reservations of room, one per topic and destination shard. A lock
+/// exists only while it is in use.
 pub(super) type Locks = Mutex<HashMap<(TopicId, ShardId), Weak<tokio::sync::Mutex<()>>>>;
 
-/// Keeps other callers of [`Shards::reserve_room`] from counting on the same room. Hold it until the records are
+/// A reservation of room in partitions of other shards. It keeps other callers of
+/// [`Shards::reserve_room`] from counting on the same room, so hold it until the records are
 /// sequenced.
 pub struct RoomPermit {
     _guards: Vec<OwnedMutexGuard<()>>,
 }
 
 impl Shards {
-    /// Reserves room for one batch in each of these partitions that another shard stores. Near the limit, that
-    /// waits for earlier records to be forwarded, so the caller must set a deadline.
+    /// Reserves room for one batch in each of those `partitions` of a topic that another shard
+    /// stores. Near the topic's size limit, this waits for earlier records to be forwarded, so the
+    /// caller must set a deadline.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`]; [`StateError::ShardUnavailable`], which has the code for a full topic if a partition is
-    /// full. Its cause may name any topic or deployment.
+    /// [`CatalogError::UnknownTopic`]; [`StateError::ShardUnavailable`], which has the code for a
+    /// full topic if a partition is full. Its cause may name any topic or deployment.
     pub async fn reserve_room(
         &self,
         name: &TopicName,
@@ -49,7 +54,8 @@ impl Shards {
                 by_shard.entry(shard).or_default().push(index);
             }
         }
-        // In the order of the shards, so that two callers cannot deadlock.
+
+        // Lock in the order of the shards, so that two callers cannot deadlock.
         let mut guards = Vec::new();
         let mut checks = Vec::new();
         for (shard, partitions) in by_shard {
@@ -61,6 +67,8 @@ impl Shards {
         Ok(RoomPermit { _guards: guards })
     }
 
+    /// Returns the lock for reservations in the partitions that `shard` has of `topic`, and creates
+    /// it if no caller is using it.
     fn room_lock(&self, topic: TopicId, shard: ShardId) -> Arc<tokio::sync::Mutex<()>> {
         let mut locks = self.room_locks.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
@@ -70,6 +78,8 @@ impl Shards {
         lock
     }
 
+    /// Checks that each of `partitions`, which `shard` stores, has room for another batch after the
+    /// records that are still in its forwarding queue.
     async fn check_room(
         &self,
         name: &TopicName,
@@ -79,18 +89,21 @@ impl Shards {
     ) -> Result<(), Error> {
         let db = &self.db;
         let queue = |index: u32| PartitionId::new(topic.id, index);
-        // Before the request, so that records that arrive meanwhile count twice, instead of not at all.
+        // Measure the queues first, so that records that arrive in the other shard meanwhile count
+        // twice rather than not at all.
         let mut queued = Vec::new();
         for &index in &partitions {
             queued.push(db.sequencer.queued_bytes(queue(index))?);
         }
-        let ask =
+        let request_room =
             || db.peers.call(shard, PeerRequest::room(name.clone(), topic.id, partitions.clone()));
-        let room: Vec<u64> = ask().await?;
+        let room: Vec<u64> = request_room().await?;
         if queued.iter().zip(&room).all(|(queued, room)| queued < room) {
             return Ok(());
         }
-        // The queues also have records that have arrived. Once all have, the shard's response is exact.
+
+        // That estimate is too high if the queues still hold records that have arrived. Wait until
+        // all have, so that the shard's response is exact.
         db.sequencer.wait_for_proposed().await;
         let ends: Vec<_> = partitions
             .iter()
@@ -103,10 +116,13 @@ impl Shards {
                 return Err(StateError::ShardUnavailable { shard, code, cause }.into());
             }
         }
-        Ok(ask().await.map(drop)?)
+        // The request fails if a partition is full.
+        request_room().await?;
+        Ok(())
     }
 
-    /// Responds to [`crate::PeerRequest::Room`].
+    /// Returns how many more bytes fit into each of these local partitions of a topic, and fails if
+    /// one is full. Serves [`crate::PeerRequest::Room`].
     pub(super) fn local_room(
         &self,
         name: TopicName,

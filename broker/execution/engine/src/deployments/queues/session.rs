@@ -1,4 +1,9 @@
-//! Sessions: handles that a connection holds on a queue, and whose leases have no timeout.
+//! Sessions: long-lived consumers of a queue, which a client's connection holds. A session's leases
+//! have no timeout; they last until they are settled or the session ends.
+//!
+//! A session's *credit* is the number of records that it may have received and not yet settled,
+//! like a prefetch count in AMQP. Free credit also keeps records from expiring: a record whose TTL
+//! is over is still delivered if a consumer had free credit for it when it arrived.
 
 use std::time::Duration;
 
@@ -18,10 +23,11 @@ use super::{Polled, Queues, check};
 use crate::limits::QUEUE_FREE_CREDIT_MAX;
 use crate::{CatalogError, Error, OwnerConnection, Principal, RuntimeError, StateError};
 
-/// Limits the records that a session has received and not settled. The default allows none.
+/// The limit on the records that a session has received and not yet settled. The default allows
+/// none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Credit {
-    /// Their number.
+    /// The maximum number of unsettled records.
     pub records: u32,
 }
 
@@ -29,46 +35,60 @@ pub struct Credit {
 /// That counts as a failed attempt, and the records are redelivered without backoff.
 pub struct Session {
     queues: Queues,
+    /// The name of the queue.
     name: DeploymentName,
     worker: String,
-    /// Random, so that it does not recur after a start or a restore.
+    /// The session's ID. It is random, so that it does not recur after a restart or a restore.
     id: u64,
+    /// The set of all sessions of the queue, in which this one is registered.
     sessions: Sessions,
+    /// The session's credit and the leases that use it. A receive watches this to wait for free
+    /// credit.
     unsettled: watch::Sender<Unsettled>,
-    /// Held by a receive, so that two cannot spend the same credit.
+    /// Held during a receive, so that two receives cannot spend the same credit.
     receiving: Mutex<()>,
+    /// Where in the queue the records go that this session retries.
     retry_position: parking_lot::Mutex<RetryPosition>,
 }
 
-/// The records that count against a session's credit.
+/// Identifies a lease by its lane, its record's offset and its number.
+type LeaseKey = (LaneId, Offset, u64);
+
+fn lease_key(id: &LeaseId) -> LeaseKey {
+    (id.lane, id.offset, id.lease)
+}
+
+/// A session's credit, and the leases that count against it.
 #[derive(Default)]
 struct Unsettled {
     /// The latest credit of the session.
     credit: Credit,
-    leases: ChunkSet<(LaneId, Offset, u64)>,
-    /// Those whose settlement is [announced](Session::announce_settlements).
-    announced: ChunkSet<(LaneId, Offset, u64)>,
+    leases: ChunkSet<LeaseKey>,
+    /// The leases whose settlement has been [announced](Session::announce_settlements).
+    announced: ChunkSet<LeaseKey>,
 }
 
 impl Unsettled {
     fn insert(&mut self, id: &LeaseId) {
-        self.leases.insert((id.lane, id.offset, id.lease), ());
+        self.leases.insert(lease_key(id), ());
     }
 
-    /// Returns whether the lease has used credit.
+    /// Forgets a lease, and returns whether it was using credit.
     fn remove(&mut self, id: &LeaseId) -> bool {
-        self.announced.remove(&(id.lane, id.offset, id.lease));
-        self.leases.remove(&(id.lane, id.offset, id.lease)).is_some()
+        self.announced.remove(&lease_key(id));
+        self.leases.remove(&lease_key(id)).is_some()
     }
 
-    /// The number of further records that its credit keeps from expiring.
+    /// Returns the number of further records that the session's credit keeps from expiring. Leases
+    /// whose settlement is announced count as free.
     fn free_records(&self) -> u32 {
         let announced = u32::try_from(self.announced.len()).unwrap_or(u32::MAX);
         let records = self.credit.records.min(QUEUE_FREE_CREDIT_MAX).saturating_add(announced);
         self.remaining(Credit { records }).map_or(0, |free| free.records)
     }
 
-    /// The unused part of `credit`; `None` if it allows no further record.
+    /// Returns the part of `credit` that the unsettled leases leave unused, or `None` if it allows
+    /// no further record.
     fn remaining(&self, credit: Credit) -> Option<Credit> {
         let records = credit.records.saturating_sub(u32::try_from(self.leases.len()).ok()?);
         (records > 0).then_some(Credit { records })
@@ -76,13 +96,15 @@ impl Unsettled {
 }
 
 impl Queues {
-    /// Opens a session under the name `worker`, of 1 to 128 bytes. While an exclusive one is open,
-    /// the queue rejects other consumers and leases nothing to polls. A queue that has a connection
-    /// requires that `connection`.
+    /// Opens a session on a queue for the worker named `worker`, which must have 1 to 128 bytes.
+    ///
+    /// While an exclusive session is open, the queue rejects other consumers and leases nothing to
+    /// polls. If a connection owns the queue, `connection` must be that one.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`], [`CatalogError::NotAQueue`]; [`Error::QueueRejected`] if the queue is
-    /// spread over shards; [`CatalogError::QueueLocked`], [`RuntimeError::ConsumerConflict`].
+    /// [`CatalogError::UnknownDeployment`]; [`CatalogError::NotAQueue`]; [`Error::QueueRejected`]
+    /// if the queue is spread over shards; [`CatalogError::QueueLocked`] if another connection owns
+    /// it; [`RuntimeError::ConsumerConflict`] if exclusivity conflicts with its other consumers.
     pub async fn open_session(
         &self,
         name: &DeploymentName,
@@ -99,6 +121,7 @@ impl Queues {
                 format!("queue {name} has a single active consumer, so none can be exclusive");
             return Err(RuntimeError::ConsumerConflict(why).into());
         }
+
         let id = u64::from_be_bytes(random_bytes()?);
         sessions.open(name, id, role, self.partition_ends(name))?;
         let session = Session {
@@ -117,7 +140,8 @@ impl Queues {
         Ok(session)
     }
 
-    /// Creates a handle with which queues of this shard can end.
+    /// Registers a client's connection as a possible owner of queues in this shard. The queues that
+    /// it owns are deleted when the returned handle is dropped.
     ///
     /// # Errors
     /// [`StateError::Io`] if no random ID is available.
@@ -125,8 +149,9 @@ impl Queues {
         Ok(self.supervisor.connections.add()?)
     }
 
-    /// Notes that an auto-delete queue has had a session. Unless the queue is durable, this is stored, so that
-    /// it also ends after a crash.
+    /// Notes that an auto-delete queue has had a session, so that it is deleted when its last one
+    /// closes. For a queue that does not survive a restart, this is stored in the catalog, so that
+    /// the queue also ends after a crash.
     async fn note_first_session(&self, session: &Session) -> Result<(), Error> {
         let name = &session.name;
         let catalog = self.db.views.catalog();
@@ -143,12 +168,15 @@ impl Queues {
         session.check_queue()
     }
 
+    /// Returns whether a queue delivers to only one of its sessions at a time.
     fn has_single_consumer(&self, name: &DeploymentName) -> bool {
         let catalog = self.db.views.catalog();
         let queue = catalog.settings(name).and_then(DeploymentSpec::queue);
         queue.is_some_and(|queue| queue.single_active_consumer)
     }
 
+    /// Returns the end of the readable records in each of this shard's partitions of a queue's
+    /// sources.
     fn partition_ends(&self, name: &DeploymentName) -> PartitionEnds {
         let catalog = self.db.views.catalog();
         let sources =
@@ -158,6 +186,7 @@ impl Queues {
         partitions.map(|id| (id, self.db.views.stable_end(id))).collect()
     }
 
+    /// Rejects a queue that is spread over several shards, since such a queue cannot have sessions.
     fn require_one_shard(&self, name: &DeploymentName) -> Result<(), Error> {
         if self.db.views.catalog().deployment(name).is_some_and(|queue| queue.shards.len() > 1) {
             return Err(Error::QueueRejected(format!(
@@ -169,17 +198,18 @@ impl Queues {
 }
 
 impl Session {
-    /// Leases records of one partition within `credit`, at most 256 and 1 MiB. Waits up to `wait_ms`, at
-    /// most 30 s, for credit and for a record, and returns no records after that. It may be canceled: the
-    /// records of such a call return to the queue.
+    /// Leases records from one partition: as many as `credit` allows, but at most 256 and 1 MiB.
+    /// Waits for credit and for a record for up to `wait_ms`, which must not exceed 30 seconds, and
+    /// returns no records after that. Cancel safe: the records of a canceled call return to the
+    /// queue.
     ///
-    /// Retries come first, by offset, unless they went to the [back](RetryPosition::Back).
-    /// On a queue with one partition, the sessions that wait get records round-robin. With a single active
-    /// consumer, only the oldest gets any.
+    /// Retries come first, by offset, unless they went to the [back](RetryPosition::Back). On a
+    /// queue with one partition, the waiting sessions get records round-robin. On a queue with a
+    /// single active consumer, only the oldest session gets any.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`] once its queue is deleted; [`Error::QueueRejected`],
-    /// [`CatalogError::Forbidden`], [`StateError::ShuttingDown`].
+    /// [`CatalogError::UnknownDeployment`] once the queue is deleted; [`Error::QueueRejected`];
+    /// [`CatalogError::Forbidden`]; [`StateError::ShuttingDown`].
     pub async fn receive(
         &self,
         principal: &Principal,
@@ -191,6 +221,7 @@ impl Session {
         check(&poll)?;
         self.check_queue()?;
         self.sessions.touch(self.queues.db.clock.now());
+
         let until = Instant::now() + Duration::from_millis(wait_ms);
         let ready = async {
             if self.queues.has_single_consumer(&self.name) {
@@ -212,25 +243,31 @@ impl Session {
         let (Ok(_receiving), Some(remaining)) = (ready, remaining) else {
             return Ok(Polled::default());
         };
+
         poll.max = remaining.records;
         poll.bytes_max = QueuePoll::BYTES_MAX;
         let leased = self.queues.lease_records(principal, &poll, Some(self), until).await?;
         let Some(polled) = leased else {
-            return match self.queues.supervisor.stopping.is_canceled() {
-                true => Err(StateError::ShuttingDown.into()),
-                false => Ok(Polled::default()),
-            };
+            if self.queues.supervisor.stopping.is_canceled() {
+                return Err(StateError::ShuttingDown.into());
+            }
+            return Ok(Polled::default());
         };
-        self.update(|unsettled| polled.records.iter().for_each(|(id, _)| unsettled.insert(id)));
+        self.update(|unsettled| {
+            for (id, _) in &polled.records {
+                unsettled.insert(id);
+            }
+        });
         Ok(polled)
     }
 
-    /// Settles up to 1,000 leases, and returns their outcomes once they are durable. Their credit is free
-    /// at once, unless they fail. A lease that an operator has ended uses credit until it is settled.
+    /// Settles up to 1,000 leases, and returns their outcomes once they are durable. The leases'
+    /// credit is freed at once, and taken again for a settlement that fails. A lease that an
+    /// operator has ended uses credit until the session settles it.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`]; [`Error::QueueRejected`], also for [`Disposition::Extend`].
-    /// Nothing has changed then.
+    /// [`CatalogError::UnknownDeployment`]; [`Error::QueueRejected`], also for
+    /// [`Disposition::Extend`]. Nothing has changed then.
     pub async fn settle(
         &self,
         answers: Vec<(LeaseId, Disposition)>,
@@ -243,76 +280,81 @@ impl Session {
         let poll = QueuePoll { answers, ..QueuePoll::new(self.name.clone()) };
         check(&poll)?;
         self.check_queue()?;
+
         let settling = Settling { position: *self.retry_position.lock(), ..Settling::default() };
         let submitted = self.queues.submit(&self.name, &poll.answers, settling).await?;
-        // Freed now, so that the next receive can share the commit, but cannot overtake a retry.
+        // Free the credit now, so that the next receive can share the commit but cannot overtake a
+        // retry.
         let mut freed = Vec::new();
         self.update(|unsettled| {
             freed.extend(poll.answers.iter().map(|(id, _)| unsettled.remove(id)));
         });
+
         let outcomes = submitted.await;
-        for (at, (id, _)) in poll.answers.iter().enumerate() {
-            if freed[at] && matches!(outcomes[at], SettleOutcome::Failed(_)) {
+        for (index, (id, _)) in poll.answers.iter().enumerate() {
+            if freed[index] && matches!(outcomes[index], SettleOutcome::Failed(_)) {
                 self.update(|unsettled| unsettled.insert(id));
             }
         }
         Ok(outcomes.iter().map(|outcome| outcome.to_wire(format)).collect())
     }
 
-    /// Sets its credit until the next [receive](Self::receive), which does so too. A record does not expire before
-    /// its first delivery if a consumer had free credit for it when it became readable. So a consumer that stops
-    /// receiving must withdraw its credit.
+    /// Sets the session's credit until the next [receive](Self::receive), which also sets it.
+    ///
+    /// A record does not expire before its first delivery if a consumer had free credit for it when
+    /// it became readable. So a consumer that stops receiving must withdraw its credit.
     pub fn set_credit(&self, credit: Credit) {
         self.update(|unsettled| unsettled.credit = credit);
     }
 
-    /// Announces that these leases are about to be [settled](Self::settle). Their credit keeps records from
-    /// expiring from now on, although it can be spent only after that.
+    /// Announces that these leases are about to be [settled](Self::settle). From now on, their
+    /// credit keeps records from expiring, although it can be spent only after the settlement.
     pub fn announce_settlements(&self, leases: impl Iterator<Item = LeaseId>) {
         self.update(|unsettled| {
-            let keys = leases.map(|id| (id.lane, id.offset, id.lease));
-            for key in keys.filter(|key| unsettled.leases.get(key).is_some()) {
-                unsettled.announced.insert(key, ());
+            for key in leases.map(|id| lease_key(&id)) {
+                if unsettled.leases.get(&key).is_some() {
+                    unsettled.announced.insert(key, ());
+                }
             }
         });
     }
 
-    /// Changes its credit or the use of it, and reports the free part to the lanes.
+    /// Applies `change` to the session's credit or leases, and reports any change of the free
+    /// credit to the queue's lanes.
     fn update(&self, change: impl FnOnce(&mut Unsettled)) {
         self.unsettled.send_modify(|unsettled| {
             let before = unsettled.free_records();
             change(unsettled);
             let free = unsettled.free_records();
             if free != before {
-                self.sessions.set_free_credit(
-                    self.id,
-                    free,
-                    self.queues.partition_ends(&self.name),
-                );
+                let ends = self.queues.partition_ends(&self.name);
+                self.sessions.set_free_credit(self.id, free, ends);
             }
         });
     }
 
-    /// Sets where its later [retries](Disposition::Retry) go. The records that it still has when it ends always
-    /// return to the front.
+    /// Sets where in the queue the session's later [retries](Disposition::Retry) go. The records
+    /// that the session still holds when it ends always return to the front.
     pub fn set_retry_position(&self, position: RetryPosition) {
         *self.retry_position.lock() = position;
     }
 
-    /// The number of its leases that use credit.
+    /// Returns the number of the session's leases that use credit.
     #[must_use]
     pub fn unsettled_count(&self) -> usize {
         self.unsettled.borrow().leases.len()
     }
 
-    /// Makes it [passive](SessionRole::Passive). It keeps its leases.
+    /// Makes the session [passive](SessionRole::Passive), so that it no longer counts as a consumer
+    /// of the queue. It keeps its leases.
     pub fn make_passive(&self) {
         self.sessions.touch(self.queues.db.clock.now());
         self.sessions.make_passive(self.id);
         self.queues.supervisor.connections.released.notify_one();
     }
 
-    /// Waits until its queue is deleted. A later queue of the same name is another queue.
+    /// Waits until the session's queue is deleted. A queue that is later created under the same
+    /// name is a different queue.
     pub async fn deleted(&self) {
         self.sessions.deleted().await;
     }
@@ -321,7 +363,7 @@ impl Session {
         self.id
     }
 
-    /// Checks that the name still belongs to its queue, and that the queue can have sessions.
+    /// Checks that the session's queue has not been deleted, and is not spread over shards.
     pub(super) fn check_queue(&self) -> Result<(), Error> {
         if self.sessions.is_deleted() {
             return Err(CatalogError::UnknownDeployment(self.name.clone()).into());

@@ -1,4 +1,9 @@
-//! Lists and changes the [unlimited leases](logmill_model::QueueSpec::unlimited_leases) of a queue on one partition.
+//! Lists and changes the [unlimited leases](logmill_model::QueueSpec::unlimited_leases) of a queue
+//! that reads one partition.
+//!
+//! Such a lease has no timeout: a worker holds the record until it is acknowledged or transferred
+//! to another worker, like a pending entry of a Redis consumer group. Leases are addressed by their
+//! records' offsets.
 
 use std::ops::RangeBounds;
 
@@ -14,24 +19,25 @@ use tokio::sync::oneshot;
 use super::{Queues, check};
 use crate::{Error, Principal};
 
-/// The durable position and leases of a queue at one moment. It shares their memory with the queue.
+/// A snapshot of a queue's durable position and leases. It is cheap, since it shares memory with
+/// the queue.
 #[derive(Debug, Clone)]
 pub struct LeaseTable {
-    /// Distinguishes the queue from earlier and later ones of its name.
+    /// The queue's ID, which distinguishes it from earlier and later queues of the same name.
     pub queue: DeploymentId,
     cursor: LaneCursor,
 }
 
-/// A leased record.
+/// A worker's lease on one record, as listed by a [`LeaseTable`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldLease<'a> {
-    /// Its offset.
+    /// The offset of the leased record.
     pub offset: Offset,
-    /// The name of the worker that holds it.
+    /// The name of the worker that holds the lease; empty if the worker gave none.
     pub worker: &'a str,
-    /// When that worker got it.
+    /// When the worker got the lease.
     pub since: Timestamp,
-    /// The number of its attempt, from 1.
+    /// The number of this delivery attempt of the record, starting at 1.
     pub attempt: u32,
 }
 
@@ -48,7 +54,7 @@ impl LeaseTable {
         self.cursor.leases.len() as u64
     }
 
-    /// The offset of the last one.
+    /// The offset of the last leased record, or `None` if there are no leases.
     #[must_use]
     pub fn last(&self) -> Option<Offset> {
         self.cursor.leases.last()
@@ -67,18 +73,20 @@ impl LeaseTable {
         })
     }
 
-    /// Each worker that holds leases, with their number.
+    /// Iterates over the names of the workers that hold leases, each with its number of leases.
     pub fn workers(&self) -> impl Iterator<Item = (&str, u64)> {
         self.cursor.leases.workers()
     }
 }
 
 impl Queues {
-    /// The leases of a queue.
+    /// Returns a snapshot of a queue's position and leases.
     ///
     /// # Errors
-    /// Unknown deployment; forbidden without the right to consume its topic; [`Error::QueueRejected`] unless it has
-    /// unlimited leases and one partition.
+    /// [`CatalogError::UnknownDeployment`](crate::CatalogError::UnknownDeployment);
+    /// [`CatalogError::Forbidden`](crate::CatalogError::Forbidden) if `principal` may not consume
+    /// the queue's topic; [`Error::QueueRejected`] unless the queue has unlimited leases and reads
+    /// one partition.
     pub fn lease_table(
         &self,
         principal: &Principal,
@@ -89,6 +97,7 @@ impl Queues {
         principal
             .require(Right::Consume, &settings.on)
             .map_err(|_| principal.denial(Right::Consume, &format!("a topic of queue {name}")))?;
+
         let queue = self.db.views.catalog().existing(name)?.id;
         let is_unlimited = settings.queue().is_some_and(|queue| queue.unlimited_leases);
         match <[_; 1]>::try_from(self.db.views.lanes_of(queue)) {
@@ -99,11 +108,14 @@ impl Queues {
         }
     }
 
-    /// Adds acknowledgments to a joint commit, and returns whether each record is leased. The queue serves no other
-    /// request until that commit is proposed or dropped, so add each queue once, in the order of their names.
+    /// Adds the acknowledgments of the records at `offsets` to `joint`, a commit that several
+    /// writers share. Returns, for each offset, whether its record is leased.
+    ///
+    /// The queue serves no other request until that commit is proposed or dropped. To avoid a
+    /// deadlock, add each queue once, in the order of their names.
     ///
     /// # Errors
-    /// As [`change_leases`](Self::change_leases).
+    /// The same as for [`change_leases`](Self::change_leases).
     pub async fn ack_in(
         &self,
         joint: &mut JointCommit,
@@ -123,7 +135,8 @@ impl Queues {
         Ok(leased)
     }
 
-    /// Sends a request to the only lane of a queue. If that is not running, the request's reply fails.
+    /// Authorizes `principal`, and sends a request to the only lane of a queue. If that lane is not
+    /// running, the request is dropped, which closes its reply channel.
     async fn send_to_lane(
         &self,
         principal: &Principal,
@@ -138,10 +151,12 @@ impl Queues {
         Ok(())
     }
 
-    /// Changes leases by their offsets. Returns whether each was changed, once that is durable.
+    /// Applies `change` to the leases of the records at its offsets. Returns, for each offset,
+    /// whether a lease was changed, once that is durable.
     ///
     /// # Errors
-    /// As [`lease_table`](Self::lease_table); [`Error::QueueRejected`] if the queue cannot commit now.
+    /// Any error of [`lease_table`](Self::lease_table); [`Error::QueueRejected`] for more than
+    /// 1,000 offsets, or if the queue cannot commit now.
     pub async fn change_leases(
         &self,
         principal: &Principal,
@@ -154,6 +169,7 @@ impl Queues {
             check(&QueuePoll { worker: Some(worker.clone()), ..QueuePoll::new(name.clone()) })?;
         }
         check_count(name, &change.offsets)?;
+
         let (reply, replied) = oneshot::channel();
         self.send_to_lane(principal, name, QueueRequest::Change(change, reply)).await?;
         let outcomes = replied.await.map_err(|_| restarting(name))?;
@@ -168,6 +184,7 @@ impl Queues {
     }
 }
 
+/// Rejects a request that names more `offsets` than a queue changes at once.
 fn check_count(name: &DeploymentName, offsets: &[Offset]) -> Result<(), Error> {
     let max = QueuePoll::ANSWERS_MAX;
     if offsets.len() > max {
@@ -178,6 +195,7 @@ fn check_count(name: &DeploymentName, offsets: &[Offset]) -> Result<(), Error> {
     Ok(())
 }
 
+/// Returns the error for a request that a lane has dropped because its queue is restarting.
 fn restarting(name: &DeploymentName) -> Error {
     Error::QueueRejected(format!("queue {name} is being restarted; try again"))
 }

@@ -1,4 +1,8 @@
-//! Looks up whether a processed record has failed.
+//! Looks up whether a record that a lane has passed was handled or has failed.
+//!
+//! A cursor keeps only counts. The outcome of each single record is in the deployment's
+//! *decisions*, an internal partition with one record per commit of a lane. A *trace* is the query
+//! that follows a record's lineage through those decisions.
 
 use logmill_history::limits::{TRACE_BYTES_MAX, TRACE_READ_BYTES};
 use logmill_model::{DeploymentName, LaneId, Offset, PartitionId, Timestamp};
@@ -8,18 +12,29 @@ use logmill_wire::Decision;
 
 use crate::{Error, StateError};
 
-/// A record that a lane has passed, and what its outcome is looked up with.
-pub(super) struct Lookup {
+/// Why a module's state does not include a record.
+pub(super) struct Failure {
+    /// `dead-lettered`, `dropped`, `lost` or `skipped`.
+    pub(super) outcome: &'static str,
+    /// The cause, as text for the client.
+    pub(super) reason: String,
+}
+
+/// The lookup of the outcome of one record that a lane has passed.
+pub(super) struct OutcomeLookup {
     lane: LaneId,
     cursor: CursorRecord,
+    /// The record's offset in the lane's source partition.
     offset: Offset,
+    /// Whether the deployment is a consumer module, rather than a queue or a webhook.
     is_module: bool,
+    /// Whether the source topic is compacted, so that records can vanish from its middle.
     is_compacted: bool,
     /// The decisions before this offset did not contribute to the current state.
     state_start: Offset,
 }
 
-impl Lookup {
+impl OutcomeLookup {
     pub(super) fn new(
         reader: &Reader,
         name: &DeploymentName,
@@ -49,8 +64,9 @@ impl Lookup {
         })
     }
 
-    /// Whether the cursor alone proves that the record has not failed: the lane has never been moved,
-    /// none of its records has failed, and it has handled so many that this one is among them.
+    /// Returns whether the cursor alone proves that the record has not failed: the lane has never
+    /// been moved, none of its records has failed, and it has handled so many records that this one
+    /// must be among them.
     pub(super) fn is_known_done(&self) -> bool {
         let CursorRecord { generation, next, counts, history_start, .. } = &self.cursor;
         *generation == 1
@@ -60,14 +76,12 @@ impl Lookup {
             && self.offset.distance_to(*next) <= counts.done
     }
 
-    /// What has happened to the record and why, if the state is known not to include it.
+    /// Returns what has happened to the record and why, if the module's state is known not to
+    /// include it. `None` means that the record was handled, or that its outcome is unknown.
     ///
     /// # Errors
-    /// As [`final_outcome`].
-    pub(super) async fn failure(
-        &self,
-        reader: &Reader,
-    ) -> Result<Option<(&'static str, String)>, Error> {
+    /// The same as for [`final_outcome`].
+    pub(super) async fn failure(&self, reader: &Reader) -> Result<Option<Failure>, Error> {
         let Some(decisions) = PartitionId::decisions_of(self.lane.deployment) else {
             return Ok(None);
         };
@@ -79,12 +93,18 @@ impl Lookup {
         if let Some(decision) = decision {
             let is_dead_letter = matches!(decision, Decision::DeadLettered(_));
             let outcome = if is_dead_letter { "dead-lettered" } else { "dropped" };
-            return Ok(decision.reason().map(|reason| (outcome, reason.to_string())));
+            return Ok(decision
+                .reason()
+                .map(|reason| Failure { outcome, reason: reason.to_string() }));
         }
         if self.cursor.last_lost.as_ref().is_some_and(|lost| lost.contains(&self.offset)) {
-            return Ok(Some(("lost", "removed before it was processed".to_owned())));
+            let reason = "removed before it was processed".to_owned();
+            return Ok(Some(Failure { outcome: "lost", reason }));
         }
-        // Decisions are removed with their records. Checked after the search, which retention may overtake.
+
+        // The record has no decision. That proves that it was skipped only if none was removed.
+        // Decisions are removed with their records, so check this after the search, which
+        // retention may overtake.
         let is_stored = self.offset >= reader.log.start_offset(position.partition);
         // A source that was added later may have been removed before, and its decisions with it.
         let is_added =
@@ -99,15 +119,16 @@ impl Lookup {
         } else {
             "before the position of its start or reset"
         };
-        Ok(Some(("skipped", reason.to_owned())))
+        Ok(Some(Failure { outcome: "skipped", reason: reason.to_owned() }))
     }
 }
 
-/// The latest final outcome of a record in the decisions from `next` on, in a lane that was last reset at
-/// `reset_ts`.
+/// Returns the latest final outcome of the record at `position`, or `None` if it has none. Searches
+/// the partition `decisions` from offset `next` on. `reset_ts` is when the lane was last reset, if
+/// ever.
 ///
 /// # Errors
-/// [`Error::InvalidParameter`] if the outcome is not within the decisions that a trace reads.
+/// [`Error::InvalidParameter`] if the search would read more than [`TRACE_BYTES_MAX`].
 async fn final_outcome(
     reader: &Reader,
     decisions: PartitionId,
@@ -132,7 +153,7 @@ async fn final_outcome(
                 let commit = DecisionsRecord::decode(record.value)?;
                 outcome = outcome_in(&commit, position).or(outcome);
             }
-            // A failed record may be redriven, but only a reset repeats any other.
+            // A failed record may be redriven later, but a handled one is repeated only by a reset.
             if outcome.is_some_and(|decision| decision.reason().is_none())
                 && reset_ts.is_none_or(|reset| reset < stored.envelope.append_ts)
             {
@@ -143,7 +164,8 @@ async fn final_outcome(
     Ok(outcome)
 }
 
-/// The final outcome of a record in one commit. It may be that of a repair.
+/// Returns the final outcome that one commit, of a lane or of a repair, gives the record at
+/// `position`. `None` if the commit gives it none, or only schedules another attempt.
 fn outcome_in(commit: &DecisionsRecord, position: RecordPosition) -> Option<Decision> {
     if !commit.reads(position.partition) {
         return None;
@@ -153,7 +175,8 @@ fn outcome_in(commit: &DecisionsRecord, position: RecordPosition) -> Option<Deci
     decisions.filter(|decision| !decision.runs_again()).last()
 }
 
-/// When a record was appended, which is before all its decisions; zero if its batch is removed.
+/// Returns when the record at `position` was appended, which is before all its decisions. Returns
+/// [`Timestamp::ZERO`] if its batch has been removed.
 async fn append_time(reader: &Reader, position: RecordPosition) -> Result<Timestamp, Error> {
     let envelope = match reader.read(position.partition, position.offset, 1).await {
         Err(StateError::OffsetOutOfRange { .. }) => None,

@@ -1,4 +1,9 @@
-//! Translates a request into a range of stored keys, and reads a page of it from the lanes.
+//! Translates a request for module state into a range of stored keys, and reads one page of that
+//! range from the lanes.
+//!
+//! A stream module has state per record key: named *entries*, each stored under a key that combines
+//! the record key and the entry's name. All other state has *plain* keys, which are stored as they
+//! are.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -16,14 +21,17 @@ use logmill_wire::{StateLane, StatePage, StateRequest};
 use crate::Error;
 use crate::limits::STATE_PAGE_BYTES_MAX;
 
-/// A lane whose state is current.
+/// A lane that a query reads. Its state has caught up with its cursor.
 pub(super) struct QueriedLane {
+    /// The name of the lane in the response.
     pub(super) label: StateLane,
+    /// The partition that identifies the lane's state.
     pub(super) source: PartitionId,
     pub(super) state: Arc<LaneState>,
 }
 
-/// The last stored key of a page. Clients can forge it, so it only ever narrows a request.
+/// The lane and the last stored key of a page, after which the next page continues. Clients can
+/// forge a position, so it can only narrow a request, never widen it.
 #[derive(Debug)]
 pub(super) struct PagePosition {
     pub(super) source: PartitionId,
@@ -31,12 +39,14 @@ pub(super) struct PagePosition {
 }
 
 impl PagePosition {
+    /// Encodes the position as the opaque text that clients pass to get the next page.
     pub(super) fn encode(&self) -> String {
         let PartitionId { topic, index } = self.source;
         let bytes = [&topic.0.to_be_bytes()[..], &index.to_be_bytes()[..], &self.key[..]].concat();
         BASE64_URL_SAFE_NO_PAD.encode(bytes)
     }
 
+    /// Parses the result of [`encode`](Self::encode). Returns `None` if `text` is invalid.
     fn decode(text: &str) -> Option<Self> {
         let mut key = Bytes::from(BASE64_URL_SAFE_NO_PAD.decode(text).ok()?);
         let source = PartitionId::new(TopicId(key.try_get_u64().ok()?), key.try_get_u32().ok()?);
@@ -45,17 +55,21 @@ impl PagePosition {
     }
 }
 
-/// Stored keys of one kind. They never include the rows of tables or the index by due time.
+/// The stored keys that a request selects. They are either all plain keys or all entries, and never
+/// include the rows of tables or the index by due time.
 #[derive(Debug)]
 enum Keys {
+    /// No key, because the request names one that cannot exist.
     Nothing,
-    /// A lookup, which a bloom filter makes cheap in the lanes without the key.
+    /// A single key. A Bloom filter makes the lookup cheap in the lanes that lack it.
     One(Vec<u8>),
-    /// From the first key up to the second, exclusive.
+    /// The keys from the first, inclusive, to the second, exclusive.
     Range(Vec<u8>, Vec<u8>),
 }
 
 impl Keys {
+    /// Validates the selection in `request`, and translates it into stored keys. `is_stream` is
+    /// whether the deployment is a stream module.
     fn new(request: &StateRequest, is_stream: bool) -> Result<Self, Error> {
         let invalid = |text: &str| Err(Error::InvalidParameter(text.to_owned()));
         let StateRequest { key, prefix, entry, entry_prefix, .. } = request;
@@ -70,6 +84,7 @@ impl Keys {
         if name.is_some() && !(is_keyed && key.is_some()) {
             return invalid("selecting entries by name requires a record key of a stream module");
         }
+
         let name = name.unwrap_or_default();
         let start: &[u8] = key.as_deref().or(prefix.as_deref()).unwrap_or_default();
         let is_too_long = start.len() > ENTRY_KEY_BYTES_MAX || name.len() > STATE_KEY_BYTES_MAX;
@@ -91,7 +106,8 @@ impl Keys {
         Self::Range(prefix, end)
     }
 
-    /// Reads the next of these keys in one lane, with the limits of [`LaneState::scan`].
+    /// Reads the selected keys that follow `after` in one lane, with their values. `max` and
+    /// `bytes_max` limit the result as in [`LaneState::scan`].
     fn read(
         &self,
         state: &LaneState,
@@ -117,11 +133,13 @@ impl Keys {
     }
 }
 
-/// A valid request for a page.
+/// A validated request for one page of module state.
 #[derive(Debug)]
 pub(super) struct PageQuery {
     keys: Keys,
+    /// Where the previous page ended, or `None` for the first page.
     after: Option<PagePosition>,
+    /// The maximum number of values on the page.
     max: usize,
 }
 
@@ -141,7 +159,8 @@ impl PageQuery {
         })
     }
 
-    /// Reads the page from lanes that are ordered by source. Blocks.
+    /// Reads the page from `lanes`, which must be sorted by `source`. Blocks, since it may read
+    /// from disk.
     pub(super) fn read(&self, lanes: &[QueriedLane]) -> Result<StatePage, Error> {
         let mut values = Vec::new();
         let mut bytes = 0;
