@@ -1,11 +1,13 @@
-//! Consumer groups: partition assignment and committed offsets.
-//! Both are durable (`_groups`), so members keep their partitions over a restart of the broker
-//! (`groups/stored.rs`). A group's members are either Logmill clients (`groups/native.rs`) or Kafka
-//! clients (`groups/classic.rs`).
+//! Consumer groups: the assignment of partitions to members, and committed offsets.
 //!
-//! A member's ownership is checked when its commit is sequenced, and offsets are read only when no
-//! commit is in flight. A member that has lost a partition therefore cannot move the offset after
-//! the next owner has read it.
+//! A group's members are either all Logmill clients, called *native* or *polling* members
+//! (`groups/native.rs`), or all Kafka clients, called *classic* members after Kafka's classic group
+//! protocol (`groups/classic.rs`). Members and offsets are durable, in the internal topic
+//! `_groups`, so members keep their partitions over a restart of the broker (`groups/stored.rs`).
+//!
+//! A member that has lost a partition must not move its offset after the next owner has read it. So
+//! ownership is checked at the moment when a commit is sequenced, and offsets are read only when no
+//! commit is in flight.
 
 pub(crate) mod admin;
 pub(crate) mod classic;
@@ -42,36 +44,44 @@ pub(crate) use native::{CLUSTER_SESSION, Native, SESSION, Topics};
 
 /// Maximum time that a poll waits for a new assignment.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(2);
-/// How often a commit is planned again after a concurrent change of a transaction.
+/// The maximum number of tries to commit offsets while concurrent changes of transactions conflict
+/// with the commit.
 const TRIES_MAX: usize = 8;
-/// Groups without members stay in memory until there are this many groups.
+/// Groups without members are evicted from memory only once there are this many groups in total.
 const UNUSED_GROUPS_KEPT: usize = 10_000;
 
-/// Manages consumer groups: their members and committed offsets.
+/// The handle for consumer groups: their members and committed offsets.
 pub struct Groups {
     db: Arc<Database>,
-    /// The number of the last member id.
+    /// The counter from which member IDs are generated.
     last_member: AtomicU64,
+    /// The groups in memory, which include all that have members.
     by_name: Mutex<HashMap<GroupName, Arc<Group>>>,
     memory: MemberMemory,
 }
 
-/// The members of a group.
+/// The in-memory state of one consumer group: its members, and the locks that order its requests.
 #[derive(Default)]
 pub(crate) struct Group {
     members: Mutex<Members>,
+    /// Wakes the requests that wait for a change of the members or their assignments.
     changed: watch::Sender<()>,
-    /// Read-locked while a commit is in flight.
+    /// Read-locked while a commit of offsets is in flight. Taking the write lock waits for all
+    /// those.
     commits: RwLock<()>,
-    /// Locked while the members are saved.
+    /// The progress of storing the members. Locked while they are being saved.
     saved: tokio::sync::Mutex<stored::Saved>,
 }
 
+/// The members of a group, which all use one protocol.
 #[derive(Default)]
 pub(crate) enum Members {
+    /// No member has joined, so either protocol may be used.
     #[default]
     None,
+    /// Logmill clients, whose partitions the broker assigns.
     Native(Native),
+    /// Kafka clients, whose partitions their leader assigns.
     Classic(Classic),
 }
 
@@ -84,6 +94,8 @@ impl Members {
         }
     }
 
+    /// Returns the group's Logmill members, and switches an empty group to that protocol. Fails
+    /// with [`MemberError::OtherProtocol`] if the group has live Kafka members.
     fn native(&mut self) -> Result<&mut Native, MemberError> {
         if matches!(self, Self::Classic(_)) {
             self.expire(Instant::now());
@@ -94,6 +106,8 @@ impl Members {
         if let Self::Native(native) = self { Ok(native) } else { Err(MemberError::OtherProtocol) }
     }
 
+    /// Returns the group's Kafka members, and switches an empty group to that protocol. Fails with
+    /// [`MemberError::OtherProtocol`] if the group has live Logmill members.
     fn classic(&mut self) -> Result<&mut Classic, MemberError> {
         if matches!(self, Self::Native(_)) {
             self.expire(Instant::now());
@@ -112,7 +126,9 @@ impl Members {
     pub(crate) fn expire(&mut self, now: Instant) {
         match self {
             Self::None => {}
-            Self::Native(native) => drop(native.expire(now)),
+            Self::Native(native) => {
+                native.expire(now);
+            }
             Self::Classic(classic) => classic.advance(now),
         }
     }
@@ -121,43 +137,47 @@ impl Members {
 /// The client that commits offsets.
 #[derive(Debug, Clone, Copy)]
 pub enum Committer<'a> {
-    /// A polling member, or `None` for a client that is not a member.
+    /// A Logmill client with its member ID, or `None` if it is not a member.
     Member(Option<&'a str>),
-    /// A Kafka member and its generation, or an empty ID and −1 for a non-member.
+    /// A Kafka client with its member ID and generation. A non-member has an empty ID and
+    /// generation −1.
     Classic(&'a str, i32),
 }
 
-/// A committed offset.
+/// A consumer group's committed offset in one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommittedOffset {
-    /// The partition.
+    /// The partition that the offset is in.
     pub partition: TopicPartition,
     /// The offset of the next record to process; `None` deletes the committed offset.
     pub offset: Option<Offset>,
     /// Client-defined metadata.
     pub metadata: String,
-    /// The leader epoch that a Kafka client has passed, which is only returned to it.
+    /// The leader epoch that a Kafka client has committed with the offset. The broker only stores
+    /// and returns it.
     pub leader_epoch: Option<u32>,
 }
 
 impl Groups {
+    /// Creates the handle, and loads the stored members of all groups.
     pub(crate) fn new(db: Arc<Database>) -> Self {
-        let (last_member, by_name) = Default::default();
         let memory = MemberMemory(db.budgets.clone());
-        let mut groups = Self { db, last_member, by_name, memory };
+        let mut groups =
+            Self { db, last_member: AtomicU64::new(0), by_name: Mutex::default(), memory };
         groups.load();
         groups
     }
 
-    /// The session timeout of polling members.
+    /// Returns the session timeout of Logmill members, which is longer in a cluster.
     fn session(&self) -> Duration {
         if self.db.directory.cluster.is_some() { CLUSTER_SESSION } else { SESSION }
     }
 
-    /// A member id that no other member has had.
+    /// Generates a member ID that no other member has ever had.
     fn new_member_id(&self) -> String {
         let number = self.last_member.fetch_add(1, Ordering::Relaxed) + 1;
-        // Epochs repeat after a restore, while the earlier members may still be running.
+        // Include the time: epochs repeat after a restore, while earlier members may still be
+        // running.
         format!("{}-{number}-{:x}", self.db.directory.epoch, self.db.clock.now().0)
     }
 
@@ -167,6 +187,7 @@ impl Groups {
         if let Some(group) = groups.get(name) {
             return Arc::clone(group);
         }
+
         // Unused groups are removed before the table grows.
         if groups.len() == groups.capacity() && groups.len() >= UNUSED_GROUPS_KEPT {
             groups.retain(|name, group| {
@@ -179,7 +200,7 @@ impl Groups {
         Arc::clone(groups.entry(name.clone()).or_default())
     }
 
-    /// A group that may have members.
+    /// Returns a group if it is in memory. A group that is not has no members.
     pub(crate) fn find(&self, name: &GroupName) -> Option<Arc<Group>> {
         let groups = self.by_name.lock();
         groups.get(name).cloned()
@@ -192,11 +213,15 @@ impl Groups {
         active.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Reports the partitions that a member owns and returns its current assignment, waiting for a
-    /// change. A member that does not poll again within the session timeout is removed.
+    /// Handles the poll of a Logmill member, which joins the group if necessary and reports the
+    /// partitions that it owns. Returns the member's assignment with the committed offsets, as soon
+    /// as that differs from the reported partitions, or after at most 2 seconds.
+    ///
+    /// A member that does not poll again within the session timeout is removed.
     ///
     /// # Errors
-    /// [`Error::Member`], [`Error::InvalidParameter`], [`CatalogError::UnknownTopic`], [`StateError::Quarantined`].
+    /// [`Error::Member`]; [`Error::InvalidParameter`]; [`CatalogError::UnknownTopic`];
+    /// [`StateError::Quarantined`].
     pub async fn poll(
         &self,
         principal: &Principal,
@@ -207,6 +232,7 @@ impl Groups {
                 "a member's ID and client name must each have at most {MEMBER_NAME_BYTES_MAX} bytes"
             )));
         }
+
         let group = self.get(&poll.group);
         let wait = Duration::from_millis(poll.wait_ms).min(POLL_WAIT_MAX);
         let until = Instant::now() + wait;
@@ -214,6 +240,7 @@ impl Groups {
         let owned: BTreeSet<PartitionId> =
             poll.owned.iter().filter_map(|partition| self.find_partition(partition)).collect();
         let session = self.session();
+
         let (assigned, is_settling) = loop {
             changes.mark_unchanged();
             let readable = self.readable(poll)?;
@@ -242,21 +269,31 @@ impl Groups {
             let next = next.map_or(until, |next| next.min(until));
             let _ = timeout_at(next.into(), changes.changed()).await;
         };
+
         self.save(&poll.group, &group).await?;
         // Wait for the in-flight commits of previous owners.
         drop(group.commits.write().await);
         self.record_reader(&poll.group, &group, &poll.topics).await?;
         // A new member must not resolve its position during a removal that has not seen it.
         self.db.holds.wait_for_removal().await;
+
+        let partitions = self.with_start_offsets(&poll.group, assigned)?;
+        Ok(GroupAssignment { partitions, is_settling, session_ms: as_ms(session) })
+    }
+
+    /// Names the partitions that are `assigned` to a member, each with the group's committed offset
+    /// if it has one. Omits the partitions of deleted topics.
+    fn with_start_offsets(
+        &self,
+        name: &GroupName,
+        assigned: BTreeSet<PartitionId>,
+    ) -> Result<Vec<(TopicPartition, Option<Offset>)>, Error> {
         let catalog = self.db.views.catalog();
-        let views = &self.db.views;
-        if let Some(why) = self.db.quarantine.groups() {
-            return Err(StateError::Quarantined(why.to_owned()).into());
-        }
-        let groups = views.groups();
+        self.check_quarantine()?;
+        let groups = self.db.views.groups();
         let named = assigned.into_iter().filter_map(|id| {
             let topic = catalog.topic_name(id.topic)?.clone();
-            let committed = groups.committed(&poll.group, id).map(|committed| committed.offset);
+            let committed = groups.committed(name, id).map(|committed| committed.offset);
             // Kafka clients may commit any offset; readers in other shards limit it themselves. An
             // offset before the start is kept, so that the member can report the removed records.
             let end = match catalog.topic(&topic)?.remote_shard(id.index) {
@@ -266,11 +303,19 @@ impl Groups {
             let offset = committed.map(|offset| offset.min(end));
             Some((TopicPartition { topic, partition: id.index }, offset))
         });
-        let session_ms = as_ms(session);
-        Ok(GroupAssignment { partitions: named.collect(), is_settling, session_ms })
+        Ok(named.collect())
     }
 
-    /// A member's topics.
+    /// Fails with [`StateError::Quarantined`] if corruption may have lost records of `_groups`.
+    fn check_quarantine(&self) -> Result<(), Error> {
+        match self.db.quarantine.groups() {
+            Some(why) => Err(StateError::Quarantined(why.to_owned()).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Resolves the topics that a poll subscribes to, with their partition counts. Fails if one
+    /// does not exist, or if they have too many partitions in total.
     fn readable(&self, poll: &GroupPoll) -> Result<Topics, Error> {
         let record = |topic| self.db.topics.get(topic).map(|topic| (topic.id, topic.partitions));
         let topics: Topics = poll.topics.iter().map(record).collect::<Result<_, _>>()?;
@@ -282,14 +327,16 @@ impl Groups {
         Ok(topics)
     }
 
+    /// Returns the ID under which groups refer to a partition, or `None` if the partition does not
+    /// exist.
     fn find_partition(&self, partition: &TopicPartition) -> Option<PartitionId> {
         self.db.topics.group_partition(partition).ok()
     }
 
-    /// Durably removes a polling member.
+    /// Durably removes a Logmill member from a group, so that its partitions move to the others.
     ///
     /// # Errors
-    /// [`Error::Member`].
+    /// [`Error::Member`] if it is not a member.
     pub async fn leave(&self, name: &GroupName, member: &str) -> Result<(), Error> {
         let group = self.get(name);
         group.members().native()?.leave(Instant::now(), member)?;
@@ -297,10 +344,12 @@ impl Groups {
         self.save(name, &group).await
     }
 
-    /// Durably commits a group's offsets. Offsets of polling members never decrease.
+    /// Durably commits a group's offsets on behalf of the client `by`. An offset from a Logmill
+    /// client is ignored unless it is higher than the committed one.
     ///
     /// # Errors
-    /// [`Error::Member`] if the member may not commit; [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`].
+    /// [`Error::Member`] if the client may not commit; [`CatalogError::UnknownTopic`];
+    /// [`StateError::UnknownPartition`]; [`StateError::Quarantined`].
     pub async fn commit_offsets(
         &self,
         name: &GroupName,
@@ -308,9 +357,7 @@ impl Groups {
         offsets: Vec<CommittedOffset>,
     ) -> Result<(), Error> {
         let db = &self.db;
-        if let Some(why) = db.quarantine.groups() {
-            return Err(StateError::Quarantined(why.to_owned()).into());
-        }
+        self.check_quarantine()?;
         let committed_ts = db.clock.now();
         let mut records = Vec::new();
         let mut partitions = Vec::new();
@@ -329,6 +376,7 @@ impl Groups {
             });
             records.push(GroupsRecord::Offset(name.clone(), id, committed));
         }
+
         let group = self.get(name);
         let check = |members: &mut Members| match by {
             Committer::Member(id) => members.native()?.check_commit(id, partitions.iter().copied()),
@@ -337,7 +385,8 @@ impl Groups {
         commit_records(db, name, &group, records, check).await
     }
 
-    /// Commits the pending offsets of a transaction, unless the Kafka member has lost its partitions.
+    /// Commits `commit`, which stores a transaction's pending offsets for a group. Fails if the
+    /// Kafka consumer with this member ID and generation has since lost its partitions.
     pub(crate) async fn commit_for_member(
         &self,
         name: &GroupName,
@@ -345,20 +394,19 @@ impl Groups {
         generation: i32,
         commit: Commit,
     ) -> Result<(), Error> {
-        if let Some(why) = self.db.quarantine.groups() {
-            return Err(StateError::Quarantined(why.to_owned()).into());
-        }
+        self.check_quarantine()?;
         let check = |members: &mut Members| members.classic()?.check_member(member, generation);
         commit_checked(&self.db, &self.get(name), commit, check).await
     }
 
-    /// Waits for the commits in flight of a group's members.
+    /// Waits until all commits of a group's offsets that are in flight have completed.
     pub(crate) async fn wait_for_commits(&self, name: &GroupName) -> Result<(), Error> {
         drop(self.get(name).commits.write().await);
         Ok(())
     }
 
-    /// Returns a group's committed offsets for `partitions`, or for all partitions.
+    /// Returns a group's committed offsets in `partitions`, or in all partitions if that is `None`.
+    /// First waits for the commits in flight.
     ///
     /// # Errors
     /// [`StateError::Quarantined`].
@@ -368,20 +416,20 @@ impl Groups {
         partitions: Option<&[TopicPartition]>,
     ) -> Result<Vec<CommittedOffset>, Error> {
         self.wait_for_commits(name).await?;
-        // A Kafka member that has just joined resolves its position next.
+        // A Kafka member that has just joined resolves its position next. It must not do so during
+        // a removal of processed records that has not seen it.
         self.db.holds.wait_for_removal().await;
         self.durable_offsets(name, partitions)
     }
 
-    /// Like [`committed_offsets`](Self::committed_offsets), without the commits in flight.
+    /// Like [`committed_offsets`](Self::committed_offsets), but does not wait for the commits in
+    /// flight.
     fn durable_offsets(
         &self,
         name: &GroupName,
         partitions: Option<&[TopicPartition]>,
     ) -> Result<Vec<CommittedOffset>, Error> {
-        if let Some(why) = self.db.quarantine.groups() {
-            return Err(StateError::Quarantined(why.to_owned()).into());
-        }
+        self.check_quarantine()?;
         let catalog = self.db.views.catalog();
         let ids: Option<Vec<PartitionId>> = partitions
             .map(|all| all.iter().filter_map(|partition| self.find_partition(partition)).collect());
@@ -407,8 +455,9 @@ impl Group {
     }
 }
 
-/// Commits a group's records to `_groups` if `check` passes at the time they are sequenced. As in Kafka, they
-/// supersede the offsets that open transactions have for their partitions.
+/// Commits a group's `records` to `_groups`, provided that `check` accepts the group's members at
+/// the moment when they are sequenced. As in Kafka, committed offsets supersede the pending ones
+/// that open transactions have for the same partitions.
 pub(crate) async fn commit_records(
     db: &Database,
     name: &GroupName,
@@ -419,6 +468,7 @@ pub(crate) async fn commit_records(
     if records.is_empty() {
         return Ok(check(&mut group.members())?);
     }
+
     let partitions: BTreeSet<PartitionId> = records
         .iter()
         .filter_map(|record| match record {
@@ -427,8 +477,10 @@ pub(crate) async fn commit_records(
         })
         .collect();
     let records: Vec<_> = records.iter().map(GroupsRecord::encode).collect();
+
     for _ in 0..TRIES_MAX {
-        // First, so that an offset is committed in the views before it is no longer pending.
+        // Append to `_groups` first, so that the views show an offset as committed before it is no
+        // longer pending.
         let append = Append::new(PartitionId::GROUPS, RecordBatch::from_records(&records)?);
         let class = CommitClass::Housekeeping;
         let mut commit = Commit { appends: vec![append], class, ..Commit::default() };
@@ -441,6 +493,8 @@ pub(crate) async fn commit_records(
     Err(TransactionError::Concurrent.into())
 }
 
+/// Commits `commit` if `check` accepts the group's members, and waits until it is durable. The
+/// members stay locked from the check until the commit is sequenced.
 async fn commit_checked(
     db: &Database,
     group: &Group,

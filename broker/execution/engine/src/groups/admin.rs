@@ -1,4 +1,8 @@
-//! Describes, resets and deletes groups.
+//! Describes, authorizes, resets and deletes consumer groups.
+//!
+//! Besides committed offsets, a group can have *pending* offsets, which belong to open Kafka
+//! transactions, and *reader records*, which retain the records of a topic in which it has no
+//! offsets yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -21,7 +25,8 @@ use crate::groups::{Groups, Members, commit_records};
 use crate::{CatalogError, Error, MemberError, Principal, StateError};
 
 impl Groups {
-    /// The names of all groups: those that are [stored](Self::is_stored), and those with members.
+    /// Returns the sorted names of all groups: those that are [stored](Self::is_stored), and those
+    /// with members.
     #[must_use]
     pub fn names(&self) -> Vec<GroupName> {
         let mut names: Vec<GroupName> = self.db.views.groups().names().cloned().collect();
@@ -47,8 +52,9 @@ impl Groups {
         groups.topics(name).filter_map(|id| catalog.topic_name(id).cloned()).collect()
     }
 
-    /// Authorizes any use of a group. It requires the `consume` right on every topic in which the group
-    /// has subscriptions or offsets, including pending ones, or retains records.
+    /// Checks that `principal` may use a group in any way. That requires the `consume` right on
+    /// every topic in which the group has subscriptions, committed or pending offsets, or a reader
+    /// record.
     ///
     /// # Errors
     /// [`CatalogError::Forbidden`].
@@ -56,6 +62,7 @@ impl Groups {
         if principal.allows_everywhere(Right::Consume) {
             return Ok(());
         }
+
         let catalog = self.db.views.catalog();
         let allows =
             |id| catalog.topic_name(id).is_none_or(|topic| principal.allows(Right::Consume, topic));
@@ -68,6 +75,7 @@ impl Groups {
                 Members::Classic(classic) => classic.admits(principal),
             }
         });
+
         let pending = pending_partitions(&self.db.views, name);
         let groups = self.db.views.groups();
         if principal.has(Right::Consume)
@@ -80,10 +88,10 @@ impl Groups {
         Err(principal.denial(Right::Consume, &format!("the topics of group {name}")).into())
     }
 
-    /// Describes a group.
+    /// Describes a group: its state, its members, and its offset and lag in each partition.
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`], [`StateError::Quarantined`].
+    /// [`Error::UnknownGroup`]; [`StateError::Quarantined`].
     pub async fn describe(&self, name: &GroupName) -> Result<GroupDescription, Error> {
         self.describe_in(Lookup::Storage, name).await
     }
@@ -104,6 +112,7 @@ impl Groups {
         if members.is_empty() && topics.is_empty() {
             return Err(Error::UnknownGroup(name.clone()));
         }
+
         let mut partitions: BTreeMap<TopicPartition, Option<Offset>> = members
             .iter()
             .flat_map(|member| &member.partitions)
@@ -116,6 +125,7 @@ impl Groups {
             partitions.extend((0..count).map(unread));
         }
         partitions.extend(committed.into_iter().map(|entry| (entry.partition, entry.offset)));
+
         let mut described = Vec::new();
         for (partition, committed) in partitions {
             described.extend(self.describe_partition(lookup, partition, committed).await);
@@ -123,6 +133,8 @@ impl Groups {
         Ok(GroupDescription { group: name.clone(), state, members, partitions: described })
     }
 
+    /// Returns a group's state and its members with their partitions, after removing those whose
+    /// sessions have expired.
     fn describe_members(&self, name: &GroupName) -> Result<(GroupState, Vec<GroupMember>), Error> {
         let Some(group) = self.find(name) else {
             return Ok((GroupState::Empty, Vec::new()));
@@ -160,7 +172,8 @@ impl Groups {
         })
     }
 
-    /// None if its topic was deleted.
+    /// Describes a group's position and lag in one partition, given its `committed` offset there.
+    /// Returns `None` if the topic was deleted.
     async fn describe_partition(
         &self,
         lookup: Lookup,
@@ -170,9 +183,10 @@ impl Groups {
         let db = &self.db;
         let removed_before =
             |start: Offset| committed.map_or(0, |next| start.0.saturating_sub(next.0));
+
         if let Some(shard) = db.topics.get(&topic).ok()?.remote_shard(partition) {
             let contents = db.directory.cluster.as_ref()?.contents();
-            // The offsets that its owner has published are a few seconds old.
+            // The partition is in another shard, whose published offsets are a few seconds old.
             let published = contents
                 .borrow()
                 .get(&shard)
@@ -180,21 +194,18 @@ impl Groups {
                 .unwrap_or_default();
             let next = committed.unwrap_or_default().max(published.start);
             let end = published.end.max(next);
-            let lag = next.distance_to(end);
-            let lag_ms = None;
-            let shard = Some(shard);
-            let removed = removed_before(published.start);
             return Some(GroupPartition {
                 topic,
                 partition,
                 committed,
                 end,
-                lag,
-                removed,
-                lag_ms,
-                shard,
+                lag: next.distance_to(end),
+                removed: removed_before(published.start),
+                lag_ms: None,
+                shard: Some(shard),
             });
         }
+
         let id = db.topics.partition(&topic, partition).ok()?;
         let end = db.log.end_offset(id);
         let start = db.log.start_offset(id);
@@ -211,7 +222,8 @@ impl Groups {
         Some(GroupPartition { topic, partition, committed, end, lag, removed, lag_ms, shard: None })
     }
 
-    /// The protocol, state and members of a group of Kafka clients; None if there is no such group.
+    /// Describes the protocol, state and members of a group of Kafka clients. Returns `None` if no
+    /// Kafka clients have joined a group of this name.
     #[must_use]
     pub fn describe_classic(&self, name: &GroupName) -> Option<ClassicGroup> {
         let group = self.find(name)?;
@@ -227,7 +239,7 @@ impl Groups {
         })
     }
 
-    /// How many partitions a topic has, in any shard.
+    /// Returns the number of a topic's partitions, including those in other shards.
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`].
@@ -235,10 +247,10 @@ impl Groups {
         Ok(self.db.topics.get(topic)?.partitions)
     }
 
-    /// Checks that a topic has records for a group to commit.
+    /// Checks that a topic stores records, so that a group can commit offsets in it.
     ///
     /// # Errors
-    /// [`Error::InvalidParameter`] if it is route-only.
+    /// [`Error::InvalidParameter`] if the topic is route-only.
     pub fn require_stored(&self, topic: &TopicName) -> Result<(), Error> {
         if self.db.topics.get(topic).is_ok_and(|record| record.policy.route_only) {
             return Err(Error::InvalidParameter(format!(
@@ -248,17 +260,20 @@ impl Groups {
         Ok(())
     }
 
-    /// Whether a group has committed offsets, or retains the records of a topic without any.
+    /// Returns whether a group has durable state in any topic: committed offsets, or a reader
+    /// record that retains the topic's records.
     #[must_use]
     pub fn is_stored(&self, name: &GroupName) -> bool {
         self.db.views.groups().topics(name).next().is_some()
     }
 
-    /// Durably moves the committed offsets of an empty group.
+    /// Durably moves the committed offsets of a group without members, in one topic or partition,
+    /// and returns the moves. Creates the group if it does not exist.
     ///
     /// # Errors
-    /// [`Error::GroupInUse`], [`CatalogError::UnknownTopic`], [`StateError::OffsetOutOfRange`],
-    /// [`StateError::ShardUnavailable`], [`CatalogError::ConfirmationRequired`].
+    /// [`Error::GroupInUse`]; [`Error::AmbiguousOffset`]; [`CatalogError::UnknownTopic`];
+    /// [`StateError::OffsetOutOfRange`]; [`StateError::ShardUnavailable`];
+    /// [`CatalogError::ConfirmationRequired`].
     pub async fn reset(&self, reset: &GroupReset) -> Result<Vec<MovedOffset>, Error> {
         let GroupReset { group: name, topic, partition: only, to, mode } = reset;
         let db = &self.db;
@@ -270,7 +285,11 @@ impl Groups {
         if matches!(to, StartPosition::Offset(_)) && only.is_none() && count > 1 {
             return Err(Error::AmbiguousOffset { topic: topic.clone(), partitions: count });
         }
-        let indexes: Vec<u32> = only.map_or_else(|| (0..count).collect(), |only| vec![only]);
+
+        let indexes: Vec<u32> = match only {
+            Some(only) => vec![*only],
+            None => (0..count).collect(),
+        };
         let _hold = db.holds.hold_starts(vec![topic.clone()]).await;
         let remote = self.remote_offsets(topic, &indexes, *to).await?;
         let mut moved = Vec::new();
@@ -294,11 +313,11 @@ impl Groups {
                 to: offset,
             });
         }
-        let text = match self.is_stored(name) {
-            true => format!("move group {name} to {to} in {topic}"),
-            false => {
-                format!("create group {name}, which does not exist, and move it to {to} in {topic}")
-            }
+
+        let text = if self.is_stored(name) {
+            format!("move group {name} to {to} in {topic}")
+        } else {
+            format!("create group {name}, which does not exist, and move it to {to} in {topic}")
         };
         let mut impacts = vec![Impact::new(ImpactKind::SkipsRecords, name, text)];
         if *to != StartPosition::Earliest {
@@ -313,8 +332,9 @@ impl Groups {
         Ok(moved)
     }
 
-    /// The offset of a position in each of these partitions that is in another shard. The owners resolve it,
-    /// because the offsets that they publish are too old.
+    /// Resolves the position `at` to an offset in each of the partitions `indexes` that another
+    /// shard stores. The owning shards are asked, because the offsets that they publish are too
+    /// old.
     async fn remote_offsets(
         &self,
         topic: &TopicName,
@@ -329,6 +349,7 @@ impl Groups {
                 by_shard.entry(shard).or_default().push(index);
             }
         }
+
         let mut all = BTreeMap::new();
         for (shard, partitions) in by_shard {
             let resolve = |at: StartPosition| {
@@ -358,11 +379,8 @@ impl Groups {
     /// [`Error::UnknownGroup`], [`Error::GroupInUse`], [`CatalogError::ConfirmationRequired`].
     pub async fn delete(&self, name: &GroupName, mode: &Mode) -> Result<(), Error> {
         let records = self.deletions(name, None).await?;
-        let mut impacts = vec![Impact::new(
-            ImpactKind::DeletesResource,
-            name,
-            format!("delete the offsets of group {name}"),
-        )];
+        let text = format!("delete the offsets of group {name}");
+        let mut impacts = vec![Impact::new(ImpactKind::DeletesResource, name, text)];
         // A client that may use a group sees its topics.
         impacts.extend(processed_losses(
             &self.db.views.catalog(),
@@ -374,7 +392,8 @@ impl Groups {
         if *mode == Mode::DryRun { Ok(()) } else { self.delete_generation(name).await }
     }
 
-    /// Deletes the generation of a group, unless it has members or offsets.
+    /// Deletes the stored generation number of a Kafka group, unless the group has members or
+    /// offsets.
     pub(super) async fn delete_generation(&self, name: &GroupName) -> Result<(), Error> {
         let group = self.get(name);
         {
@@ -386,7 +405,8 @@ impl Groups {
         self.save(name, &group).await
     }
 
-    /// Commits records unless this is a dry run, the group has members, or the impacts are not accepted.
+    /// Commits an operator's change to a group. Does nothing in a dry run, and fails if the group
+    /// has members or `mode` does not accept the `impacts`.
     async fn commit_if_accepted(
         &self,
         name: &GroupName,
@@ -397,27 +417,28 @@ impl Groups {
         if *mode == Mode::DryRun {
             return Ok(());
         }
-        if !self.describe_members(name)?.1.is_empty() {
+        let (_, members) = self.describe_members(name)?;
+        if !members.is_empty() {
             return Err(Error::GroupInUse(name.clone()));
         }
         CatalogError::unless_accepted(mode, impacts)?;
         self.commit_if_unused(name, records, || false).await
     }
 
-    /// Like [`delete`](Self::delete), but a group with pending offsets is in use.
+    /// Deletes the offsets of an idle group. Unlike [`delete`](Self::delete), this fails with
+    /// [`Error::GroupInUse`] if the group has pending offsets.
     pub(crate) async fn delete_idle(&self, name: &GroupName) -> Result<(), Error> {
         let records = self.deletions(name, None).await?;
-        self.commit_if_unused(name, records, || {
-            !pending_partitions(&self.db.views, name).is_empty()
-        })
-        .await
+        let has_pending = || !pending_partitions(&self.db.views, name).is_empty();
+        self.commit_if_unused(name, records, has_pending).await
     }
 
-    /// Deletes the committed and pending offsets in these partitions, except in the topics that members
-    /// subscribe to. Returns those topics.
+    /// Deletes a group's committed and pending offsets in `partitions`, except in topics that its
+    /// members subscribe to. Returns the subscribed topics.
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`]; [`Error::GroupInUse`] if the subscriptions are unknown, or grow concurrently.
+    /// [`Error::UnknownGroup`]; [`Error::GroupInUse`] if the subscriptions are unknown, or grow
+    /// concurrently to include one of the partitions.
     pub async fn delete_offsets(
         &self,
         name: &GroupName,
@@ -428,6 +449,7 @@ impl Groups {
         let kept = self.subscriptions(&mut group.members()).ok_or_else(in_use)?;
         partitions.retain(|partition| !kept.contains(&partition.topic));
         let records = self.deletions(name, Some(partitions.as_slice())).await?;
+
         let mut is_in_use = false;
         let check = |members: &mut Members| {
             is_in_use = self.subscriptions(members).is_none_or(|topics| {
@@ -439,7 +461,7 @@ impl Groups {
         if is_in_use { Err(in_use()) } else { done.map(|()| kept) }
     }
 
-    /// The topics that the members of each group subscribe to.
+    /// Returns each pair of a group and a topic that its members subscribe to.
     pub(crate) fn all_subscriptions(&self) -> Vec<(GroupName, TopicName)> {
         let mut all = Vec::new();
         for name in self.active_names() {
@@ -450,7 +472,8 @@ impl Groups {
         all
     }
 
-    /// The topics that members subscribe to; None if their protocol does not reveal that.
+    /// Removes expired members, and returns the topics that the others subscribe to. Returns `None`
+    /// if their protocol does not reveal those.
     pub(super) fn subscriptions(&self, members: &mut Members) -> Option<BTreeSet<TopicName>> {
         members.expire(Instant::now());
         match &*members {
@@ -463,14 +486,18 @@ impl Groups {
         }
     }
 
-    /// The records that delete a group's offsets: all, or those in these partitions. They also delete the
-    /// reader records of these topics, in which any remaining offset retains as much. The group must exist.
+    /// Returns the tombstones that delete a group's offsets in `partitions`, or in all partitions
+    /// if that is `None`. Fails if the group does not exist.
+    ///
+    /// The tombstones also delete the reader records of the same topics, since any offset that
+    /// remains in such a topic retains as much.
     async fn deletions(
         &self,
         name: &GroupName,
         partitions: Option<&[TopicPartition]>,
     ) -> Result<Vec<GroupsRecord>, Error> {
-        // First, so that the offsets of a transaction that commits in between are not missed.
+        // Read the pending offsets first, so that those of a transaction that commits in between
+        // are not missed.
         let mut deleted = pending_partitions(&self.db.views, name);
         let has_pending = !deleted.is_empty();
         deleted.retain(|pending| partitions.is_none_or(|wanted| wanted.contains(pending)));
@@ -478,11 +505,13 @@ impl Groups {
         if !has_pending && offsets.is_empty() && !self.names().contains(name) {
             return Err(Error::UnknownGroup(name.clone()));
         }
+
         deleted.extend(offsets.into_iter().map(|entry| entry.partition));
         let ids =
             deleted.iter().filter_map(|partition| self.db.topics.group_partition(partition).ok());
         let mut records: Vec<GroupsRecord> =
             ids.map(|id| GroupsRecord::Offset(name.clone(), id, None)).collect();
+
         let wanted: Option<BTreeSet<TopicId>> = partitions.map(|all| {
             all.iter()
                 .filter_map(|partition| self.find_partition(partition))
@@ -498,7 +527,8 @@ impl Groups {
         Ok(records)
     }
 
-    /// Commits records unless the group has members, or `has_other_use` returns true.
+    /// Commits a group's `records`. Fails with [`Error::GroupInUse`] if, when they are sequenced,
+    /// the group has members or `has_other_use` returns true.
     async fn commit_if_unused(
         &self,
         name: &GroupName,
@@ -506,7 +536,8 @@ impl Groups {
         has_other_use: impl Fn() -> bool,
     ) -> Result<(), Error> {
         let group = self.get(name);
-        // A member whose session has expired must not return after a restart, and undo this.
+        // Store expired members as removed first. Otherwise one could return after a restart and
+        // undo this change.
         self.save(name, &group).await?;
         let mut is_in_use = false;
         let check = |members: &mut Members| {
@@ -519,15 +550,15 @@ impl Groups {
     }
 }
 
-/// A group of Kafka clients.
+/// The description of a consumer group of Kafka clients.
 #[derive(Debug, Clone)]
 pub struct ClassicGroup {
-    /// The group's state.
+    /// Whether the group is empty, rebalancing or stable.
     pub state: GroupState,
     /// The protocol type, such as `consumer`.
     pub protocol_type: String,
-    /// The protocol that its members use.
+    /// The protocol that was chosen for the members, such as the name of an assignment strategy.
     pub protocol: String,
-    /// Its members.
+    /// The members of the group.
     pub members: Vec<ClassicMember>,
 }

@@ -1,7 +1,12 @@
-//! Kafka's classic group protocol (KIP-62), with static membership (KIP-345): members join, the
-//! leader assigns partitions, and heartbeat responses trigger rejoins.
+//! Kafka's classic group protocol (KIP-62), with static membership (KIP-345).
 //!
-//! Pure: a function of requests and the time. Pending requests poll again after each change.
+//! In a *rebalance*, all members join, which forms a new *generation*. One of them, the *leader*,
+//! then assigns the partitions in the sync phase. Responses to heartbeats tell the members when to
+//! rejoin. A *static* member has an instance ID, and keeps its assignment when it restarts with a
+//! new member ID.
+//!
+//! This is a pure state machine: its state depends only on the requests and the times that it is
+//! given. A request that must wait polls it again after each change.
 
 mod snapshot;
 
@@ -18,31 +23,39 @@ use super::member::{ClassicMember, Join, Joined};
 use crate::limits::GROUP_MEMBERS_MAX;
 use crate::{MemberError, Principal};
 
-/// How long the first members wait for others.
+/// How long the first members of an empty group wait for others to join.
 const FIRST_JOIN_WAIT: Duration = Duration::from_millis(200);
 /// Session timeouts that members may choose.
 const SESSIONS: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(500)..=Duration::from_secs(1800);
 
-/// The members of a group.
+/// The state of a group of Kafka clients: its members, generation and rebalance phase.
 #[derive(Debug, Default)]
 pub(crate) struct Classic {
     generation: i32,
     phase: Phase,
+    /// The protocol type that all members have, such as `consumer`.
     protocol_type: String,
+    /// The protocol that was chosen for this generation, such as the name of an assignment
+    /// strategy.
     protocol: String,
+    /// The member ID of the leader.
     leader: String,
+    /// The members, by member ID.
     members: BTreeMap<String, Member>,
-    /// IDs issued to new members that have yet to join with them, and their expiry.
+    /// The IDs that were issued to new members which have yet to join with them, each with the time
+    /// at which it expires.
     offered: BTreeMap<String, Instant>,
-    /// The previous ID of a static leader that has restarted in this generation.
+    /// The previous member ID of the leader, if it is a static member that has restarted in this
+    /// generation.
     replaced_leader: Option<String>,
-    /// Set by a change that must be stored.
+    /// Whether the group has changed in a way that must be stored.
     pub(super) is_changed: bool,
-    /// Set by a change that may end a pending request.
+    /// Whether the group has changed in a way that may complete a waiting request.
     pub(super) needs_wake: bool,
 }
 
+/// Where a group is in Kafka's rebalance protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Phase {
     /// The group has no members.
@@ -51,29 +64,37 @@ enum Phase {
     /// Members are joining, until all have joined or `until` is reached.
     Joining {
         until: Instant,
+        /// Whether the group was empty. The first members always wait until the deadline, since it
+        /// is unknown how many will join.
         is_first: bool,
     },
     /// The leader is assigning partitions.
     Syncing,
+    /// Every member has an assignment.
     Stable,
 }
 
+/// A member of a group of Kafka clients.
 #[derive(Debug)]
 struct Member {
     principal: Principal,
-    /// The topics that it subscribes to.
+    /// The topics that the member subscribes to and may consume.
     topics: BTreeSet<TopicName>,
+    /// The instance ID of a static member.
     instance: Option<String>,
     client: String,
     host: IpAddr,
+    /// The protocols that the member supports, with its metadata for each, in order of preference.
     protocols: Vec<(String, Bytes)>,
+    /// The session timeout.
     session: Duration,
+    /// How long the group waits for this member to rejoin in a rebalance.
     rebalance: Duration,
     last_seen: Instant,
-    /// Whether it waits for the next generation.
+    /// Whether the member has joined, and waits for the next generation to form.
     is_joining: bool,
     assignment: Bytes,
-    /// The memory reserved for its metadata.
+    /// The charge for the member's memory.
     memory: Option<Account>,
 }
 
@@ -101,12 +122,15 @@ impl Classic {
         self.members.is_empty()
     }
 
-    /// The bytes that a member is charged; 0 if there is none with this ID.
+    /// Returns the bytes of memory that the member `id` is charged, or 0 if there is no such
+    /// member.
     pub(super) fn memory_of(&self, id: &str) -> u64 {
         self.members.get(id).and_then(|member| member.memory.as_ref()).map_or(0, Account::bytes)
     }
 
-    /// Starts a join and returns the member's ID. Poll [`joined`](Self::joined) for the result.
+    /// Starts a join, and returns the member's ID. Poll [`joined`](Self::joined) for the result.
+    /// `memory` is the charge for the member, and `new_id` generates a member ID from a client's
+    /// name.
     pub(crate) fn join(
         &mut self,
         now: Instant,
@@ -120,48 +144,52 @@ impl Classic {
         }
         self.evict_unauthorized(now, &join.topics());
         let (id, previous) = self.identify(now, &join, new_id)?;
+
         let others = || {
             self.members.iter().filter(|(other, _)| **other != previous).map(|(_, member)| member)
         };
-        let is_known = |name: &str| {
+        let all_support = |name: &str| {
             others().all(|member| member.protocols.iter().any(|(protocol, _)| protocol == name))
         };
-        if others().next().is_some() && join.protocol_type != self.protocol_type
-            || !join.protocols.iter().any(|(name, _)| is_known(name))
-        {
+        let has_other_type = others().next().is_some() && join.protocol_type != self.protocol_type;
+        if has_other_type || !join.protocols.iter().any(|(name, _)| all_support(name)) {
             return Err(MemberError::OtherProtocol);
         }
         if self.members.len() >= GROUP_MEMBERS_MAX && !self.members.contains_key(&previous) {
             return Err(MemberError::Full);
         }
+
         self.protocol_type.clone_from(&join.protocol_type);
         let mut member = Member::new(now, join, memory);
         let mut is_unchanged = false;
         if let Some(before) = self.members.remove(&previous) {
             is_unchanged = before.protocols == member.protocols;
-            (member.instance, member.assignment) = (before.instance, before.assignment);
+            member.instance = before.instance;
+            member.assignment = before.assignment;
         }
         self.members.insert(id.clone(), member);
         let is_restart = id != previous;
         if is_restart {
-            self.mark_changed();
+            self.set_changed();
             if self.leader == previous {
                 self.replaced_leader = Some(std::mem::replace(&mut self.leader, id.clone()));
             }
         }
+
         match self.phase {
             Phase::Empty => {
                 let until = now + FIRST_JOIN_WAIT;
                 self.phase = Phase::Joining { until, is_first: true };
             }
             Phase::Joining { .. } => {}
-            // The leader assigns partitions to the previous ID of a restarted static member.
+            // The leader is assigning partitions to the previous ID of the restarted static member.
             Phase::Syncing if is_restart => self.rebalance(now),
-            // As in Kafka, its metadata may differ: it no longer lists the partitions that it owned.
+            // As in Kafka, a restarted static member causes no rebalance although its metadata may
+            // differ: it no longer lists the partitions that it owned.
             Phase::Stable if is_restart && self.choose_protocol() == self.protocol => {
                 self.member(&id)?.is_joining = false;
             }
-            // The member missed the response.
+            // The member has missed the response to its earlier join.
             Phase::Syncing | Phase::Stable if is_unchanged && self.leader != id => {
                 self.member(&id)?.is_joining = false;
             }
@@ -171,7 +199,8 @@ impl Classic {
         Ok(id)
     }
 
-    /// Removes the members that may not consume these topics: as leaders, they could withhold them.
+    /// Removes the members that may not consume all of `topics`, which a joining member subscribes
+    /// to. As leaders, they could withhold those topics from it.
     fn evict_unauthorized(&mut self, now: Instant, topics: &BTreeSet<TopicName>) {
         let foreign = self
             .members
@@ -181,8 +210,9 @@ impl Classic {
         self.remove(now, &foreign);
     }
 
-    /// Whether a client may consume the topics of all members. If they have none, as in Kafka Connect,
-    /// its token must cover that of a member.
+    /// Returns whether a client may use this group, which requires the right to consume the topics
+    /// of all members. If they have no topics, as in Kafka Connect, the client must have at least
+    /// the rights of one member.
     pub(crate) fn admits(&self, principal: &Principal) -> bool {
         let mut topics = self.members.values().flat_map(|member| &member.topics).peekable();
         if topics.peek().is_some() {
@@ -191,7 +221,10 @@ impl Classic {
         self.is_empty() || self.members.values().any(|member| principal.covers(&member.principal))
     }
 
-    /// The ID of a member that wants to join, and its ID so far. They differ if a static member has restarted.
+    /// Returns the ID that a joining member will have, and the ID that it has had so far. They
+    /// differ only if a static member has restarted.
+    ///
+    /// A new dynamic member that must first obtain an ID gets it in [`MemberError::IdRequired`].
     fn identify(
         &mut self,
         now: Instant,
@@ -199,8 +232,9 @@ impl Classic {
         new_id: impl FnOnce(&str) -> String,
     ) -> Result<(String, String), MemberError> {
         let has_instance = |(_, member): &(&String, &Member)| member.instance == join.instance;
-        let before = join.instance.as_ref().and_then(|_| self.members.iter().find(has_instance));
-        let id = match before.map(|(id, _)| id.clone()) {
+        let same_instance =
+            if join.instance.is_some() { self.members.iter().find(has_instance) } else { None };
+        let id = match same_instance.map(|(id, _)| id.clone()) {
             Some(before) if join.member.is_empty() => return Ok((new_id(&join.client), before)),
             Some(before) if join.member == before => before,
             Some(_) => return Err(MemberError::Fenced),
@@ -226,7 +260,8 @@ impl Classic {
         Ok((id.clone(), id))
     }
 
-    /// The generation that a member has joined; `None` while it is still forming.
+    /// Returns the result of a member's join, or `None` while the generation is still forming.
+    /// Renews the member's session.
     pub(crate) fn joined(&mut self, now: Instant, id: &str) -> Result<Option<Joined>, MemberError> {
         self.touch(now, id)?;
         let own = self.member(id)?;
@@ -235,7 +270,14 @@ impl Classic {
         }
         let metadata = own.protocols.iter().map(|(name, metadata)| name.len() + metadata.len());
         let stored_bytes = metadata.sum::<usize>() + own.assignment.len();
-        let members = self.members.iter().filter(|_| self.leader == id);
+
+        let is_leader = self.leader == id;
+        let mut members = Vec::new();
+        if is_leader {
+            for (id, member) in &self.members {
+                members.push((id.clone(), member.instance.clone(), self.metadata(member)));
+            }
+        }
         Ok(Some(Joined {
             stored_bytes,
             member: id.to_owned(),
@@ -243,14 +285,13 @@ impl Classic {
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
-            replaced_leader: self.replaced_leader.clone().filter(|_| self.leader == id),
-            members: members
-                .map(|(id, member)| (id.clone(), member.instance.clone(), self.metadata(member)))
-                .collect(),
+            replaced_leader: if is_leader { self.replaced_leader.clone() } else { None },
+            members,
         }))
     }
 
-    /// Stores the leader's assignments. Poll [`synced`](Self::synced) for the result.
+    /// Starts a member's sync. If the member is the leader, stores its `assignments` by member ID,
+    /// which makes the group stable. Poll [`synced`](Self::synced) for the result.
     pub(crate) fn sync(
         &mut self,
         now: Instant,
@@ -266,12 +307,13 @@ impl Classic {
                 }
             }
             self.phase = Phase::Stable;
-            self.mark_changed();
+            self.set_changed();
         }
         Ok(())
     }
 
-    /// The member's assignment; `None` until the leader has synced.
+    /// Returns a member's assignment, or `None` until the leader has synced. Renews the member's
+    /// session.
     pub(crate) fn synced(
         &mut self,
         now: Instant,
@@ -279,13 +321,14 @@ impl Classic {
         generation: i32,
     ) -> Result<Option<Bytes>, MemberError> {
         self.heartbeat(now, id, generation)?;
-        let is_stable = self.phase == Phase::Stable;
-        Ok(is_stable
-            .then(|| self.members.get(id).map(|member| member.assignment.clone()))
-            .flatten())
+        if self.phase != Phase::Stable {
+            return Ok(None);
+        }
+        Ok(self.members.get(id).map(|member| member.assignment.clone()))
     }
 
-    /// Records a heartbeat.
+    /// Renews a member's session. Fails if the member must rejoin, because the group is rebalancing
+    /// or `generation` is stale.
     pub(crate) fn heartbeat(
         &mut self,
         now: Instant,
@@ -340,7 +383,8 @@ impl Classic {
         }
     }
 
-    /// Checks what a transactional producer passes about its consumer, which may be nothing (KIP-447).
+    /// Checks the member ID and generation that a transactional producer passes for its consumer
+    /// (KIP-447). An empty ID or a negative generation is not checked.
     pub(crate) fn check_member(&self, id: &str, generation: i32) -> Result<(), MemberError> {
         if !id.is_empty() && !self.members.contains_key(id) {
             return Err(MemberError::Unknown);
@@ -351,8 +395,8 @@ impl Classic {
         Ok(())
     }
 
-    /// When a member's pending request must poll again: when the group changes without a request, and in time to
-    /// renew its session.
+    /// Returns when a member's waiting request must poll again at the latest: when the group may
+    /// change without a request, or in time to renew the member's session.
     pub(crate) fn next_poll(&mut self, now: Instant, id: &str) -> Result<Instant, MemberError> {
         let renewal = now + self.member(id)?.session / 2;
         let expiries = self.members.values().map(|member| member.last_seen + member.session);
@@ -360,14 +404,17 @@ impl Classic {
         Ok(if let Phase::Joining { until, .. } = self.phase { next.min(until) } else { next })
     }
 
-    fn mark_changed(&mut self) {
-        (self.is_changed, self.needs_wake) = (true, true);
+    /// Notes a change that must be stored, and that may complete a waiting request.
+    fn set_changed(&mut self) {
+        self.is_changed = true;
+        self.needs_wake = true;
     }
 
     fn member(&mut self, id: &str) -> Result<&mut Member, MemberError> {
         self.members.get_mut(id).ok_or(MemberError::Unknown)
     }
 
+    /// Renews a member's session, and then [advances](Self::advance) the group to `now`.
     fn touch(&mut self, now: Instant, id: &str) -> Result<(), MemberError> {
         self.member(id)?.last_seen = now;
         self.advance(now);
@@ -382,19 +429,25 @@ impl Classic {
         let expired = self.members.iter().filter(|(_, member)| is_expired(member));
         let expired: Vec<String> = expired.map(|(id, _)| id.clone()).collect();
         self.remove(now, &expired);
+
         if let Phase::Joining { until, is_first } = self.phase
-            && (now >= until || !is_first && self.members.values().all(|member| member.is_joining))
+            && (now >= until
+                || (!is_first && self.members.values().all(|member| member.is_joining)))
         {
             self.form_generation(now);
         }
     }
 
+    /// Removes the members with these IDs, and starts a rebalance among the others unless they are
+    /// already joining.
     fn remove(&mut self, now: Instant, ids: &[String]) {
         if ids.is_empty() {
             return;
         }
-        ids.iter().for_each(|id| drop(self.members.remove(id)));
-        self.mark_changed();
+        for id in ids {
+            self.members.remove(id);
+        }
+        self.set_changed();
         match self.phase {
             _ if self.members.is_empty() => {
                 self.phase = Phase::Empty;
@@ -405,15 +458,18 @@ impl Classic {
         }
     }
 
-    /// Requires all members to rejoin.
+    /// Starts a rebalance, in which all members must rejoin within the longest of their rebalance
+    /// timeouts.
     fn rebalance(&mut self, now: Instant) {
         let wait = self.members.values().map(|member| member.rebalance).max().unwrap_or_default();
         self.phase = Phase::Joining { until: now + wait, is_first: false };
         self.needs_wake = true;
     }
 
+    /// Ends the join phase: drops the dynamic members that have not rejoined, starts the next
+    /// generation, and chooses its leader and protocol.
     fn form_generation(&mut self, now: Instant) {
-        self.mark_changed();
+        self.set_changed();
         self.replaced_leader = None;
         // Static members remain until their session expires.
         self.members.retain(|_, member| member.is_joining || member.instance.is_some());
@@ -422,32 +478,35 @@ impl Classic {
             self.rebalance(now);
             return;
         }
+
         self.generation = self.generation.wrapping_add(1).max(1);
         if self.members.is_empty() {
             self.phase = Phase::Empty;
             return;
         }
+
         if !self.members.get(&self.leader).is_some_and(|member| member.is_joining) {
             let first = self.members.iter().find(|(_, member)| member.is_joining);
             self.leader = first.map(|(id, _)| id.clone()).unwrap_or_default();
         }
         self.protocol = self.choose_protocol();
         for member in self.members.values_mut() {
-            (member.is_joining, member.assignment) = (false, Bytes::new());
+            member.is_joining = false;
+            member.assignment = Bytes::new();
         }
         self.phase = Phase::Syncing;
     }
 
-    /// The protocol that most members prefer, among those that all support.
+    /// Returns the protocol that most members prefer, among those that all support. Empty if there
+    /// is none.
     fn choose_protocol(&self) -> String {
-        let names =
-            |member: &Member| member.protocols.iter().map(|(name, _)| name.clone()).collect();
-        let mut common: Option<BTreeSet<String>> = None;
-        for member in self.members.values() {
-            let names: BTreeSet<String> = names(member);
-            common = Some(common.map_or_else(|| names.clone(), |common| &common & &names));
-        }
-        let common = common.unwrap_or_default();
+        let mut supported = self.members.values().map(|member| -> BTreeSet<&String> {
+            member.protocols.iter().map(|(name, _)| name).collect()
+        });
+        let first = supported.next().unwrap_or_default();
+        let common = supported.fold(first, |common, names| &common & &names);
+
+        // Each member votes for the first common protocol in its list.
         let mut votes = BTreeMap::<&str, usize>::new();
         for member in self.members.values() {
             if let Some((name, _)) = member.protocols.iter().find(|(name, _)| common.contains(name))
@@ -470,18 +529,19 @@ impl Classic {
         }
     }
 
-    /// The type and the name of its protocol.
+    /// Returns the group's protocol type, and the name of its chosen protocol.
     pub(crate) fn protocol(&self) -> (&str, &str) {
         (&self.protocol_type, &self.protocol)
     }
 
-    /// The topics that its members subscribe to; None if their protocol does not reveal that.
+    /// Returns the topics that the members subscribe to, or `None` if their protocol type does not
+    /// reveal those.
     pub(crate) fn subscriptions(&self) -> Option<BTreeSet<TopicName>> {
         let topics = self.members.values().flat_map(|member| &member.topics);
         (self.is_empty() || self.protocol_type == "consumer").then(|| topics.cloned().collect())
     }
 
-    /// Each member: its id, instance, client, metadata and assignment.
+    /// Iterates over the descriptions of the members.
     pub(crate) fn members(&self) -> impl Iterator<Item = ClassicMember> + '_ {
         self.members.iter().map(|(id, member)| ClassicMember {
             id: id.clone(),
@@ -493,7 +553,8 @@ impl Classic {
         })
     }
 
-    /// The member's metadata for the chosen protocol.
+    /// Returns a member's metadata for the group's chosen protocol; empty if it does not support
+    /// that.
     fn metadata(&self, member: &Member) -> Bytes {
         let found = member.protocols.iter().find(|(name, _)| *name == self.protocol);
         found.map(|(_, metadata)| metadata.clone()).unwrap_or_default()

@@ -1,4 +1,5 @@
-//! Deletes idle groups.
+//! Deletes idle consumer groups: those that have had no members and no commits for
+//! [`GROUP_IDLE_MS`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use super::Groups;
 use crate::Error;
 use crate::limits::{GROUP_IDLE_MS, GROUPS_EXPIRED_MAX};
 
+/// The time between two checks for idle groups.
 const INTERVAL: Duration = Duration::from_secs(600);
 
 /// Deletes idle groups until the engine stops.
@@ -25,7 +27,9 @@ pub(crate) async fn run(groups: Arc<Groups>, stop: CancellationToken) {
                 Err(error) => tracing::warn!(%group, %error, "failed to delete an idle group"),
             }
         }
-        // The last offsets of a group may also have been deleted with their topic.
+
+        // Delete the stored generations of groups that have neither offsets nor members. Their last
+        // offsets may also have been deleted with their topic.
         let unused: Vec<GroupName> = {
             let stored = db.views.groups();
             let is_unused = |name: &&GroupName| {

@@ -1,4 +1,5 @@
-//! Group requests of Kafka clients. Joins and syncs wait for other members.
+//! Serves the group requests of Kafka clients. Joins and syncs wait for the other members, and
+//! respond only once their result is durable.
 
 use std::time::Instant;
 
@@ -13,7 +14,8 @@ use crate::groups::Groups;
 use crate::{Error, MemberError, Principal};
 
 impl Group {
-    /// Calls `poll` for a member until it returns a result. Each call counts as a heartbeat.
+    /// Calls `poll` on behalf of the member `id` until it returns a result, and waits for a change
+    /// of the group in between. Each call counts as a heartbeat.
     async fn wait<T>(
         &self,
         id: &str,
@@ -32,7 +34,8 @@ impl Group {
         }
     }
 
-    /// Changes the members, and wakes the waiting requests if that affects them.
+    /// Calls `change` with the group's Kafka members and the current time, and wakes the waiting
+    /// requests if that affects them. Fails if the group has Logmill members.
     fn change<T>(
         &self,
         change: impl FnOnce(&mut Classic, Instant) -> Result<T, MemberError>,
@@ -48,7 +51,8 @@ impl Group {
 }
 
 impl Groups {
-    /// Joins a group with Kafka's protocol. Waits until its next generation has formed, and is durable.
+    /// Handles Kafka's `JoinGroup`. Waits until the group's next generation has formed and is
+    /// durable.
     ///
     /// # Errors
     /// [`Error::Member`].
@@ -57,10 +61,11 @@ impl Groups {
         let topics = Vec::from_iter(join.topics());
         let bytes = join.bytes();
         super::memory::check_size(bytes)?;
-        // Copied, because they would keep the whole request in memory.
+        // Copy the metadata, because slices would keep the whole request in memory.
         let copied = |(name, metadata): (String, Bytes)| (name, Bytes::copy_from_slice(&metadata));
         let protocols = join.protocols.into_iter().map(copied).collect();
         let join = Join { protocols, ..join };
+
         let new_id = |client: &str| format!("{client}-{}", self.new_member_id());
         let stored = self.db.views.groups().generations.get(name).map(|stored| stored.generation);
         let id = group.change(|classic, now| {
@@ -69,6 +74,8 @@ impl Groups {
             classic.continue_after(stored.unwrap_or(0));
             classic.join(now, join, memory, new_id)
         })?;
+
+        // Wait for the commits in flight, since one may delete a reader record.
         drop(group.commits.write().await);
         self.record_reader(name, &group, &topics).await?;
         let joined = group.wait(&id, |classic, now| classic.joined(now, &id)).await?;
@@ -76,7 +83,8 @@ impl Groups {
         Ok(joined)
     }
 
-    /// Returns a member's assignment once it is durable. The leader supplies the assignments of all members.
+    /// Handles Kafka's `SyncGroup`: returns a member's assignment once it is durable. The leader
+    /// supplies the `assignments` of all members, by member ID.
     ///
     /// # Errors
     /// [`Error::Member`].
@@ -94,6 +102,7 @@ impl Groups {
         };
         let assignments =
             assignments.into_iter().map(copied).collect::<Result<_, MemberError>>()?;
+
         group.change(|classic, now| classic.sync(now, member, generation, assignments))?;
         let assignment =
             group.wait(member, |classic, now| classic.synced(now, member, generation)).await?;
@@ -110,10 +119,11 @@ impl Groups {
         group.change(|classic, now| classic.heartbeat(now, member, generation))
     }
 
-    /// Durably removes Kafka members, each by its member ID, its instance ID or both. Returns a result for each.
+    /// Handles Kafka's `LeaveGroup`: durably removes `members`, each given as its member ID, which
+    /// may be empty, and its optional instance ID. Returns a result for each.
     ///
     /// # Errors
-    /// [`Error::Member`] if the group has members of another kind.
+    /// [`Error::Member`] if the group has Logmill members.
     pub async fn leave_classic(
         &self,
         name: &GroupName,

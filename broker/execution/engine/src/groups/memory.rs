@@ -1,7 +1,7 @@
-//! Charges the members of groups to their tokens, in the budget for clients.
+//! Charges the memory of group members to their tokens, in the memory budget for clients.
 //!
-//! A member pays for ordinary metadata and an ordinary assignment when it first joins. So a group can
-//! rebalance while its token is at its limit.
+//! When a member first joins, it is charged a base amount that covers metadata and an assignment of
+//! ordinary size. So a group can rebalance while its token is at its limit.
 
 use bytes::Bytes;
 use logmill_catalog::Catalog;
@@ -12,13 +12,16 @@ use super::member::Join;
 use crate::limits::MEMBER_BYTES_MAX;
 use crate::{MemberError, Principal};
 
-/// The charge of a member, in bytes, and the size of its metadata, and of its assignment, that this includes.
+/// The base charge of a member, in bytes.
 const MEMBER_BYTES: usize = 8 << 10;
+/// The size of a member's metadata, and separately of its assignment, that the base charge covers,
+/// in bytes.
 const INCLUDED_BYTES: usize = 3 << 10;
 /// Memory overhead of each protocol, topic, partition or grant of a member, in bytes.
 pub(super) const ENTRY_BYTES: usize = 64;
 
-/// An assignment, and the account that pays for it.
+/// A Kafka member's assignment, together with the account that is charged for it until it is
+/// dropped.
 struct Assignment {
     bytes: Bytes,
     _memory: Account,
@@ -30,22 +33,26 @@ impl AsRef<[u8]> for Assignment {
     }
 }
 
+/// Checks and charges the memory of group members against the broker's budgets.
 #[derive(Default)]
 pub(super) struct MemberMemory(pub(super) Budgets);
 
 impl MemberMemory {
-    /// Charges a member with this much metadata, whether or not there is room.
+    /// Charges `principal` for a member with `bytes` of metadata, even beyond the budget. The
+    /// charge ends when the returned account is dropped.
     pub(super) fn member(&self, principal: &Principal, bytes: usize) -> Account {
         self.charge(principal, MEMBER_BYTES + bytes.saturating_sub(INCLUDED_BYTES))
     }
 
-    /// Returns the same assignment, which is charged until it is dropped.
+    /// Charges `principal` for an assignment, and returns the same bytes. The charge ends when
+    /// their last clone is dropped.
     pub(super) fn assignment(&self, principal: &Principal, bytes: Bytes) -> Bytes {
         let _memory = self.charge(principal, bytes.len().saturating_sub(INCLUDED_BYTES));
         Bytes::from_owner(Assignment { bytes, _memory })
     }
 
-    /// Checks that there is room for a member with this much metadata, in place of its `earlier` charge.
+    /// Checks that the budget has room for a member with `bytes` of metadata. `earlier` is the
+    /// member's current charge in bytes, which the new one replaces.
     pub(super) fn admit_member(
         &self,
         principal: &Principal,
@@ -56,7 +63,8 @@ impl MemberMemory {
         self.admit(principal, (needed as u64).saturating_sub(earlier))
     }
 
-    /// Checks that there is room for an assignment of this size.
+    /// Checks that an assignment of `bytes` is within the size limit, and that the budget has room
+    /// for it.
     pub(super) fn admit_assignment(
         &self,
         principal: &Principal,
@@ -66,11 +74,13 @@ impl MemberMemory {
         self.admit(principal, bytes.saturating_sub(INCLUDED_BYTES) as u64)
     }
 
+    /// Checks that the budget of `principal` has room for `bytes` more.
     fn admit(&self, principal: &Principal, bytes: u64) -> Result<(), MemberError> {
         let has_room = bytes == 0 || self.charge(principal, 0).room() >= bytes;
         if has_room { Ok(()) } else { Err(MemberError::Memory) }
     }
 
+    /// Opens an account that charges `bytes` to the token of `principal`, even beyond the budget.
     fn charge(&self, principal: &Principal, bytes: usize) -> Account {
         let holder = Holder::Token(principal.name().to_owned());
         let mut account = self.0.account(BudgetKind::Clients, holder, &Catalog::default());
@@ -79,13 +89,14 @@ impl MemberMemory {
     }
 }
 
-/// Checks the size of a Kafka member's metadata or assignment.
+/// Rejects a Kafka member's metadata or assignment if its size in bytes exceeds
+/// [`MEMBER_BYTES_MAX`].
 pub(super) fn check_size(bytes: usize) -> Result<(), MemberError> {
     if bytes > MEMBER_BYTES_MAX { Err(MemberError::Full) } else { Ok(()) }
 }
 
 impl Join {
-    /// The memory of its metadata, in bytes.
+    /// Estimates the memory that the joining member's metadata takes, in bytes.
     pub(super) fn bytes(&self) -> usize {
         // The topics are also kept in parsed form.
         let entries = self.protocols.len() + self.topics().len() + self.principal.grants.len();

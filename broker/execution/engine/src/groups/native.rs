@@ -1,8 +1,12 @@
-//! Groups of Logmill clients, for which the broker assigns partitions.
+//! Consumer groups of Logmill clients, for which the broker assigns partitions.
 //!
-//! A partition has one owner at a time, and only the owner may commit. Rebalancing is cooperative:
-//! a partition is revoked before it moves, and other partitions are not interrupted. Pure: a
-//! function of requests and the time.
+//! A partition has one *owner* at a time, and only the owner may commit its offset. The broker
+//! computes a *target* assignment, the partitions that each member should have. Rebalancing is
+//! cooperative: a partition moves to its target only after its owner has reported that it no longer
+//! reads it, and other partitions are not interrupted.
+//!
+//! This is a pure state machine: its state depends only on the requests and the times that it is
+//! given.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,62 +20,79 @@ use super::stored::Snapshot;
 use crate::MemberError;
 use crate::limits::GROUP_MEMBERS_MAX;
 
-/// The session timeout.
+/// The session timeout in a standalone broker: a member that has not polled for this long is
+/// removed.
 pub(crate) const SESSION: Duration = Duration::from_secs(6);
 /// The session timeout in a cluster, which must outlast a broker failover.
 pub(crate) const CLUSTER_SESSION: Duration = Duration::from_secs(12);
-/// Members poll at least this often.
+/// The longest time between two polls of a healthy member. A member that takes longer is overdue.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(2500);
 /// How long a new group waits for more members, to avoid an immediate rebalance.
 const FORMING_WAIT: Duration = Duration::from_millis(200);
-/// How long members have to reclaim their partitions after the group has lost all of them.
+/// How long members have to report the partitions that they still read, after the group has lost
+/// all its members, before partitions are assigned anew.
 const CLAIMS_WAIT: Duration = Duration::from_secs(1);
-/// Maximum number of balancing passes.
+/// The maximum number of passes over all partitions when balancing an assignment.
 const PASSES_MAX: usize = 16;
 
-/// The members of a group and their partitions.
+/// The members of a group of Logmill clients, and their partitions.
 #[derive(Debug)]
 pub(crate) struct Native {
-    /// The session timeout.
+    /// The session timeout: a member that has not polled for this long is removed.
     session: Duration,
+    /// The members, by ID.
     members: BTreeMap<String, Member>,
+    /// The ID of the member that owns each partition.
     owners: BTreeMap<PartitionId, String>,
-    /// Members that have left, and when: their requests may still be in flight.
+    /// When each member left, for those that did so within the session timeout. Their polls may
+    /// still be in flight, and must not add them again.
     left: BTreeMap<String, Instant>,
-    /// Until then, members only keep the partitions that they still read.
+    /// The end of the wait after the first member has joined, or `None` once that is over. Until
+    /// then, members keep the partitions that they already read, and get no others.
     claims_until: Option<Instant>,
-    /// Set when its snapshot may have changed.
+    /// Whether the group's snapshot may have changed since it was last saved.
     pub(super) is_changed: bool,
 }
 
-/// Topics with their number of partitions.
+/// The topics that a member subscribes to, each with its number of partitions.
 pub(crate) type Topics = BTreeMap<TopicId, u32>;
 
+/// Returns whether `partition` belongs to one of `topics`.
 fn can_read(topics: &Topics, partition: PartitionId) -> bool {
     topics.get(&partition.topic).is_some_and(|count| partition.index < *count)
 }
 
+/// A member of a group of Logmill clients.
 #[derive(Debug)]
 struct Member {
+    /// The name that the client has given itself.
     client: String,
-    /// The topics that it subscribes to.
+    /// The topics that the member subscribes to.
     readable: Topics,
-    /// The partitions that it should have.
+    /// The partitions that the member should have. Another member may still own some.
     target: BTreeSet<PartitionId>,
+    /// The time of the member's last poll.
     last_seen: Instant,
-    /// `None` until it polls.
+    /// The charge for the member's memory; `None` for a member that was loaded and has not polled
+    /// since.
     memory: Option<Account>,
 }
 
 impl Default for Native {
     fn default() -> Self {
-        let (members, owners, left) = Default::default();
-        Self { session: SESSION, members, owners, left, claims_until: None, is_changed: false }
+        Self {
+            session: SESSION,
+            members: BTreeMap::new(),
+            owners: BTreeMap::new(),
+            left: BTreeMap::new(),
+            claims_until: None,
+            is_changed: false,
+        }
     }
 }
 
 impl Native {
-    /// Restores the members of a snapshot, whose sessions start now.
+    /// Restores a group from the stored `records` of its members. Their sessions start at `now`.
     pub(super) fn load(
         now: Instant,
         session: Duration,
@@ -84,9 +105,9 @@ impl Native {
             // After an incomplete save, two members may have a partition. Then neither reads it: one has
             // released it, and the other was not told.
             for (topic, indexes) in owned {
-                group.owners.extend(
-                    indexes.into_iter().map(|index| (PartitionId::new(topic, index), id.clone())),
-                );
+                for index in indexes {
+                    group.owners.insert(PartitionId::new(topic, index), id.clone());
+                }
             }
             let member = Member {
                 client,
@@ -101,16 +122,13 @@ impl Native {
         group
     }
 
-    /// The members that own partitions. The others lose nothing by joining again with their next poll.
+    /// Returns the group's durable state, which includes only the members that own partitions. The
+    /// others lose nothing by joining again with their next poll.
     pub(super) fn snapshot(&self) -> Snapshot {
         let mut owned = BTreeMap::<&String, BTreeMap<TopicId, Vec<u32>>>::new();
         for (partition, owner) in &self.owners {
-            owned
-                .entry(owner)
-                .or_default()
-                .entry(partition.topic)
-                .or_default()
-                .push(partition.index);
+            let topics = owned.entry(owner).or_default();
+            topics.entry(partition.topic).or_default().push(partition.index);
         }
         let members = self.members.iter().filter_map(|(id, member)| {
             let record = NativeMemberRecord {
@@ -127,14 +145,14 @@ impl Native {
         self.members.contains_key(id)
     }
 
-    /// Makes a member hold its memory.
+    /// Stores the account that is charged for a member's memory, so that the charge ends when the
+    /// member is removed.
     pub(super) fn charge(&mut self, id: &str, memory: Account) {
         if let Some(member) = self.members.get_mut(id) {
             member.memory = Some(memory);
         }
     }
 
-    /// Sets the session timeout.
     pub(crate) fn set_session(&mut self, session: Duration) {
         self.session = session;
     }
@@ -143,7 +161,9 @@ impl Native {
         self.members.is_empty()
     }
 
-    /// Records a member's subscription and owned partitions. Returns whether others are affected.
+    /// Handles a poll of the member `id`, which joins if it is new. `readable` are the topics that
+    /// it subscribes to, and `owned` the partitions that it still reads. Returns whether other
+    /// members are affected, and must be woken.
     pub(crate) fn poll(
         &mut self,
         now: Instant,
@@ -156,6 +176,7 @@ impl Native {
         if self.left.contains_key(id) {
             return Err(MemberError::Unknown);
         }
+
         if !self.members.contains_key(id) {
             if self.members.len() >= GROUP_MEMBERS_MAX {
                 return Err(MemberError::Full);
@@ -164,6 +185,7 @@ impl Native {
                 let wait = if owned.is_empty() { FORMING_WAIT } else { CLAIMS_WAIT };
                 self.claims_until = Some(now + wait);
             }
+            // A new member keeps the partitions that it already reads, unless they have an owner.
             for partition in owned.iter().filter(|partition| can_read(&readable, **partition)) {
                 self.owners.entry(*partition).or_insert_with(|| id.to_owned());
             }
@@ -173,18 +195,22 @@ impl Native {
                 Member { client, readable: Topics::new(), target, last_seen: now, memory: None };
             self.members.insert(id.to_owned(), member);
         }
+
         let Some(member) = self.members.get_mut(id) else { return Err(MemberError::Unknown) };
         member.last_seen = now;
         if member.readable != readable {
             member.readable = readable;
             has_changed = true;
         }
+
+        // Release the partitions that the member is to give up and no longer reads.
         let target = &member.target;
         let before = self.owners.len();
         self.owners.retain(|partition, owner| {
             owner != id || owned.contains(partition) || target.contains(partition)
         });
         has_changed |= before != self.owners.len();
+
         self.is_changed |= has_changed;
         if has_changed && (self.claims_until.is_none() || !owned.is_empty()) {
             self.assign();
@@ -192,12 +218,13 @@ impl Native {
         Ok(has_changed && self.claims_until.is_none())
     }
 
-    /// When partitions are next assigned without a request.
+    /// Returns when partitions will next be assigned without any request, or `None` if that is not
+    /// planned.
     pub(crate) fn next_change(&self) -> Option<Instant> {
         self.claims_until
     }
 
-    /// The partitions that a member may read now.
+    /// Returns the partitions that a member may read now: those of its target that it also owns.
     pub(crate) fn owned(&self, id: &str) -> BTreeSet<PartitionId> {
         let Some(member) = self.members.get(id) else { return BTreeSet::new() };
         let is_owner =
@@ -205,7 +232,8 @@ impl Native {
         member.target.iter().filter(is_owner).copied().collect()
     }
 
-    /// Removes a member.
+    /// Removes a member, and assigns its partitions to the others. Fails if there is no such
+    /// member.
     pub(crate) fn leave(&mut self, now: Instant, id: &str) -> Result<(), MemberError> {
         self.members.remove(id).ok_or(MemberError::Unknown)?;
         self.left.insert(id.to_owned(), now);
@@ -213,7 +241,8 @@ impl Native {
         Ok(())
     }
 
-    /// Removes members whose sessions have expired. Returns whether there were any.
+    /// Removes the members whose sessions have expired, and ends the initial wait if it is over.
+    /// Returns whether either happened, in which case partitions were reassigned.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         let before = self.members.len();
         self.members
@@ -243,11 +272,13 @@ impl Native {
         if partitions.into_iter().all(is_owner) { Ok(()) } else { Err(MemberError::OldGeneration) }
     }
 
-    /// Computes a balanced, sticky assignment.
+    /// Computes a new target assignment that is balanced and moves as few partitions as possible. A
+    /// partition without an owner goes to its target at once.
     fn assign(&mut self) {
         self.is_changed = true;
         let Self { members, owners, .. } = self;
         owners.retain(|_, owner| members.contains_key(owner));
+
         let ids: Vec<String> = members.keys().cloned().collect();
         let readable: Vec<Topics> =
             members.values().map(|member| member.readable.clone()).collect();
@@ -261,10 +292,14 @@ impl Native {
                 balancer.keep(*partition, reader);
             }
         }
+
         if self.claims_until.is_none() {
             balancer.balance();
         }
-        members.values_mut().for_each(|member| member.target.clear());
+
+        for member in members.values_mut() {
+            member.target.clear();
+        }
         for (partition, reader) in balancer.readers {
             let id = &ids[reader];
             owners.entry(partition).or_insert_with(|| id.clone());
@@ -274,8 +309,8 @@ impl Native {
         }
     }
 
-    /// Whether partitions are yet to be assigned or are being revoked, or members have missed a poll
-    /// and may lose theirs.
+    /// Returns whether the assignment may soon change: partitions have yet to be assigned or are
+    /// being revoked, or a member has missed a poll and may lose its partitions.
     pub(crate) fn is_settling(&self, now: Instant) -> bool {
         let is_overdue =
             |member: &Member| now.saturating_duration_since(member.last_seen) > POLL_INTERVAL_MAX;
@@ -284,36 +319,45 @@ impl Native {
             || self.members.values().any(is_overdue)
     }
 
+    /// Returns the group's state, which is rebalancing while any member does not own its whole
+    /// target.
     pub(crate) fn state(&self) -> GroupState {
         let is_settled = |(id, member): (&String, &Member)| {
             member.target.iter().all(|partition| self.owners.get(partition) == Some(id))
         };
-        match self.members.iter().all(is_settled) {
-            _ if self.is_empty() => GroupState::Empty,
-            true => GroupState::Stable,
-            false => GroupState::Rebalancing,
+        if self.is_empty() {
+            GroupState::Empty
+        } else if self.members.iter().all(is_settled) {
+            GroupState::Stable
+        } else {
+            GroupState::Rebalancing
         }
     }
 
-    /// The topics that its members subscribe to, with repetitions.
+    /// Iterates over the topics that the members subscribe to. A topic appears once per member.
     pub(crate) fn topics(&self) -> impl Iterator<Item = TopicId> + '_ {
         self.members.values().flat_map(|member| member.readable.keys().copied())
     }
 
-    /// Each member: its id and client.
+    /// Iterates over the members, as pairs of member ID and client name.
     pub(crate) fn members(&self) -> impl Iterator<Item = (&String, &String)> {
         self.members.iter().map(|(id, member)| (id, &member.client))
     }
 }
 
-/// Computes the target assignment. Readers are identified by index.
+/// Computes a target assignment. Members are called *readers* here, and identified by their index.
 struct Balancer {
+    /// The topics that each reader subscribes to.
     readable: Vec<Topics>,
+    /// The number of partitions that each reader has.
     load: Vec<usize>,
+    /// The reader of each assigned partition.
     readers: BTreeMap<PartitionId, usize>,
 }
 
 impl Balancer {
+    /// Lets `reader` keep a partition, unless it no longer subscribes to it or another reader
+    /// already has it.
     fn keep(&mut self, partition: PartitionId, reader: usize) {
         if can_read(&self.readable[reader], partition) && !self.readers.contains_key(&partition) {
             self.readers.insert(partition, reader);
@@ -321,16 +365,17 @@ impl Balancer {
         }
     }
 
-    /// Moves partitions from more loaded to less loaded readers.
+    /// Assigns each unassigned partition, and moves partitions from more loaded to less loaded
+    /// readers.
     fn balance(&mut self) {
-        let topics = self.readable.iter().flatten();
-        let all: BTreeSet<PartitionId> = topics
-            .map(|(topic, count)| (*topic, *count))
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .flat_map(|(topic, count)| (0..count).map(move |index| PartitionId::new(topic, index)))
-            .collect();
-        // Move only from the most loaded readers while that makes progress.
+        let topics: BTreeSet<(TopicId, u32)> =
+            self.readable.iter().flatten().map(|(topic, count)| (*topic, *count)).collect();
+        let mut all = BTreeSet::new();
+        for (topic, count) in topics {
+            all.extend((0..count).map(|index| PartitionId::new(topic, index)));
+        }
+
+        // Move only from the most loaded readers while that makes progress, and then from any.
         let mut only_from_most = true;
         for _ in 0..PASSES_MAX {
             let mut has_moved = false;
@@ -345,14 +390,19 @@ impl Balancer {
                 };
                 let from = self.readers.get(partition).copied();
                 if from.is_none_or(has_too_many) {
-                    from.into_iter().for_each(|from| self.load[from] -= 1);
+                    if let Some(from) = from {
+                        self.load[from] -= 1;
+                    }
                     self.load[least] += 1;
                     self.readers.insert(*partition, least);
                     has_moved = true;
                 }
             }
-            if !has_moved && !std::mem::take(&mut only_from_most) {
-                break;
+            if !has_moved {
+                if !only_from_most {
+                    break;
+                }
+                only_from_most = false;
             }
         }
     }

@@ -1,8 +1,12 @@
-//! Makes a group a durable reader of the topics with `remove_processed` that its members subscribe to.
+//! Registers a consumer group as a durable reader of the topics that its members subscribe to.
 //!
-//! The members of a group may all leave before any of them has committed an offset. A reader record then
-//! retains the topic's records. It is not an offset, so members still start as their settings say. It is deleted
-//! and expires with the group's offsets.
+//! A topic with the policy `remove_processed` drops a record once all its readers have processed
+//! it. A group normally counts as a reader through its committed offsets, but its members may all
+//! leave before any of them has committed one. So joining stores a *reader record*, which retains
+//! the topic's records.
+//!
+//! A reader record is not an offset, so members still start where their settings say. It is
+//! deleted, and expires, together with the group's offsets.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +20,9 @@ use super::{Group, Groups, Members, commit_records};
 use crate::limits::{GROUP_READER_RENEWAL_MS, GROUP_READERS_MAX};
 use crate::{Error, MemberError, StateError};
 
-/// Renews reader records, and adds those for topics that got the policy after the members had joined, until the
-/// engine stops. Kafka members do not join again for that.
+/// Renews reader records, and adds those for topics that got the policy after the members had
+/// joined, since Kafka members do not join again for that. Runs once per `interval` and after each
+/// change of a policy, until `stop` is canceled.
 pub(crate) async fn run(groups: Arc<Groups>, interval: Duration, stop: CancellationToken) {
     let mut policies = groups.db.catalog_writer.policies.subscribe();
     loop {
@@ -38,6 +43,7 @@ pub(crate) async fn run(groups: Arc<Groups>, interval: Duration, stop: Cancellat
 }
 
 impl Groups {
+    /// Adds or renews the reader records of every group that has members.
     async fn record_all_readers(&self) -> Result<(), Error> {
         if self.db.views.catalog().topics_in(TopicSet::RemovingProcessed).next().is_none() {
             return Ok(());
@@ -50,8 +56,9 @@ impl Groups {
         Ok(())
     }
 
-    /// Records that a group reads those of `topics` that remove processed records. A member's request first waits
-    /// for the group's commits in flight, since one may delete such a record.
+    /// Adds or renews a group's reader records for those of `topics` that remove processed records.
+    /// When called for a member's request, first wait for the group's commits in flight, since one
+    /// may delete such a record.
     pub(super) async fn record_reader(
         &self,
         name: &GroupName,
@@ -75,9 +82,10 @@ impl Groups {
         Ok(())
     }
 
-    /// The topics whose reader record is missing, or is due for renewal.
+    /// Returns those of `topics` that remove processed records, and for which the group's reader
+    /// record is missing or due for renewal.
     fn unrecorded_topics(&self, name: &GroupName, topics: &[TopicName]) -> Vec<TopicId> {
-        // Nothing is removed while the groups are unknown.
+        // While `_groups` is quarantined, no processed records are removed anyway.
         if self.db.quarantine.groups().is_some() {
             return Vec::new();
         }
@@ -88,7 +96,9 @@ impl Groups {
             let recorded = groups.readers.get(name).and_then(|readers| readers.get(id));
             recorded.is_some_and(|reader| reader.joined_ts.ms_until(now) < GROUP_READER_RENEWAL_MS)
         };
-        (topics.iter().filter_map(|topic| catalog.topic(topic)))
+        topics
+            .iter()
+            .filter_map(|topic| catalog.topic(topic))
             .filter(|topic| topic.policy.follows_readers())
             .map(|topic| topic.id)
             .filter(|id| !is_current(id))

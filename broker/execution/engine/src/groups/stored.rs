@@ -1,8 +1,9 @@
-//! Stores the members of groups, and loads them at startup.
+//! Stores the members of consumer groups in the internal topic `_groups`, and loads them at
+//! startup.
 //!
-//! A request changes the members in memory. Its response reveals a generation, an assignment or a departure only
-//! once that is durable, so a restart contradicts nothing that a member relies on. Heartbeats write nothing: each
-//! session starts again when its member is loaded.
+//! A request changes the members in memory. Its response reveals a generation, an assignment or a
+//! departure only once that is durable, so a restart contradicts nothing that a member relies on.
+//! Heartbeats write nothing: each session starts again when its member is loaded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,32 +19,35 @@ use logmill_state::{Append, Commit};
 use super::{Classic, Group, Groups, Members, Native};
 use crate::Error;
 
-/// How often the sessions of groups without requests are checked.
+/// How often all groups are checked for expired sessions. A request checks its own group too.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How many groups are saved at once.
+/// The maximum number of groups that a pass over all groups saves concurrently.
 const SAVES_MAX: usize = 64;
-/// The largest change that may use the last reserve of the disk.
+/// The size of the largest batch of membership changes that may use the last reserve of disk space,
+/// in bytes.
 const RESERVE_BYTES_MAX: usize = 16 << 10;
 
 /// The durable part of a group's membership.
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
-    /// None unless Kafka clients have joined.
+    /// The group's generation, protocol and leader; `None` unless Kafka clients have joined.
     pub(super) generation: Option<GenerationRecord>,
+    /// The members, by member ID.
     pub(super) members: BTreeMap<String, MemberRecord>,
 }
 
-/// The progress of saving a group.
+/// The progress of saving a group's members.
 #[derive(Default)]
 pub(super) struct Saved {
-    /// All changes before this time are durable.
+    /// All changes before this time are durable; `None` until the first save.
     until: Option<Instant>,
-    /// Whether the last attempt has failed or was canceled. Its commit may still be in flight.
+    /// Whether the last save has failed or was canceled. Its commit may still be in flight.
     is_interrupted: bool,
 }
 
-/// Removes the members whose sessions have expired, so that a restart does not revive them. Ends when a shutdown
-/// begins, during which members cannot renew their sessions.
+/// Periodically removes the members whose sessions have expired, and stores that, so that a restart
+/// does not revive them. Returns when a shutdown begins, during which members cannot renew their
+/// sessions.
 pub(crate) async fn expire_sessions(groups: Arc<Groups>, supervisor: Arc<Supervisor>) {
     while !supervisor.stopping.is_canceled() {
         groups.change_all(|members| members.expire(Instant::now())).await;
@@ -52,7 +56,7 @@ pub(crate) async fn expire_sessions(groups: Arc<Groups>, supervisor: Arc<Supervi
 }
 
 impl Members {
-    /// Whether the snapshot may have changed since the last call.
+    /// Returns whether the group's durable state may have changed since the last call.
     fn take_changed(&mut self) -> bool {
         match self {
             Self::None => false,
@@ -87,13 +91,14 @@ impl Groups {
         }
     }
 
-    /// Removes the members of a restored backup. Their positions may be beyond its records, so they must rejoin and
-    /// read the committed offsets.
+    /// Removes all members after the log was restored from a backup. Their positions may be beyond
+    /// the restored records, so they must rejoin and read the committed offsets.
     pub(crate) async fn remove_restored_members(&self) {
         self.change_all(|members| *members = Members::None).await;
     }
 
-    /// Changes and saves each group. The next call repeats a save that has failed.
+    /// Applies `change` to the members of each group in memory, and saves them. A failure is
+    /// logged, and the next call repeats that save.
     async fn change_all(&self, change: fn(&mut Members)) {
         let all = self.by_name.lock().clone();
         let save = |(name, group): (GroupName, Arc<Group>)| async move {
@@ -115,19 +120,20 @@ impl Groups {
         if saved.is_interrupted {
             self.db.sequencer.wait_for_proposed().await;
         }
+
         let until = Some(Instant::now());
         let snapshot = {
             let mut members = group.members();
-            // What an empty group stores also depends on its offsets.
+            // Always check an empty group: what it stores also depends on its offsets.
             if !(members.take_changed() || members.is_empty() || saved.is_interrupted) {
                 return Ok(());
             }
             members.snapshot()
         };
+
         saved.is_interrupted = true;
-        for batch in
-            RecordBatch::pack(changes(&self.db, name, snapshot).iter().map(GroupsRecord::encode))?
-        {
+        let records = changes(&self.db, name, snapshot);
+        for batch in RecordBatch::pack(records.iter().map(GroupsRecord::encode))? {
             // Groups must go on while the disk is full, since processing records may free it.
             let is_small = batch.bytes().len() <= RESERVE_BYTES_MAX;
             let class = if is_small { CommitClass::Housekeeping } else { CommitClass::Progress };
@@ -140,7 +146,8 @@ impl Groups {
     }
 }
 
-/// The records that turn a group's stored membership into `next`.
+/// Returns the records that turn a group's stored membership into `next`. The generation is kept
+/// for as long as the group has members or offsets.
 fn changes(db: &Database, name: &GroupName, mut next: Snapshot) -> Vec<GroupsRecord> {
     let groups = db.views.groups();
     let stored = Snapshot {
@@ -149,17 +156,26 @@ fn changes(db: &Database, name: &GroupName, mut next: Snapshot) -> Vec<GroupsRec
     };
     let exists = !next.members.is_empty() || groups.by_name.contains_key(name);
     drop(groups);
-    next.generation = next.generation.or_else(|| stored.generation.clone()).filter(|_| exists);
+
+    if !exists {
+        next.generation = None;
+    } else if next.generation.is_none() {
+        next.generation.clone_from(&stored.generation);
+    }
     stored.changes_to(next, name)
 }
 
 impl Snapshot {
-    /// A large group needs several commits, so each prefix of these records leaves a valid group: no instance has
-    /// two members, and the generation is stable only with all its assignments.
+    /// Returns the records that turn this snapshot of the group `name` into `next`.
+    ///
+    /// A large group needs several commits, so the order makes each prefix of the records leave a
+    /// valid group: no static instance has two members, and the generation is stable only with all
+    /// its assignments.
     pub(super) fn changes_to(&self, next: Self, name: &GroupName) -> Vec<GroupsRecord> {
         if self.generation == next.generation && self.members == next.members {
             return Vec::new();
         }
+
         let mut records = Vec::new();
         if let Some(generation) = next.generation.as_ref().or(self.generation.as_ref()) {
             let unstable = GenerationRecord { is_stable: false, ..generation.clone() };

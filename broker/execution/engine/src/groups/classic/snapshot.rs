@@ -12,7 +12,9 @@ use crate::groups::stored::Snapshot;
 use crate::{Principal, Token};
 
 impl Classic {
-    /// Restores a snapshot that has members. Their sessions start now, and so does an interrupted rebalance.
+    /// Restores a group from its stored generation and the `records` of its members, of which there
+    /// must be at least one. Their sessions start at `now`, and so does a rebalance that was
+    /// interrupted.
     pub(in crate::groups) fn load(
         now: Instant,
         stored: &GenerationRecord,
@@ -57,13 +59,15 @@ impl Classic {
         group
     }
 
-    /// Makes an empty group continue after its stored generation.
+    /// Raises the generation of an empty group to the stored `generation`, so that no number is
+    /// reused. Does nothing if the group has members.
     pub(in crate::groups) fn continue_after(&mut self, generation: i32) {
         if self.is_empty() {
             self.generation = self.generation.max(generation);
         }
     }
 
+    /// Returns the group's durable state: its generation and all members.
     pub(in crate::groups) fn snapshot(&self) -> Snapshot {
         let generation = (self.generation > 0 || !self.is_empty()).then(|| GenerationRecord {
             generation: self.generation,
