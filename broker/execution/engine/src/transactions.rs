@@ -1,9 +1,15 @@
 //! Transactions of Kafka producers.
 //!
-//! A producer adds partitions to its transaction, and appends to them at once. Readers stop at its first
-//! record until it has ended (`broker/storage/state/src/database/read.rs`). The controller shard is the *coordinator*:
-//! **one commit there decides a transaction**, and holds the offsets of its groups and that shard's markers.
-//! The other shards, its *participants*, get the result by requests that are repeated until they succeed.
+//! A producer registers under a *transactional ID*, which *fences* any earlier producer of that ID:
+//! a higher epoch makes the earlier one's requests fail. The producer adds partitions to its
+//! transaction, and appends to them at once. Readers stop at the transaction's first record until a
+//! *transaction marker* says that it was committed or aborted
+//! (`broker/storage/state/src/database/read.rs`).
+//!
+//! The controller shard is the *coordinator*, and stores one *record* per transactional ID. **One
+//! commit there decides a transaction**, and includes the offsets of its consumer groups and the
+//! markers of that shard. Any other shard with partitions in the transaction is a *participant*,
+//! and gets the result by a request that is repeated until it succeeds.
 
 mod describe;
 mod eviction;
@@ -41,17 +47,20 @@ use crate::topics::Topics;
 use crate::{Error, Principal, StateError};
 use transitions::Registration;
 
-/// How long a request waits for the markers of a decided transaction in other shards.
+/// How long a request waits until other shards have the transaction markers of a decided
+/// transaction.
 const COMPLETION_WAIT: Duration = Duration::from_secs(1);
-/// How often a change is planned again after a concurrent one.
+/// The maximum number of tries to commit a change while concurrent changes conflict with it.
 const TRIES_MAX: usize = 8;
 
-/// Kafka transactions. All clones share one state.
+/// The handle for the transactions of Kafka producers. Clones share their state.
 #[derive(Clone)]
 pub struct Transactions {
     db: Arc<Database>,
     topics: Topics,
     groups: Arc<Groups>,
+    /// The ID of this cluster. A transaction that began under another one was restored from a
+    /// backup.
     cluster: ClusterId,
 }
 
@@ -60,14 +69,15 @@ impl Transactions {
         Self { db: Arc::clone(&topics.db), topics, groups, cluster }
     }
 
-    /// A transactional ID, if it is registered.
+    /// Returns the state of a transactional ID, or `None` if it is not registered.
     #[must_use]
     pub fn get(&self, id: &TransactionalId) -> Option<TransactionRecord> {
         self.db.views.transactions().by_id.get(id).cloned()
     }
 
-    /// A right that using an ID requires and `allows` denies: `produce` on the topics that its current or last
-    /// transaction wrote, and `consume` on those of its offsets.
+    /// Returns a right that using the transactional ID requires, but that `allows` denies; `None`
+    /// if none is missing. An ID requires `produce` on the topics that its current or last
+    /// transaction wrote, and `consume` on the topics of that transaction's offsets.
     #[must_use]
     pub fn missing_right(
         &self,
@@ -80,13 +90,16 @@ impl Transactions {
         required.find(|(right, topic)| !allows(*right, topic)).map(|(right, _)| right)
     }
 
-    /// Registers the producer of a transactional ID. That fences the previous one, and aborts its transaction.
-    /// A producer that needs a new epoch passes its `own` identity. The ID then counts toward the memory quota
-    /// of `principal`, and may evict idle ones.
+    /// Registers the producer of a transactional ID, and returns its producer ID and epoch. This
+    /// fences the previous producer, and aborts its open transaction.
+    ///
+    /// A producer that only needs a new epoch passes its `own` identity. `timeout_ms` is how long
+    /// its transactions may stay open. The ID counts toward the memory quota of `principal`, and
+    /// may evict idle IDs.
     ///
     /// # Errors
-    /// [`TransactionError::Timeout`], [`TransactionError::Fenced`], [`TransactionError::Concurrent`],
-    /// [`TransactionError::Full`].
+    /// [`TransactionError::Timeout`] if `timeout_ms` is out of range; [`TransactionError::Fenced`];
+    /// [`TransactionError::Concurrent`]; [`TransactionError::Full`].
     pub async fn register(
         &self,
         principal: &Principal,
@@ -98,6 +111,7 @@ impl Transactions {
             .ok()
             .filter(|ms| (1..=TRANSACTION_TIMEOUT_MS_MAX).contains(ms))
             .ok_or(TransactionError::Timeout(timeout_ms))?;
+
         for _ in 0..TRIES_MAX {
             self.wait_for_completion(id).await?;
             let before = self.get(id);
@@ -120,16 +134,13 @@ impl Transactions {
                         ..record
                     }
                 }
+                // The ID is new, or its producer has used up all epochs.
                 (exhausted, _) => {
                     let producer =
                         self.topics.register_producer(None).await?.id | TRANSACTIONAL_PRODUCER;
-                    let mut record = transitions::new_id(
-                        producer,
-                        timeout_ms,
-                        self.cluster,
-                        self.db.clock.now(),
-                    );
-                    // The ID stays protected when it gets a new producer ID.
+                    let now = self.db.clock.now();
+                    let mut record = transitions::new_id(producer, timeout_ms, self.cluster, now);
+                    // Keep the topics whose rights are required to use the ID.
                     if let Some(exhausted) = exhausted {
                         record.partitions = exhausted.partitions;
                         record.last_topics = exhausted.last_topics;
@@ -137,23 +148,27 @@ impl Transactions {
                     record
                 }
             };
+
             record.previous = own;
             record.owner = principal.token_name().cloned();
             record.is_unrestricted = principal.restricted_token(Right::Produce).is_none();
             let producer = record.producer;
             match self.db.committer.commit(self.change(id, before.as_ref(), record)?).await {
+                Ok(_) => return Ok(producer),
                 Err(error) if error.is_conflict() => {}
-                committed => return Ok(committed.map(|_| producer)?),
+                Err(error) => return Err(error.into()),
             }
         }
         Err(TransactionError::Concurrent.into())
     }
 
-    /// Adds partitions of any shards to the producer's transaction, which begins if none is open.
+    /// Adds partitions, which may be in any shard, to the producer's transaction. Begins a
+    /// transaction if none is open.
     ///
     /// # Errors
-    /// [`TransactionError`]; [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`]; [`StateError::ShardUnavailable`],
-    /// after which the request must be repeated; [`Error::ShardRejected`].
+    /// [`TransactionError`]; [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`];
+    /// [`StateError::ShardUnavailable`], after which the request must be repeated;
+    /// [`Error::ShardRejected`].
     pub async fn add_partitions(
         &self,
         id: &TransactionalId,
@@ -166,6 +181,7 @@ impl Transactions {
             by_shard.entry(self.shard_of(partition)?).or_default().push(partition.clone());
         }
         let local = by_shard.remove(&self.db.directory.shard).unwrap_or_default();
+
         let plan = || {
             let (before, mut record) = self.begin(id, producer)?;
             for TopicPartition { topic, partition } in partitions {
@@ -174,9 +190,8 @@ impl Transactions {
             if !record.partitions.is_empty() {
                 record.last_topics.clear();
             }
-            if record.partitions.values().map(BTreeSet::len).sum::<usize>()
-                > TRANSACTION_PARTITIONS_MAX
-            {
+            let partition_count: usize = record.partitions.values().map(BTreeSet::len).sum();
+            if partition_count > TRANSACTION_PARTITIONS_MAX {
                 return Err(TransactionError::TooLarge.into());
             }
             record.shards.extend(by_shard.keys());
@@ -187,15 +202,18 @@ impl Transactions {
             }
             Ok((commit, transaction))
         };
-        // First, so that each shard that joins will also get the result.
+
+        // Commit here first, so that each shard that joins will also get the result.
         let transaction = self.commit(plan).await?;
         let joins = by_shard.into_iter().map(|(shard, partitions)| {
             self.call(shard, TransactionRequest::Join(transaction.clone(), partitions))
         });
-        try_join_all(joins).await.map(drop)
+        try_join_all(joins).await?;
+        Ok(())
     }
 
-    /// Adds a group to the producer's transaction, which begins if none is open.
+    /// Adds a consumer group to the producer's transaction, so that it can have offsets of that
+    /// group. Begins a transaction if none is open.
     ///
     /// # Errors
     /// [`TransactionError`].
@@ -214,8 +232,11 @@ impl Transactions {
         .await
     }
 
-    /// Stores offsets that a group of the transaction commits with it. An empty `member` or a negative
-    /// `generation` is not checked.
+    /// Stores pending offsets, which are committed for `group` if the producer's transaction
+    /// commits. The group must have been [added](Self::add_group).
+    ///
+    /// `member` and `generation` identify the consumer that has read the records. An empty `member`
+    /// or a negative `generation` is not checked.
     ///
     /// # Errors
     /// [`TransactionError`]; [`Error::Member`] if the member has lost its partitions.
@@ -227,21 +248,23 @@ impl Transactions {
         offsets: Vec<CommittedOffset>,
     ) -> Result<(), Error> {
         self.require_coordinator()?;
-        let new = offsets.into_iter().map(
-            |CommittedOffset { partition, offset, metadata, leader_epoch }| PendingOffset {
+        let mut new = Vec::with_capacity(offsets.len());
+        for CommittedOffset { partition, offset, metadata, leader_epoch } in offsets {
+            new.push(PendingOffset {
                 topic_id: self.db.topics.get(&partition.topic).ok().map(|topic| topic.id),
                 topic: partition.topic,
                 partition: partition.partition,
                 offset,
                 metadata,
                 leader_epoch,
-            },
-        );
-        let new: Vec<PendingOffset> = new.collect();
+            });
+        }
+
         let plan = || {
             let before = self.held_by(id, producer)?;
             let mut record = before.clone();
             let pending = record.groups.get_mut(group).ok_or(TransactionError::NotRegistered)?;
+            // A new offset replaces an earlier one for its partition.
             let mut all = BTreeMap::new();
             for offset in pending.drain(..).chain(new.iter().cloned()) {
                 all.insert((offset.topic.clone(), offset.partition), offset);
@@ -253,7 +276,7 @@ impl Transactions {
             .await
     }
 
-    /// The partitions for which an open transaction has an offset of this group.
+    /// Returns the partitions in which an open transaction has a pending offset for `group`.
     ///
     /// # Errors
     /// [`StateError::Quarantined`].
@@ -263,8 +286,11 @@ impl Transactions {
         Ok(pending_partitions(&self.db.views, group).into_iter().collect())
     }
 
-    /// Commits or aborts the producer's transaction. Waits briefly for the markers in other shards, so that a
-    /// record that is produced afterwards finds the transaction's rows in a table. It also succeeds without them.
+    /// Commits or aborts the producer's transaction, and returns once that decision is durable.
+    ///
+    /// Also waits up to a second for the transaction markers in other shards, so that a module
+    /// which handles a later record finds the transaction's rows in its tables. The call succeeds
+    /// even if they take longer.
     ///
     /// # Errors
     /// [`TransactionError`].
@@ -287,13 +313,16 @@ impl Transactions {
             };
             Ok((commit, is_new))
         };
-        if self.commit(plan).await? {
-            count(if result == TransactionResult::Commit { "committed" } else { "aborted" });
+        let is_new = self.commit(plan).await?;
+        if is_new {
+            count_ended(if result == TransactionResult::Commit { "committed" } else { "aborted" });
         }
         self.wait_for_completion(id).await
     }
 
-    /// Aborts an open transaction and fences its producer, unless the record has changed.
+    /// Aborts an open transaction and fences its producer. Fails with a conflict if the ID's record
+    /// is no longer `before`. Only `successor` may register with its old identity afterward.
+    /// `outcome` labels the cause in the log and the metrics.
     async fn abort(
         &self,
         id: &TransactionalId,
@@ -303,16 +332,16 @@ impl Transactions {
     ) -> Result<(), Error> {
         let mut record = before.clone();
         transitions::fence(&mut record, successor)?;
-        self.db
-            .committer
-            .commit(self.decision(id, before, record, TransactionResult::Abort)?)
-            .await?;
+        let commit = self.decision(id, before, record, TransactionResult::Abort)?;
+        self.db.committer.commit(commit).await?;
         tracing::info!(transactional_id = %id, cause = outcome, "aborted a transaction");
-        count(outcome);
+        count_ended(outcome);
         Ok(())
     }
 
-    /// The commit that decides a transaction.
+    /// Builds the commit that decides a transaction. It replaces the ID's record `before` with
+    /// `record`, ends the transaction in this shard's partitions and, if `result` is a commit,
+    /// stores the offsets of its groups.
     fn decision(
         &self,
         id: &TransactionalId,
@@ -324,19 +353,19 @@ impl Transactions {
         let mut commit = self.change(id, Some(before), record)?;
 
         if result == TransactionResult::Commit {
-            // First, so that an offset is committed in the views before it is no longer pending.
+            // Append to `_groups` first, so that the views show an offset as committed before it is
+            // no longer pending.
             let batches =
                 RecordBatch::pack(self.group_records(before).iter().map(GroupsRecord::encode))?;
-            commit.appends.splice(
-                ..0,
-                batches.into_iter().map(|batch| Append::new(PartitionId::GROUPS, batch)),
-            );
+            let appends = batches.into_iter().map(|batch| Append::new(PartitionId::GROUPS, batch));
+            commit.appends.splice(..0, appends);
         }
         self.leave(&transaction, result, &mut commit)?;
         Ok(commit)
     }
 
-    /// The pending offsets of a transaction, except in topics that were deleted.
+    /// Returns the records that commit a transaction's pending offsets, except those in topics that
+    /// were deleted.
     fn group_records(&self, record: &TransactionRecord) -> Vec<GroupsRecord> {
         let committed_ts = self.db.clock.now();
         let catalog = self.db.views.catalog();
@@ -358,7 +387,8 @@ impl Transactions {
         records
     }
 
-    /// The record of an ID that this producer holds.
+    /// Returns the record of a transactional ID. Fails unless `producer` is its current producer,
+    /// with the current epoch.
     fn held_by(
         &self,
         id: &TransactionalId,
@@ -369,7 +399,8 @@ impl Transactions {
         Ok(record)
     }
 
-    /// The record of an ID as it is, and with an open transaction.
+    /// Returns the stored record of a transactional ID that `producer` holds, and a copy of it in
+    /// which a transaction is open. Commits nothing.
     fn begin(
         &self,
         id: &TransactionalId,
@@ -381,7 +412,9 @@ impl Transactions {
         Ok((before, record))
     }
 
-    /// The commit that replaces the record of an ID, and evicts others if it needs their memory.
+    /// Builds the commit that replaces the record `before` of a transactional ID with `record`,
+    /// provided that it has not changed meanwhile. The commit also evicts idle IDs if their memory
+    /// is needed.
     fn change(
         &self,
         id: &TransactionalId,
@@ -391,6 +424,7 @@ impl Transactions {
         if record.bytes() > TRANSACTION_BYTES_MAX {
             return Err(TransactionError::TooLarge.into());
         }
+
         let evicted = eviction::make_room(
             &self.db.views.transactions(),
             id,
@@ -400,6 +434,7 @@ impl Transactions {
         if !evicted.is_empty() {
             tracing::info!(count = evicted.len(), needed_by = %id, "evicting idle transactional IDs");
         }
+
         let mut records: Vec<_> = evicted
             .into_iter()
             .map(|(id, revision)| (revision, TransactionsRecord::Transaction(id, None)))
@@ -414,12 +449,14 @@ impl Transactions {
         Ok(commit)
     }
 
-    /// Commits what `plan` returns, if anything. Plans again after a concurrent change.
+    /// Commits the commit that `plan` builds, unless it is empty, and returns the plan's other
+    /// result. Calls `plan` again after a conflict with a concurrent change.
     async fn commit<T>(&self, plan: impl Fn() -> Result<(Commit, T), Error>) -> Result<T, Error> {
         commit_with(plan, |commit| self.db.committer.commit(commit)).await
     }
 
-    /// Waits briefly until other shards have the markers of the ID's last decided transaction.
+    /// Waits up to [`COMPLETION_WAIT`] until other shards have the transaction markers of the ID's
+    /// last decided transaction. A timeout is no error. Fails unless this shard is the coordinator.
     async fn wait_for_completion(&self, id: &TransactionalId) -> Result<(), Error> {
         self.require_coordinator()?;
         let is_complete = |_: &Offset| {
@@ -433,27 +470,29 @@ impl Transactions {
         Ok(())
     }
 
+    /// Checks that this is the controller shard, and that its transaction records are not
+    /// quarantined.
     fn require_coordinator(&self) -> Result<(), Error> {
         self.db.directory.require_controller()?;
         Ok(self.db.quarantine.require_transactions()?)
     }
 
+    /// Returns the shard that stores a partition. Fails if the partition does not exist.
     fn shard_of(&self, partition: &TopicPartition) -> Result<ShardId, Error> {
         self.db.topics.group_partition(partition)?;
         Ok(self.db.topics.get(&partition.topic)?.layout.shard_of(partition.partition))
     }
 
+    /// Sends a step of a transaction to a participant, and waits until it is durable there.
     async fn call(&self, shard: ShardId, request: TransactionRequest) -> Result<(), Error> {
-        self.db
-            .peers
-            .call(shard, PeerRequest::transaction(Box::new(request)))
-            .await
-            .map_err(classify_shard_error)
+        let request = PeerRequest::transaction(Box::new(request));
+        self.db.peers.call(shard, request).await.map_err(classify_shard_error)
     }
 }
 
-/// Separates the permanent errors of a participant from those after which a client repeats its request. An
-/// unknown topic is not permanent: the coordinator knows it, so it is being replicated.
+/// Converts a participant's permanent errors into [`Error::ShardRejected`], to separate them from
+/// those after which a client repeats its request. An unknown topic is not permanent: the
+/// coordinator knows it, so it is being replicated.
 fn classify_shard_error(error: StateError) -> Error {
     use ErrorCode::{BadRequest, Corrupt, Fenced, QuotaExceeded};
     match error {
@@ -467,7 +506,8 @@ fn classify_shard_error(error: StateError) -> Error {
     }
 }
 
-/// Commits what `plan` returns, if anything, with `submit`. Plans again after a concurrent change.
+/// Passes the commit that `plan` builds to `submit`, unless it is empty, and returns the plan's
+/// other result. Starts over after a conflict with a concurrent change, up to [`TRIES_MAX`] times.
 async fn commit_with<T, R, E: Into<Error>, F: Future<Output = Result<R, E>>>(
     plan: impl Fn() -> Result<(Commit, T), Error>,
     submit: impl Fn(Commit) -> F,
@@ -478,14 +518,16 @@ async fn commit_with<T, R, E: Into<Error>, F: Future<Output = Result<R, E>>>(
             return Ok(planned);
         }
         match submit(commit).await.map_err(E::into) {
+            Ok(_) => return Ok(planned),
             Err(error) if error.is_conflict() => {}
-            committed => return committed.map(|_| planned),
+            Err(error) => return Err(error),
         }
     }
     Err(TransactionError::Concurrent.into())
 }
 
-fn count(outcome: &'static str) {
+/// Counts an ended transaction in the metrics, under the label `outcome`.
+fn count_ended(outcome: &'static str) {
     metrics::counter!("logmill_transactions_total", "outcome" => outcome).increment(1);
 }
 

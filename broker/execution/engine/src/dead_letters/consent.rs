@@ -1,15 +1,21 @@
-//! Keeps a plain redrive from acting on the dead letters that need a decision. Does no IO.
+//! Keeps a plain redrive from acting on dead letters that need the user's explicit consent, because
+//! sending them again may repeat an effect. Does no IO.
+//!
+//! A *repair* replays a module's history with corrected code, and makes dead letters of the HTTP
+//! requests that it withholds. A *pinned call* is an HTTP call of a handler that may have had an
+//! effect.
 
 use std::collections::BTreeSet;
 
 use logmill_model::{ChangedCalls, DeadLetter, FailureReason};
 use logmill_wire::RepairImpact;
 
-/// Checks that a dead letter may be redriven by a user who has `selected` a reason and has `accepted` some impacts.
+/// Checks that a dead letter may be redriven by a user who has `selected` dead letters by a failure
+/// reason, and has `accepted` some risks.
 ///
 /// # Errors
 ///
-/// Why it is skipped, and how to redrive it.
+/// A message that says why the dead letter is skipped, and how to redrive it.
 pub(super) fn check(
     letter: &DeadLetter,
     selected: Option<FailureReason>,
@@ -47,12 +53,13 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Checks that a redrive neither repeats the pinned calls of a dead letter without the user's consent, nor applies a `choice` that
-/// was meant for others. `are_calls_lost` is whether it lists pinned calls whose history no longer exists.
+/// Checks that a redrive neither repeats a dead letter's pinned calls without the user's consent,
+/// nor applies a `choice` about changed calls that was meant for other dead letters.
+/// `are_calls_lost` is whether the dead letter lists pinned calls whose history no longer exists.
 ///
 /// # Errors
 ///
-/// Why the dead letter is skipped, and how to redrive it.
+/// A message that says why the dead letter is skipped, and how to redrive it.
 pub(super) fn check_calls(
     letter: &DeadLetter,
     are_calls_lost: bool,

@@ -1,4 +1,5 @@
-//! Replaces the value of a dead letter.
+//! Edits a dead letter, so that it can be redriven with another value. The log is append-only, so
+//! this appends a changed copy and purges the original.
 
 use bytes::Bytes;
 use logmill_model::limits::VALUE_BYTES_MAX;
@@ -16,7 +17,8 @@ use crate::CatalogError;
 use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
 
-/// The reason not to edit a dead letter that a redrive would purge.
+/// The reason that is reported for not editing a dead letter which a redrive would purge, because
+/// its record was processed again after a reset.
 const SUPERSEDED: &str = "it is superseded, because its record was processed again after a reset; if the record failed again, edit its newest dead letter";
 
 impl DeadLetters {
@@ -29,9 +31,14 @@ impl DeadLetters {
     /// [`StateError::Quarantined`].
     pub async fn edit(&self, edit: &DeadLetterEdit, value: Bytes) -> Result<Offset, Error> {
         if value.len() > VALUE_BYTES_MAX {
-            let (bytes, max) = (value.len(), VALUE_BYTES_MAX);
-            return Err(logmill_model::Error::RecordTooLarge { index: 0, bytes, max }.into());
+            let error = logmill_model::Error::RecordTooLarge {
+                index: 0,
+                bytes: value.len(),
+                max: VALUE_BYTES_MAX,
+            };
+            return Err(error.into());
         }
+
         let dlq = self.dlq_to_change(&edit.name, edit.partition)?;
         let mut found =
             dlq.find(&self.db.reader, [edit.offset].into(), |dead_letter| dead_letter).await?;
@@ -42,6 +49,7 @@ impl DeadLetters {
                 return Err(dlq.not_editable(edit.offset, NOT_A_DEAD_LETTER));
             }
         };
+
         let record =
             DeadLetter::edited(&dead_letter.record, value, edit.offset, self.db.clock.now());
         let hops = dead_letter.hops;
@@ -52,6 +60,9 @@ impl DeadLetters {
         self.replace(&dlq, edit.offset, hops, &record).await
     }
 
+    /// Appends `record` to the dead-letter partition and purges the dead letter at `offset`, in one
+    /// commit. Returns the new record's offset. `hops` is the original's count of modules passed.
+    /// Fails unless the original is still open.
     async fn replace(
         &self,
         dlq: &Dlq,
@@ -60,12 +71,14 @@ impl DeadLetters {
         record: &Record,
     ) -> Result<Offset, Error> {
         let position = dlq.position(offset);
+        // This is only a placeholder: each try either returns or replaces it.
         let mut conflict = Error::State(StateError::ShuttingDown);
         let batch = RecordBatch::from_records([record])?;
         let mut written = vec![Append { hops, ..Append::new(dlq.partition, batch) }];
         let rules = &self.supervisor.rules;
         // A dead-letter topic is never route-only, so nothing is unrouted.
         let (_copying, _) = rules.apply(&rules.table(), &mut written, OnFailure::Store).await?;
+
         for _ in 0..DEAD_LETTERS_TRIES_MAX {
             let status_change = {
                 let statuses = self.db.views.dead_letters();
@@ -89,17 +102,19 @@ impl DeadLetters {
     }
 }
 
-/// Why a dead letter that is not open is left unchanged.
+/// Formats the reason for leaving a dead letter unchanged that already has a `status` other than
+/// open.
 pub(super) fn not_open_reason(status: DeadLetterStatus) -> String {
     format!("it is already {}", status.as_str())
 }
 
 impl Dlq {
-    /// The position of a dead letter.
+    /// Returns the position of the record at `offset` in this dead-letter partition.
     pub(super) fn position(&self, offset: Offset) -> RecordPosition {
         RecordPosition { partition: self.partition, offset }
     }
 
+    /// Returns the error that rejects an edit of the dead letter at `offset` for the reason `why`.
     fn not_editable(&self, offset: Offset, why: &str) -> Error {
         let topic = &self.topic;
         let partition = self.partition.index;

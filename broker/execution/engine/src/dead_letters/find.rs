@@ -1,4 +1,8 @@
-//! Finds the dead letters that a request names, and reads them.
+//! Finds the dead letters that a request names by their offsets, and reads them.
+//!
+//! A dead letter is a copy of a failed record in a deployment's dead-letter topic, or *DLQ*. Its
+//! *provenance*, stored in its headers, names the deployment, the source record and the reason of
+//! the failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,11 +19,15 @@ use logmill_state::internal::{DeploymentRecord, RepairPhase};
 use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
 
-/// A consumer's dead letters in one partition of their topic, which may have other records as well.
+/// One partition of a deployment's dead-letter topic, with the settings of that deployment. The
+/// partition may also have other records.
 pub(super) struct Dlq {
+    /// The name of the deployment.
     pub(super) name: DeploymentName,
     pub(super) deployment: Arc<DeploymentRecord>,
     pub(super) delivery: DeliverySpec,
+    /// How a stream module extracts the event time of a record; the default for any other
+    /// deployment.
     pub(super) event_time: EventTime,
     pub(super) topic: TopicName,
     pub(super) partition: PartitionId,
@@ -35,14 +43,18 @@ pub(super) struct DeadLetterEntry {
 
 /// The result of looking up a dead letter by offset.
 pub(super) enum Lookup<T> {
+    /// The offset has a dead letter of this deployment. `T` is the part of it that the caller
+    /// keeps.
     Letter(T),
-    /// No record, or one that is not a dead letter of this deployment.
+    /// The offset has no record, or one that is not a dead letter of this deployment.
     Other,
+    /// The batch at the offset is corrupt or cannot be decompressed, for this reason.
     Unreadable(String),
 }
 
 impl DeadLetters {
-    /// A partition of a consumer's dead-letter topic.
+    /// Looks up a partition of a deployment's dead-letter topic. Fails if the deployment has no
+    /// such topic.
     pub(super) fn dlq(&self, name: &DeploymentName, partition: u32) -> Result<Dlq, Error> {
         let catalog = self.db.views.catalog();
         let unknown = || self.db.quarantine.no_deployment(name);
@@ -56,22 +68,26 @@ impl DeadLetters {
             return Err(Error::LettersRejected(what));
         };
         let Some(topic) = version.settings.dlq().cloned() else {
-            return Err(Error::LettersRejected(match version.settings.drops_failed() {
-                true => format!(
+            let why = if version.settings.drops_failed() {
+                format!(
                     "queue {name} drops failed records, so it has no dead letters; change that with `logmill queue create {name} --on-failure dead-letter`"
-                ),
-                false => format!(
+                )
+            } else {
+                format!(
                     "queue {name} routes failed records, so it has no dead letters; change that with `logmill queue create {name} --remove-route`"
-                ),
-            }));
+                )
+            };
+            return Err(Error::LettersRejected(why));
         };
+
         let partition = self.db.topics.partition(&topic, partition)?;
         let stream = version.settings.stream();
         let event_time = stream.map(|stream| stream.event_time.clone()).unwrap_or_default();
         Ok(Dlq { name: name.clone(), deployment, delivery, event_time, topic, partition })
     }
 
-    /// The same as [`dlq`](Self::dlq), for a request that changes dead letters.
+    /// Like [`dlq`](Self::dlq), for a request that changes dead letters: also fails while their
+    /// statuses are quarantined.
     pub(super) fn dlq_to_change(
         &self,
         name: &DeploymentName,
@@ -84,10 +100,12 @@ impl DeadLetters {
         self.dlq(name, partition)
     }
 
-    /// Locks a deployment for a change of its dead letters, so that no repair decides about them meanwhile.
+    /// Locks a deployment for a change of its dead letters, so that no repair decides about them
+    /// meanwhile. Returns the lock's guard.
     ///
     /// # Errors
-    /// [`StateError::StateNotReady`] until the swap of an interrupted repair is complete.
+    /// [`StateError::StateNotReady`] while an interrupted repair has yet to finish replacing the
+    /// module's state.
     pub(super) async fn lock(&self, dlq: &Dlq) -> Result<impl Send, Error> {
         let control = self.supervisor.control.lock(&dlq.name).await;
         let replays = self.db.views.replays();
@@ -101,7 +119,8 @@ impl DeadLetters {
     }
 }
 
-/// Checks the number of requested offsets, and sorts them.
+/// Returns a request's offsets sorted and without duplicates. Fails if there are more than
+/// [`DEAD_LETTERS_MAX`].
 pub(super) fn requested_offsets(offsets: &[Offset]) -> Result<BTreeSet<Offset>, Error> {
     if offsets.len() > DEAD_LETTERS_MAX {
         let what = format!(
@@ -114,14 +133,14 @@ pub(super) fn requested_offsets(offsets: &[Offset]) -> Result<BTreeSet<Offset>, 
 }
 
 impl Dlq {
-    /// The provenance of a record, if it is a dead letter of this deployment.
+    /// Returns the provenance of `record`, or `None` unless it is a dead letter of this deployment.
     pub(super) fn provenance(&self, record: &Record) -> Option<DeadLetter> {
         DeadLetter::from_record(record)
             .filter(|provenance| provenance.deployment == self.name.as_str())
     }
 
-    /// Checks that no open transaction hides an offset. One may have begun before the topic became a
-    /// dead-letter topic.
+    /// Checks that no open transaction keeps `offset` from being read. A transaction may have begun
+    /// before the topic became a dead-letter topic.
     pub(super) fn require_stable(&self, reader: &Reader, offset: Offset) -> Result<(), Error> {
         match reader.views.first_open(self.partition) {
             Some(first) if first <= offset => Err(Error::LettersRejected(format!(
@@ -132,8 +151,8 @@ impl Dlq {
         }
     }
 
-    /// Reads the dead letters at these offsets. Keeps only the result of `keep` for each, since they may be
-    /// large.
+    /// Reads the dead letters at the `wanted` offsets, and returns a result for each offset. Since
+    /// records may be large, it holds only what `keep` extracts from each.
     pub(super) async fn find<T>(
         &self,
         reader: &Reader,
@@ -154,6 +173,8 @@ impl Dlq {
             };
             found.insert(offset, Lookup::Other);
             let Some(stored) = stored else { continue };
+
+            // Take all wanted offsets that are in this batch.
             let later = wanted.split_off(&stored.envelope.end_offset());
             let mut here = std::mem::replace(&mut wanted, later);
             here.insert(offset);
@@ -162,7 +183,7 @@ impl Dlq {
         Ok(found)
     }
 
-    /// Finds these dead letters in one batch.
+    /// Looks up the `wanted` offsets in one batch, and adds a result for each to `found`.
     fn find_in_batch<T>(
         &self,
         stored: &StoredBatch,
@@ -174,9 +195,11 @@ impl Dlq {
             Ok(records) => records,
             Err(error) => {
                 let unreadable = |offset| (offset, Lookup::Unreadable(error.to_string()));
-                return found.extend(wanted.into_iter().map(unreadable));
+                found.extend(wanted.into_iter().map(unreadable));
+                return;
             }
         };
+
         found.extend(wanted.iter().map(|offset| (*offset, Lookup::Other)));
         for (delta, record) in records.to_records() {
             let offset = RecordBatch::offset_at(stored.envelope.base_offset, delta);

@@ -1,4 +1,5 @@
-//! Purges dead letters.
+//! Purges dead letters: changes their status from open to purged, so that they no longer count and
+//! cannot be redriven.
 
 use logmill_model::{CommitClass, DeploymentName, Offset};
 use logmill_state::Commit;
@@ -13,17 +14,17 @@ use crate::CatalogError;
 use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
 
-/// The reason for skipping a record that is not a dead letter.
+/// The reason that is reported for skipping an offset which has no dead letter of the deployment.
 pub(super) const NOT_A_DEAD_LETTER: &str =
     "it is not a dead letter of this deployment, or no longer exists";
 
 impl DeadLetters {
-    /// Purges these dead letters if they are open. Their records stay until retention
-    /// removes them.
+    /// Purges those of a deployment's dead letters at `offsets`, in one partition of its
+    /// dead-letter topic, that are open. Their records stay until retention removes them.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`], [`Error::LettersRejected`],
-    /// [`StateError::UnknownPartition`], [`StateError::Quarantined`].
+    /// [`CatalogError::UnknownDeployment`]; [`Error::LettersRejected`];
+    /// [`StateError::UnknownPartition`]; [`StateError::Quarantined`].
     pub async fn purge(
         &self,
         name: &DeploymentName,
@@ -33,6 +34,7 @@ impl DeadLetters {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
         let found = dlq.find(&self.db.reader, wanted, |_| ()).await?;
+
         let mut report = DeadLettersMarked::default();
         let mut dead_letters = Vec::new();
         for (offset, found) in found {
@@ -44,6 +46,7 @@ impl DeadLetters {
                 }
             }
         }
+
         let _control = self.lock(&dlq).await?;
         report.marked = purge(&self.db, &dlq, &dead_letters).await?;
         report.not_open = dead_letters.len() as u64 - report.marked;
@@ -51,7 +54,10 @@ impl DeadLetters {
     }
 }
 
+/// Commits the status purged for those of `dead_letters` that are open, and returns their number.
+/// Retries after a conflict with another status change.
 async fn purge(db: &Database, dlq: &Dlq, dead_letters: &[Offset]) -> Result<u64, Error> {
+    // This is only a placeholder: each try either returns or replaces it.
     let mut conflict = Error::State(StateError::ShuttingDown);
     for _ in 0..DEAD_LETTERS_TRIES_MAX {
         let positions = dead_letters.iter().map(|offset| dlq.position(*offset));

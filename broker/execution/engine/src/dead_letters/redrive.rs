@@ -1,8 +1,13 @@
-//! Sends dead letters back to their deployment.
+//! Redrives dead letters: sends their records back to their deployment.
 //!
-//! One commit sets a dead letter's status to redriven and parks its record on the lane that it came from. A running
-//! lane commits that itself, between two runs. For a stopped or halted lane it happens here, under
-//! the lock of its deployment. The lane's cursor also decides whether a reset has superseded a dead letter.
+//! One commit sets a dead letter's status to redriven and parks its record on the lane that it came
+//! from. A running lane commits that itself, between two runs. For a stopped or halted lane, it is
+//! committed here, under the lock of the deployment.
+//!
+//! A dead letter is *superseded* if its lane has processed the record again after a reset; the
+//! lane's cursor shows that. A redrive purges such a dead letter instead. A *pinned call* is an
+//! HTTP call of the record's handler that may have had an effect, and so must not be repeated
+//! unnoticed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,32 +33,39 @@ use crate::CatalogError;
 use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
 
-/// The reason for not purging a superseded dead letter. It may be the only trace of a charge, since the record's second pass is
-/// dropped as a duplicate if the first has claimed a key.
+/// The reason that is reported for not purging a superseded dead letter that has pinned calls. The
+/// dead letter may be the only trace of an effect such as a charge, since the record's second pass
+/// is dropped as a duplicate if the first has claimed a key.
 const SUPERSEDED_WITH_CALLS: &str = "a reset has passed its record again, but its pinned calls may have had effects that no output shows; reconcile it with their receiver and purge it, or use `logmill dlq redrive --force`";
 
-/// The reason for skipping a dead letter that may be superseded.
+/// The reason that is reported for skipping a dead letter if it is unknown whether it is
+/// superseded.
 const UNCERTAIN: &str = "its record or timer may have been processed again after a reset or a change of sources; if so, purge the dead letter, or else use `logmill dlq redrive --force`";
 
-/// How dead letters are redriven.
+/// The options of a request to redrive dead letters.
 #[derive(Debug, Default)]
 pub struct RedriveOptions {
     /// Whether to return the result without changing anything.
     pub dry_run: bool,
-    /// Without this, a dead letter is purged instead if its record was handled again after a reset, and skipped if that
-    /// is unknown or if it was edited.
+    /// Whether to redrive a dead letter even if its record may have been handled again after a
+    /// reset. Otherwise it is purged if that is certain, and skipped if that is unknown or if it
+    /// was edited.
     pub force: bool,
-    /// The reason by which the user has selected the dead letters, if any.
+    /// The failure reason by which the user has selected the dead letters, if any. Some reasons
+    /// must be selected explicitly.
     pub reason: Option<FailureReason>,
-    /// The impacts that the user has accepted.
+    /// The risks that the user has accepted, such as repeating an HTTP call.
     pub accepted: BTreeSet<RepairImpact>,
-    /// The user's choice for dead letters with the reason `call-changed`, or whose calls were deleted. With one, all others are skipped.
+    /// What to do with the HTTP calls of dead letters that have the reason `call-changed`, or whose
+    /// call history was deleted. If set, all other dead letters are skipped.
     pub changed_calls: Option<ChangedCalls>,
 }
 
 /// The parts of a dead letter that a redrive needs.
 struct RedriveInfo {
+    /// The dead letter's headers: its source record, and why it has failed.
     provenance: DeadLetter,
+    /// The hash of the record's key, by which the lane orders it.
     key: u64,
     has_pinned_calls: bool,
 }
@@ -67,11 +79,13 @@ impl From<DeadLetterEntry> for RedriveInfo {
 }
 
 impl DeadLetters {
-    /// Redrives these dead letters if they are open and their lanes have capacity.
+    /// Redrives those of a deployment's dead letters at `offsets`, in one partition of its
+    /// dead-letter topic, that are open and whose lanes have capacity. The report says what has
+    /// happened to the others.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`], [`Error::LettersRejected`],
-    /// [`StateError::UnknownPartition`], [`StateError::Quarantined`], [`StateError::DiskFull`].
+    /// [`CatalogError::UnknownDeployment`]; [`Error::LettersRejected`];
+    /// [`StateError::UnknownPartition`]; [`StateError::Quarantined`]; [`StateError::DiskFull`].
     pub async fn redrive(
         &self,
         name: &DeploymentName,
@@ -83,6 +97,7 @@ impl DeadLetters {
         let dlq = self.dlq_to_change(name, partition)?;
         let _hold = self.db.holds.hold_starts(vec![dlq.topic.clone()]).await;
         let found = dlq.find(&self.db.reader, wanted, RedriveInfo::from).await?;
+
         let mut report = DeadLettersMarked::default();
         let mut by_lane = BTreeMap::<_, Vec<_>>::new();
         for (offset, found) in found {
@@ -100,12 +115,14 @@ impl DeadLetters {
                 }
             }
         }
+
         for (lane, mut candidates) in by_lane {
             // If not all fit, the first ones are accepted.
             candidates.sort_by_key(|candidate| (candidate.source, candidate.position.offset));
-            let result = match options.dry_run {
-                true => Ok(self.preview_lane(&dlq, lane, &candidates)),
-                false => self.redrive_lane(&dlq, lane, &candidates).await,
+            let result = if options.dry_run {
+                Ok(self.preview_lane(&dlq, lane, &candidates))
+            } else {
+                self.redrive_lane(&dlq, lane, &candidates).await
             };
             let outcomes = match result {
                 // A rejection would claim that nothing has changed, although earlier lanes have
@@ -115,26 +132,24 @@ impl DeadLetters {
                         && !matches!(error, Error::State(StateError::Unknown)) =>
                 {
                     tracing::debug!(%error, "a redrive was applied in part");
+                    let why = "its lane could not accept it; try again";
                     for candidate in &candidates {
-                        let why = "its lane could not accept it; try again";
-                        SkippedDeadLetters::add(
-                            &mut report.no_room,
-                            why,
-                            candidate.position.offset,
-                        );
+                        let offset = candidate.position.offset;
+                        SkippedDeadLetters::add(&mut report.no_room, why, offset);
                     }
                     continue;
                 }
                 outcomes => outcomes?,
             };
             for (candidate, outcome) in candidates.iter().zip(outcomes) {
-                count(&mut report, candidate.position.offset, outcome);
+                add_outcome(&mut report, candidate.position.offset, outcome);
             }
         }
         Ok(report)
     }
 
-    /// Whether a dead letter lists pinned calls whose history no longer exists.
+    /// Returns whether a dead letter lists pinned calls whose history, with their responses, no
+    /// longer exists in the module's state.
     async fn are_calls_lost(&self, dlq: &Dlq, found: &Lookup<RedriveInfo>) -> Result<bool, Error> {
         let Lookup::Letter(RedriveInfo { provenance, has_pinned_calls: true, .. }) = found else {
             return Ok(false);
@@ -154,6 +169,8 @@ impl DeadLetters {
         Ok(true)
     }
 
+    /// Checks that the dead letter at `offset` is open, and that `options` allow redriving it.
+    /// Returns its lane and the entry to submit there, or why it is skipped.
     fn candidate(
         &self,
         dlq: &Dlq,
@@ -171,34 +188,39 @@ impl DeadLetters {
         if self.db.views.dead_letters().status(position) != DeadLetterStatus::Open {
             return Err(Skip::NotOpen);
         }
+
         consent::check(provenance, options.reason, &options.accepted).map_err(Skip::Reason)?;
         let changed_calls = options.changed_calls;
         consent::check_calls(provenance, are_calls_lost, changed_calls, &options.accepted)
             .map_err(Skip::Reason)?;
+
         let source = provenance.source.offset;
         let lane = self.lane_of(dlq, provenance)?;
         let since = provenance.superseded_since(options.force);
         let is_edited = provenance.edited_from.is_some();
-        Ok((
-            lane,
-            RedriveCandidate { source, position, since, is_edited, key: *key, changed_calls },
-        ))
+        let candidate =
+            RedriveCandidate { source, position, since, is_edited, key: *key, changed_calls };
+        Ok((lane, candidate))
     }
 
-    /// Whether a redrive would purge a dead letter as superseded.
+    /// Returns whether a redrive would purge a dead letter because its record was processed again
+    /// after a reset.
     pub(super) fn is_superseded(&self, dlq: &Dlq, offset: Offset, entry: DeadLetterEntry) -> bool {
         self.would_be_purged(dlq, offset, &Lookup::Letter(RedriveInfo::from(entry)))
     }
 
+    /// Returns whether a redrive with the default options would purge the dead letter `found` as
+    /// superseded.
     fn would_be_purged(&self, dlq: &Dlq, offset: Offset, found: &Lookup<RedriveInfo>) -> bool {
-        self.candidate(dlq, offset, found, false, &RedriveOptions::default()).is_ok_and(
-            |(lane, candidate)| {
+        match self.candidate(dlq, offset, found, false, &RedriveOptions::default()) {
+            Ok((lane, candidate)) => {
                 self.preview_lane(dlq, lane, &[candidate]) == [RedriveOutcome::Superseded]
-            },
-        )
+            }
+            Err(_) => false,
+        }
     }
 
-    /// The lane that a dead letter came from, or why it cannot be redriven there.
+    /// Returns the lane that a dead letter came from, or why it cannot be redriven there.
     fn lane_of(&self, dlq: &Dlq, provenance: &DeadLetter) -> Result<LaneId, Skip> {
         let db = &self.db;
         let source = &provenance.source;
@@ -207,6 +229,7 @@ impl DeadLetters {
             let denied = || format!("{} is no longer allowed to send HTTP requests", dlq.name);
             return lane.ok_or_else(|| Skip::Reason(denied()));
         }
+
         let catalog = db.views.catalog();
         let topic = source.topic.parse().ok().and_then(|name| catalog.topic(&name).cloned());
         let deleted = || {
@@ -218,6 +241,7 @@ impl DeadLetters {
         let topic = topic
             .filter(|topic| provenance.source_topic_id == Some(topic.identity()))
             .ok_or_else(deleted)?;
+
         let partition = PartitionId::new(topic.id, source.partition);
         let lane = LaneId { deployment: dlq.deployment.id, source: partition };
         let Some(cursor) = db.views.cursor(lane) else {
@@ -242,6 +266,8 @@ impl DeadLetters {
         Ok(lane)
     }
 
+    /// Redrives `candidates` on their lane, and returns an outcome for each. Retries after
+    /// conflicts, and if the lane stops before it responds.
     async fn redrive_lane(
         &self,
         dlq: &Dlq,
@@ -261,7 +287,8 @@ impl DeadLetters {
         Ok(vec![retry; candidates.len()])
     }
 
-    /// The outcomes of a dry run. A full lane counts as accepting, because clients wait for it.
+    /// Returns the outcomes that redriving `candidates` would have, and changes nothing. A full
+    /// lane counts as accepting them, because clients wait until it has room.
     fn preview_lane(
         &self,
         dlq: &Dlq,
@@ -280,13 +307,16 @@ impl DeadLetters {
             .collect()
     }
 
-    /// The durable delivery state of a lane; None if the lane no longer exists.
+    /// Loads a copy of a lane's delivery state from its durable cursor. Returns `None` if the lane
+    /// no longer exists.
     fn load_delivery(&self, dlq: &Dlq, lane: LaneId) -> Option<Delivery> {
         let cursor = self.db.views.cursor(lane)?;
         let policy = DeliveryPolicy::new(&dlq.delivery, 0);
         Some(Delivery::stopped(policy, &cursor))
     }
 
+    /// Tries once to redrive `candidates`: through their lane if it is running, or else by
+    /// committing directly. Returns `None` if the lane has stopped or vanished meanwhile.
     async fn try_redrive_lane(
         &self,
         dlq: &Dlq,
@@ -297,7 +327,9 @@ impl DeadLetters {
         let control = self.lock(dlq).await?;
         let redrives = self.supervisor.get(&dlq.name).and_then(|running| running.redrives(lane));
         // A halted lane takes no requests, and loads its cursor again before it continues.
-        if let Some(redrives) = redrives.filter(|redrives| !redrives.is_closed()) {
+        if let Some(redrives) = redrives
+            && !redrives.is_closed()
+        {
             drop(control);
             let (request, reply) = Redrive::new(candidates.to_vec());
             // The error holds the request, so its reply would never fail while the error exists.
@@ -306,6 +338,7 @@ impl DeadLetters {
             }
             return Ok(reply.await.ok().transpose()?);
         }
+
         let Some(mut delivery) = self.load_delivery(dlq, lane) else { return Ok(None) };
         let mut account = DeliveryAccount::new(&self.db, &dlq.name);
         account.charge(&mut delivery);
@@ -313,8 +346,8 @@ impl DeadLetters {
     }
 }
 
-/// Adds the outcome of the dead letter at this offset.
-fn count(report: &mut DeadLettersMarked, offset: Offset, outcome: RedriveOutcome) {
+/// Adds the outcome of redriving the dead letter at `offset` to the client's `report`.
+fn add_outcome(report: &mut DeadLettersMarked, offset: Offset, outcome: RedriveOutcome) {
     match outcome {
         RedriveOutcome::Accepted => report.marked += 1,
         RedriveOutcome::NotOpen => report.not_open += 1,
@@ -329,6 +362,8 @@ fn count(report: &mut DeadLettersMarked, offset: Offset, outcome: RedriveOutcome
 
 /// Why a dead letter is not redriven.
 enum Skip {
+    /// The dead letter was already redriven or purged.
     NotOpen,
+    /// Any other reason, as text for the user.
     Reason(String),
 }

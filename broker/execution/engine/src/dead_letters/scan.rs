@@ -1,4 +1,5 @@
-//! Lists and counts dead letters, without their records.
+//! Lists and counts dead letters, without returning their records. A dead letter is *open* until it
+//! is redriven or purged.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -22,13 +23,14 @@ use crate::limits::SCAN_BYTES_MAX;
 use crate::{Error, StateError};
 
 impl DeadLetters {
-    /// The dead letters of a deployment in a range of one partition of its dead-letter topic, at most `max`
-    /// of them. A page may have fewer, or none, and still not be the last one: the bytes that are read for it
-    /// are limited.
+    /// Lists at most `max` of a deployment's dead letters, from a `range` of offsets in one
+    /// partition of its dead-letter topic. A page may have fewer, or none, and still not be the
+    /// last, because the bytes that are read for it are limited.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`], [`Error::LettersRejected`] if it is not a consumer or an open
-    /// transaction blocks the page, [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`].
+    /// [`CatalogError::UnknownDeployment`]; [`Error::LettersRejected`] if the deployment has no
+    /// dead-letter topic, or an open transaction blocks the page; [`CatalogError::UnknownTopic`];
+    /// [`StateError::UnknownPartition`].
     pub async fn list(
         &self,
         name: &DeploymentName,
@@ -41,6 +43,7 @@ impl DeadLetters {
         let end = db.log.end_offset(dlq.partition);
         let to = range.end.min(end);
         let max = usize::try_from(max).unwrap_or(usize::MAX).min(DEAD_LETTERS_PAGE_MAX);
+
         let mut next = range.start.max(db.log.start_offset(dlq.partition));
         let mut page = DeadLettersPage::default();
         let mut bytes = 0;
@@ -89,7 +92,8 @@ impl DeadLetters {
         topics.into_iter().map(|topic| self.count_open_in(&catalog, topic)).sum()
     }
 
-    /// The number of open dead letters in a topic.
+    /// Returns the number of open dead letters in this shard's partitions of `topic`, for all
+    /// deployments.
     pub(crate) fn count_open_in(&self, catalog: &Catalog, topic: &TopicName) -> u64 {
         let partitions =
             catalog.topic(topic).into_iter().flat_map(|topic| topic.local_partitions());
@@ -101,8 +105,9 @@ impl DeadLetters {
         open.sum()
     }
 
-    /// Whether all open dead letters of an SNS subscription's webhook are confirmations, rather than published messages.
-    /// Reads only the first partition of their topic.
+    /// Returns whether all open dead letters of an SNS subscription's webhook are confirmation
+    /// messages, rather than published ones. Reads only the first partition of the dead-letter
+    /// topic.
     pub(crate) async fn has_only_confirmations(
         &self,
         name: &DeploymentName,
@@ -112,12 +117,10 @@ impl DeadLetters {
         let mut next = Some(Offset(0));
         while let Some(start) = next {
             let page = self.list(name, 0, start..end, u32::MAX).await?;
-            let open: BTreeSet<Offset> = (page.dead_letters.iter())
-                .map(|letter| letter.offset)
-                .filter(|offset| {
-                    self.count_open_range(dlq.partition, *offset..Offset(offset.0 + 1)) > 0
-                })
-                .collect();
+            let is_open =
+                |offset: &Offset| self.count_open_range(dlq.partition, *offset..offset.next()) > 0;
+            let open: BTreeSet<Offset> =
+                page.dead_letters.iter().map(|letter| letter.offset).filter(is_open).collect();
             let is_confirmation = |entry: DeadLetterEntry| {
                 SubscriberMessageType::from_record(&entry.record)
                     != SubscriberMessageType::Notification
@@ -131,7 +134,8 @@ impl DeadLetters {
         Ok(true)
     }
 
-    /// The number of readable offsets in a range that are neither redriven nor purged.
+    /// Counts the offsets in a `range` of a dead-letter partition that are open: neither redriven,
+    /// purged nor lost to corruption.
     pub(super) fn count_open_range(&self, id: PartitionId, range: Range<Offset>) -> u64 {
         let readable = self.db.log.outside_losses(id, range).into_iter();
         let dead_letters = self.db.views.dead_letters();
@@ -144,8 +148,8 @@ impl DeadLetters {
 }
 
 impl Dlq {
-    /// Adds the dead letters of a batch that are in the range, up to `max`; returns the offset to continue
-    /// at.
+    /// Appends to `into` the summaries of this deployment's dead letters that are in both the batch
+    /// and `range`, until it has `max` entries. Returns the offset at which to continue.
     fn summaries(
         &self,
         reader: &Reader,
@@ -166,13 +170,11 @@ impl Dlq {
                 return offset;
             }
             let Some(provenance) = self.provenance(&record) else { continue };
-            let status = reader
-                .views
-                .dead_letters()
-                .status(RecordPosition { partition: self.partition, offset });
+
+            let status = reader.views.dead_letters().status(self.position(offset));
             let reason = provenance.reason.clone();
             let latest = provenance.latest();
-            let latest_reason = Some(latest.reason).filter(|latest| *latest != reason);
+            let latest_reason = (latest.reason != reason).then_some(latest.reason);
             into.push(DeadLetterSummary {
                 offset,
                 status,

@@ -1,8 +1,9 @@
-//! Counts the open dead letters of each deployment in a topic that several deployments share.
+//! Counts the open dead letters of each deployment in a *shared* topic: one that is the dead-letter
+//! topic of several deployments.
 //!
 //! Only a dead letter's headers name its deployment, so an in-memory index keeps the offset ranges
-//! of each. It is extended on demand, and reads each record once. Offsets that it does not cover
-//! count for every deployment of the topic, so that no dead letter is hidden.
+//! of each deployment. The index is extended on demand, and reads each record once. Offsets that it
+//! does not cover count for every deployment of the topic, so that no dead letter is hidden.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,23 +17,25 @@ use crate::StateError;
 use crate::dead_letters::DeadLetters;
 use crate::limits::{SCAN_BYTES_MAX, SHARED_DLQ_RANGES_MAX};
 
-/// The deployments of the dead letters in shared topics.
+/// An index of which deployment each dead letter belongs to, for all partitions of shared
+/// dead-letter topics.
 #[derive(Debug, Default)]
 pub(crate) struct SharedIndex {
     partitions: BTreeMap<PartitionId, PartitionIndex>,
 }
 
+/// The index of one partition of a shared dead-letter topic.
 #[derive(Debug, Default)]
 struct PartitionIndex {
     /// The first offset that is not indexed.
     next: Offset,
-    /// Ascending ranges, by deployment name.
+    /// The offset ranges of each deployment's dead letters, in ascending order, by deployment name.
     ranges: BTreeMap<String, Vec<Range<Offset>>>,
 }
 
 impl PartitionIndex {
-    /// Adds dead letters in offset order, from a read that ended at `end`. Ignores those that a
-    /// concurrent request has added.
+    /// Indexes `dead_letters`, which are offsets with deployment names, in ascending order, from a
+    /// read that ended at `end`. Ignores those that a concurrent request has already added.
     fn add(&mut self, dead_letters: Vec<(Offset, String)>, end: Offset) {
         for (offset, deployment) in dead_letters {
             if offset < self.next {
@@ -47,7 +50,7 @@ impl PartitionIndex {
         self.next = self.next.max(end);
     }
 
-    /// Forgets the offsets that retention has removed.
+    /// Forgets the ranges that end before the partition's `start`, which retention has removed.
     fn trim(&mut self, start: Offset) {
         self.next = self.next.max(start);
         self.ranges.retain(|_, ranges| {
@@ -58,6 +61,8 @@ impl PartitionIndex {
 }
 
 impl SharedIndex {
+    /// Returns whether the index has reached [`SHARED_DLQ_RANGES_MAX`], and so takes no more
+    /// records.
     fn is_full(&self) -> bool {
         let lists = self.partitions.values().flat_map(|index| index.ranges.values());
         lists.map(Vec::len).sum::<usize>() >= SHARED_DLQ_RANGES_MAX
@@ -72,8 +77,8 @@ impl DeadLetters {
         for id in self.track_shared() {
             while bytes < SCAN_BYTES_MAX {
                 let Some(from) = self.next_to_index(id) else { break };
-                let (dead_letters, end) = match self.db.reader.read(id, from, READ_BYTES_MAX).await
-                {
+                let read = self.db.reader.read(id, from, READ_BYTES_MAX).await;
+                let (dead_letters, end) = match read {
                     Ok(batches) => {
                         let Some(last) = batches.last() else { break };
                         bytes += batches.iter().map(StoredBatch::bytes).sum::<usize>();
@@ -95,16 +100,23 @@ impl DeadLetters {
         }
     }
 
-    /// Makes the index cover exactly the partitions of shared topics, and returns them.
+    /// Makes the index cover exactly this shard's partitions of shared dead-letter topics, drops
+    /// what retention has removed from them, and returns them.
     fn track_shared(&self) -> BTreeSet<PartitionId> {
         let catalog = self.db.views.catalog();
-        let dlq = |name| catalog.settings(name)?.dlq();
         let mut seen = BTreeSet::new();
-        let topics = catalog.deployments().filter_map(|(name, _)| dlq(name));
-        let topics: BTreeSet<_> = topics.filter(|topic| !seen.insert(*topic)).collect();
-        let topics = topics.into_iter().filter_map(|topic| catalog.topic(topic));
+        let mut shared_topics = BTreeSet::new();
+        for (name, _) in catalog.deployments() {
+            if let Some(dlq) = catalog.settings(name).and_then(|settings| settings.dlq())
+                && !seen.insert(dlq)
+            {
+                shared_topics.insert(dlq);
+            }
+        }
+        let topics = shared_topics.into_iter().filter_map(|topic| catalog.topic(topic));
         let ids: BTreeSet<PartitionId> =
             topics.flat_map(|topic| topic.local_partitions()).collect();
+
         let mut shared = self.shared.lock();
         shared.partitions.retain(|id, _| ids.contains(id));
         for id in &ids {
@@ -113,14 +125,16 @@ impl DeadLetters {
         ids
     }
 
-    /// None if the partition is completely indexed, or the index is full.
+    /// Returns the first offset of a partition that is not indexed yet, or `None` if all are or the
+    /// index is full.
     fn next_to_index(&self, id: PartitionId) -> Option<Offset> {
         let shared = self.shared.lock();
         let next = shared.partitions.get(&id)?.next;
         (next < self.db.log.end_offset(id) && !shared.is_full()).then_some(next)
     }
 
-    /// The number of open dead letters of a deployment in its dead-letter topic.
+    /// Returns the number of a deployment's open dead letters in this shard's partitions of its
+    /// dead-letter `topic`. In a shared topic, it includes all records that are not indexed yet.
     pub(crate) fn count_open_of(
         &self,
         catalog: &Catalog,
@@ -145,8 +159,8 @@ impl DeadLetters {
     }
 }
 
-/// The offset and deployment of each dead letter in a batch. An unreadable batch has none, as in
-/// [`DeadLetters::list`].
+/// Returns the offset and the deployment name of each dead letter in a batch. An unreadable batch
+/// has none, as in [`DeadLetters::list`].
 fn deployments(stored: &StoredBatch) -> Vec<(Offset, String)> {
     let Ok(records) = stored.batch.decompressed() else { return Vec::new() };
     let mut found = Vec::new();

@@ -11,7 +11,7 @@ use crate::{CatalogError, StateError};
 use crate::{Error, Principal};
 
 impl Transactions {
-    /// The oldest open transactions that have records in this shard, oldest first.
+    /// Returns the oldest open transactions that have records in this shard, oldest first.
     #[must_use]
     pub fn oldest_open(&self) -> Vec<OpenTransaction> {
         let now = self.db.clock.now();
@@ -43,8 +43,10 @@ impl Transactions {
         all
     }
 
-    /// Whether `principal` may produce to all topics that a producer's open transaction has added in this shard.
-    /// Outside the controller shard, nothing else is known about the topics of its ID.
+    /// Returns whether `principal` may produce to all topics that a producer's open transaction has
+    /// added in this shard; `false` for a restricted principal if none is open. A shard other than
+    /// the controller authorizes by this, since it does not know the other topics of the
+    /// transactional ID.
     #[must_use]
     pub fn allows_local_topics(&self, principal: &Principal, producer: u64) -> bool {
         if principal.allows_everywhere(Right::Produce) {
@@ -63,19 +65,20 @@ impl Transactions {
                 .all(|topic| topic.is_some_and(|topic| principal.allows(Right::Produce, topic)))
     }
 
-    /// The time by which transactions age.
+    /// Returns the broker's current time, against which the ages of transactions are measured.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.db.clock.now()
     }
 
-    /// The number of aborted ranges in memory.
+    /// Returns the number of offset ranges of aborted transactions that this shard keeps in memory,
+    /// so that readers can skip their records.
     #[must_use]
     pub fn aborted_ranges(&self) -> usize {
         self.db.views.transactions().index.aborted_count()
     }
 
-    /// The memory of the transactional IDs, in bytes.
+    /// Returns the memory that the records of all transactional IDs take, in bytes.
     #[must_use]
     pub fn id_bytes(&self) -> usize {
         self.db.views.transactions().bytes
@@ -99,10 +102,12 @@ impl Transactions {
         Ok(self.get(id))
     }
 
-    /// The producers that have written to a partition and are still known, by ID.
+    /// Returns the producers that have written to a partition and are still remembered, sorted by
+    /// producer ID.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::OtherShard`], [`StateError::Quarantined`].
+    /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`];
+    /// [`StateError::OtherShard`]; [`StateError::Quarantined`].
     pub fn producers(
         &self,
         topic: &TopicName,
@@ -116,7 +121,8 @@ impl Transactions {
             let Some(first) = transactions.participants.open.get(&(*id, partition)) else {
                 continue;
             };
-            // Copies have no sequence, and the table of producers may have evicted this one.
+            // The producer may be missing from `all`: the copies that bindings make have no
+            // sequence number, and the table of producers may have evicted it.
             let producer = ProducerIdentity { id: *id, epoch: record.epoch };
             let active = all.entry(*id).or_insert(ActiveProducer {
                 producer,

@@ -1,7 +1,11 @@
-//! Keeps the transactional IDs within their memory, by evicting idle ones. Pure.
+//! Keeps the transactional IDs within their memory limit, by evicting *idle* ones, which have no
+//! open transaction. Does no IO.
 //!
-//! An eviction is an early expiry. Producer IDs are never reused, so the producer of an evicted ID cannot
-//! begin or end a transaction, even after the ID is registered again.
+//! An ID's *owner* is the token that registered it. A token that is restricted to some topics also
+//! has a quota of its own.
+//!
+//! An eviction is an early expiry. Producer IDs are never reused, so the producer of an evicted ID
+//! cannot begin or end a transaction, even after the ID is registered again.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -12,17 +16,19 @@ use logmill_state::views::transactions::Transactions;
 
 use crate::limits::{TOKEN_QUOTA_DIVISOR, TRANSACTION_BYTES_MAX};
 
-/// An eviction also frees this part of the limit. Concurrent changes choose the same IDs and conflict, so most
-/// of them must need none.
+/// An eviction frees the memory limit divided by this number, in addition to what it needs.
+/// Concurrent changes would choose the same IDs and conflict, so most of them must need no
+/// eviction.
 const HEADROOM_DIVISOR: usize = 64;
-/// The most excess that one commit removes, in bytes. No record grows by more.
+/// The most memory over the limit that one commit frees, in bytes. No record grows by more.
 const EXCESS_BYTES_MAX: usize = 2 * TRANSACTION_BYTES_MAX;
 
-/// IDs to delete, each with its current revision.
+/// The transactional IDs to evict, each with the current revision of its record.
 type Evicted = BTreeMap<TransactionalId, u64>;
 
-/// Chooses the IDs to evict, so that the new record of `id` fits in its owner's quota, and in the `bytes_max`
-/// of all IDs.
+/// Chooses the IDs to evict, so that the new `record` of `id` fits into its owner's quota, and into
+/// `bytes_max`, the limit for all IDs. Fails with [`TransactionError::Full`] if too few IDs are
+/// idle.
 pub(super) fn make_room(
     all: &Transactions,
     id: &TransactionalId,
@@ -33,6 +39,7 @@ pub(super) fn make_room(
     let owner = record.owner.as_ref();
     let change = Change { all, id, record };
     let mut evicted = Evicted::new();
+
     if owner.is_some() && !record.is_unrestricted {
         let owned = before.filter(|before| before.owner == record.owner);
         let quota = bytes_max / TOKEN_QUOTA_DIVISOR;
@@ -40,6 +47,7 @@ pub(super) fn make_room(
             TransactionError::Full("open transactions for this token; commit or abort some"),
         )?;
     }
+
     let more = change
         .fit(before, all.bytes, bytes_max, all.owners())
         .ok_or(TransactionError::Full("open transactions; commit or abort some"))?;
@@ -47,16 +55,22 @@ pub(super) fn make_room(
     Ok(evicted)
 }
 
-/// The new record of an ID.
+/// A planned replacement of the record of one transactional ID, for which memory must be found.
 struct Change<'a> {
+    /// All stored transactional IDs.
     all: &'a Transactions,
     id: &'a TransactionalId,
+    /// The new record of `id`.
     record: &'a TransactionRecord,
 }
 
 impl<'a> Change<'a> {
-    /// Applies one limit to the IDs of `owners`. They have `used` bytes, including the ID's `charged` record.
-    /// Takes the longest-idle ID of the owner with the most memory, repeatedly. None if too few are idle.
+    /// Chooses IDs to evict, so that the IDs of `owners` stay within `max` bytes after the change.
+    /// They now take `used` bytes, which includes `charged`, the changed ID's current record, if it
+    /// has one that counts here.
+    ///
+    /// Repeatedly takes the longest-idle ID of the owner with the most memory. Returns `None` if
+    /// too few are idle.
     fn fit(
         &self,
         charged: Option<&TransactionRecord>,
@@ -68,13 +82,15 @@ impl<'a> Change<'a> {
         let growth = record
             .memory_bytes()
             .saturating_sub(charged.map_or(0, TransactionRecord::memory_bytes));
-        // Registered IDs may use more, so that new ones cannot stop them.
+        // New IDs get only half of the limit, so that they cannot keep registered ones from
+        // growing.
         let max = if charged.is_some() { max } else { max / 2 };
         let excess = (used + growth).saturating_sub(max).min(EXCESS_BYTES_MAX);
         let mut evicted = Evicted::new();
         if growth == 0 || excess == 0 {
             return Some(evicted);
         }
+
         let mut largest: BinaryHeap<_> =
             owners.into_iter().map(|owner| (all.owned_bytes(owner), owner)).collect();
         let mut idle = BTreeMap::new();
@@ -89,7 +105,7 @@ impl<'a> Change<'a> {
                     freed += stored.memory_bytes();
                     largest.push((bytes - stored.memory_bytes(), owner));
                 }
-                // A token never displaces one that has less.
+                // A token never evicts the IDs of one that uses less memory.
                 None if owner == record.owner.as_ref() => break,
                 None => {}
             }

@@ -1,4 +1,9 @@
-//! Background work: sends results to other shards, aborts expired transactions, and deletes obsolete records.
+//! The background work for Kafka transactions: sends results to other shards, aborts expired
+//! transactions, and deletes obsolete records.
+//!
+//! The *coordinator* shard decides transactions; a *participant* is a shard with partitions in one.
+//! An *aborted range* is a range of a partition's offsets in which readers skip the records of an
+//! aborted transaction.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,16 +29,19 @@ use super::{Transactions, replace, transitions};
 use crate::Error;
 use crate::limits::IDLE_PARTICIPANTS_MAX;
 
-/// How often timeouts are checked, and how long a failed step waits.
+/// How often transactions are checked for timeouts, and how long a failed step waits before it is
+/// retried.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often obsolete records are deleted, and how many in one commit.
+/// How often obsolete records are deleted.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum number of obsolete records that one commit deletes.
 const CLEANUP_RECORDS_MAX: usize = 10_000;
-/// Maximum transactions that are aborted or completed at once.
+/// The maximum number of transactions that are being aborted or completed concurrently.
 const STEPS_MAX: usize = 1024;
 
 impl Transactions {
-    /// Runs until the engine stops.
+    /// Runs the background work for transactions until `stop` is canceled. Returns at once if their
+    /// records are quarantined.
     pub(crate) async fn maintain(self, stop: CancellationToken) {
         if self.db.quarantine.require_transactions().is_err() {
             return;
@@ -56,10 +64,11 @@ impl Transactions {
     /// Aborts the transactions that are open in a restored backup. It lacks their later records, so a
     /// producer that is still running could commit a part of one.
     pub(crate) async fn abort_restored(&self) -> Result<(), Error> {
-        // None can be committed either.
+        // While the records are quarantined, no transaction can be committed either.
         if self.db.quarantine.require_transactions().is_err() {
             return Ok(());
         }
+
         let mut open = Vec::new();
         for (id, record) in self.db.views.transactions().active() {
             if record.state == Ongoing {
@@ -76,8 +85,8 @@ impl Transactions {
         Ok(())
     }
 
-    /// Takes each transaction that needs no request of its producer one step further. A shard that does not
-    /// respond delays only its own transactions.
+    /// Completes decided transactions and aborts expired ones, forever. These steps run
+    /// concurrently, so a shard that does not respond delays only its own transactions.
     async fn coordinate(&self) {
         let mut changes = self.db.views.watch(PartitionId::TRANSACTIONS);
         let mut checks = interval(CHECK_INTERVAL);
@@ -88,8 +97,11 @@ impl Transactions {
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 _ = checks.tick() => {}
-                Some(id) = steps.next() => drop(running.remove(&id)),
+                Some(id) = steps.next() => {
+                    running.remove(&id);
+                }
             }
+
             let now = self.db.clock.now();
             for (id, record) in self.db.views.transactions().active() {
                 let is_due =
@@ -101,19 +113,24 @@ impl Transactions {
         }
     }
 
+    /// Completes a decided transaction, or aborts an expired one, and returns its ID. After a
+    /// failure, waits before it returns, since the caller then retries.
     async fn step(&self, id: TransactionalId, record: TransactionRecord) -> TransactionalId {
         let stepped = match record.state {
             Prepare(result) => self.complete(&id, &record, result).await,
             _ => self.abort(&id, &record, None, "expired").await,
         };
-        if let Some(error) = stepped.err().filter(|error| !error.is_conflict()) {
+        if let Err(error) = stepped
+            && !error.is_conflict()
+        {
             tracing::warn!(transactional_id = %id, %error, "failed to complete a transaction; will retry");
             sleep(CHECK_INTERVAL).await;
         }
         id
     }
 
-    /// Sends the result to the other shards, and records that they have it.
+    /// Sends the result of a decided transaction to its participants, and then stores the
+    /// transaction as complete.
     async fn complete(
         &self,
         id: &TransactionalId,
@@ -125,6 +142,7 @@ impl Transactions {
             before.shards.iter().map(|shard| self.call(*shard, request.clone())).collect();
         // A failure must not cancel the other requests, whose shards have readers that wait.
         join_all(ends).await.into_iter().collect::<Result<(), Error>>()?;
+
         let record = TransactionRecord {
             state: Complete(result),
             shards: BTreeSet::new(),
@@ -132,9 +150,12 @@ impl Transactions {
         };
         let commit =
             Commit { class: CommitClass::Housekeeping, ..self.change(id, Some(before), record)? };
-        Ok(self.db.committer.commit(commit).await.map(drop)?)
+        self.db.committer.commit(commit).await?;
+        Ok(())
     }
 
+    /// Deletes obsolete records, and aborts the overdue transactions in this shard that the
+    /// coordinator no longer knows.
     pub(super) async fn clean(&self) -> Result<(), Error> {
         let plan = || {
             let obsolete = self.obsolete();
@@ -142,22 +163,20 @@ impl Transactions {
             replace(&mut commit, &obsolete)?;
             Ok((commit, obsolete.len()))
         };
+        // A full commit may have left more obsolete records.
         while self.commit(plan).await? == CLEANUP_RECORDS_MAX {}
+
         for transaction in self.overdue() {
-            let is_pending = match self.db.directory.require_controller() {
-                Ok(()) => self.is_pending(&transaction),
-                Err(_) => {
-                    self.db
-                        .peers
-                        .call(ShardId::CONTROLLER, PeerRequest::is_pending(transaction.clone()))
-                        .await?
-                }
+            let is_pending = if self.db.directory.is_controller() {
+                self.is_pending(&transaction)
+            } else {
+                let request = PeerRequest::is_pending(transaction.clone());
+                self.db.peers.call(ShardId::CONTROLLER, request).await?
             };
             if !is_pending {
                 tracing::warn!(transactional_id = %transaction.id, "aborting a transaction that its coordinator has lost");
-                self.clone()
-                    .serve(TransactionRequest::End(transaction, TransactionResult::Abort))
-                    .await?;
+                let abort = TransactionRequest::End(transaction, TransactionResult::Abort);
+                self.clone().serve(abort).await?;
             }
         }
         Ok(())
@@ -173,10 +192,12 @@ impl Transactions {
             ranges.into_iter().map(|range| (0, TransactionsRecord::Aborted(range, None))).collect();
         let mut commit = Commit { class: CommitClass::Housekeeping, ..Commit::default() };
         replace(&mut commit, &tombstones)?;
-        Ok(self.db.committer.commit(commit).await.map(drop)?)
+        self.db.committer.commit(commit).await?;
+        Ok(())
     }
 
-    /// The transactions that have been open in this shard for longer than any timeout.
+    /// Returns the transactions that have been open in this shard for longer than the highest
+    /// allowed timeout.
     fn overdue(&self) -> Vec<TransactionRef> {
         let now = self.db.clock.now();
         let transactions = self.db.views.transactions();
@@ -191,7 +212,9 @@ impl Transactions {
         overdue
     }
 
-    /// Tombstones for idle producers, and for aborted ranges that retention has removed, each with its current revision.
+    /// Returns up to [`CLEANUP_RECORDS_MAX`] tombstones: for idle transactional IDs and participant
+    /// records, and for aborted ranges that retention has removed. Each comes with the current
+    /// revision of the record that it deletes.
     fn obsolete(&self) -> Vec<(u64, TransactionsRecord)> {
         let idle_since = self.db.clock.confirmed_now().minus_ms(PRODUCER_IDLE_MS);
         let mut obsolete = Vec::new();
@@ -203,6 +226,7 @@ impl Transactions {
                         .push((record.revision, TransactionsRecord::Transaction(id.clone(), None)));
                 }
             }
+
             // A participant does not learn that an ID was evicted, so it has a limit of its own.
             let participants = transactions.participants.by_producer.iter();
             let mut idle: Vec<_> =
@@ -216,6 +240,7 @@ impl Transactions {
             }
             transactions.index.clone()
         };
+
         // A deleted partition reads as empty.
         let is_removed = |(range, marker): &(AbortedRange, Offset)| {
             let offsets = self.db.log.ends(range.partition);

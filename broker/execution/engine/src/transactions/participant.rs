@@ -1,4 +1,8 @@
-//! A shard's part in a transaction: it accepts the producer's batches from when it joins until it has the result.
+//! A shard's part in a Kafka transaction, as a *participant*: it accepts the producer's batches
+//! from when its partitions join the transaction until it has the result.
+//!
+//! The *coordinator*, the controller shard, decides transactions and sends both steps. A
+//! participant stores one record per producer, for that producer's latest transaction.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +16,12 @@ use super::{Transactions, replace, transitions};
 use crate::Error;
 
 impl Transactions {
-    /// Runs the request of another shard.
+    /// Durably applies a step of a transaction that another shard has sent: a join of partitions,
+    /// or the result.
     pub(crate) async fn serve(self, request: TransactionRequest) -> Result<(), Error> {
         self.db.quarantine.require_transactions()?;
-        // A backup must not have a step that the coordinator's copy lacks.
+        // Hold the backup gate, so that a backup has no step that its copy of the coordinator
+        // lacks.
         let _gate = self.db.peers.gate.read().await;
         self.commit(|| {
             let mut commit = Commit::default();
@@ -32,7 +38,8 @@ impl Transactions {
         .await
     }
 
-    /// Whether the coordinator has yet to send the result of a transaction to all shards.
+    /// Returns whether a transaction is still open, or its result has yet to reach all
+    /// participants. Meaningful only in the coordinator.
     pub(crate) fn is_pending(&self, transaction: &TransactionRef) -> bool {
         self.get(&transaction.id).is_some_and(|record| {
             (record.producer.id, record.number) == (transaction.producer.id, transaction.number)
@@ -40,7 +47,8 @@ impl Transactions {
         })
     }
 
-    /// Adds to a commit that local partitions join a transaction.
+    /// Adds to `commit` the record that lets a transaction append to these local `partitions`. The
+    /// commit is rejected if the catalog changes first.
     pub(super) fn join(
         &self,
         transaction: &TransactionRef,
@@ -60,14 +68,16 @@ impl Transactions {
         store(transaction, before.as_ref(), record, commit)
     }
 
-    /// Adds the end of a transaction to a commit. The sequencer adds the markers.
+    /// Adds to `commit` the record that ends a transaction in this shard, unless it has already
+    /// ended here. The sequencer then adds the transaction markers.
     pub(super) fn leave(
         &self,
         transaction: &TransactionRef,
         result: TransactionResult,
         commit: &mut Commit,
     ) -> Result<(), Error> {
-        // An open transaction blocks the readers whose progress may free space.
+        // Allow this on a full disk: an open transaction blocks readers whose progress may free
+        // space.
         commit.class = CommitClass::Housekeeping;
         let before = self.participant(transaction);
         match transitions::leave(before.as_ref(), transaction, result, self.db.clock.now()) {
@@ -76,11 +86,15 @@ impl Transactions {
         }
     }
 
+    /// Returns this shard's record for the producer of `transaction`, which may be about an earlier
+    /// or later transaction.
     fn participant(&self, transaction: &TransactionRef) -> Option<ParticipantRecord> {
         self.db.views.transactions().participants.by_producer.get(&transaction.producer.id).cloned()
     }
 }
 
+/// Adds to `commit` the replacement of a producer's participant record `before` with `record`, on
+/// the condition that it has not changed meanwhile.
 fn store(
     transaction: &TransactionRef,
     before: Option<&ParticipantRecord>,
@@ -89,8 +103,6 @@ fn store(
 ) -> Result<(), Error> {
     let revision = before.map_or(0, |before| before.revision);
     let record = ParticipantRecord { revision: revision + 1, ..record };
-    Ok(replace(
-        commit,
-        &[(revision, TransactionsRecord::Participant(transaction.producer.id, Some(record)))],
-    )?)
+    let record = TransactionsRecord::Participant(transaction.producer.id, Some(record));
+    Ok(replace(commit, &[(revision, record)])?)
 }

@@ -1,6 +1,11 @@
-//! The state machines of the coordinator and of a participant. Pure.
+//! The state machines of Kafka transactions, as pure functions of the stored records.
 //!
-//! They follow Kafka's `TransactionCoordinator` before version 2 of its protocol (KIP-98, KIP-360).
+//! The *coordinator* shard has one [`TransactionRecord`] per transactional ID. Each *participant*,
+//! a shard with partitions in a transaction, has one [`ParticipantRecord`] per producer. To *fence*
+//! a producer is to raise the epoch of its ID, so that its requests fail.
+//!
+//! The rules follow Kafka's `TransactionCoordinator` before version 2 of its protocol (KIP-98,
+//! KIP-360).
 
 use std::collections::BTreeSet;
 
@@ -14,10 +19,12 @@ use logmill_state::internal::TransactionResult::Abort;
 use logmill_state::internal::TransactionState::{Complete, Empty, Ongoing, Prepare};
 use logmill_state::internal::{ParticipantRecord, TransactionRecord, TransactionResult};
 
-/// The highest epoch that a client gets. Kafka's epochs have 15 bits, and fencing needs one more.
+/// The highest producer epoch that a client gets. Kafka's epochs have 15 bits, and fencing the
+/// client needs one more epoch.
 pub(super) const EPOCH_MAX: u32 = KAFKA_EPOCHS + 32_766;
 
-/// The record of a new transactional ID.
+/// Returns the record of a newly registered transactional ID, with the first epoch of the producer
+/// ID `producer`.
 pub(super) fn new_id(
     producer: u64,
     timeout_ms: u64,
@@ -42,29 +49,30 @@ pub(super) fn new_id(
     }
 }
 
-/// The next step of a registration.
+/// What the coordinator must do next to register a producer under an existing transactional ID.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Registration {
-    /// The request is a repetition, and the record has its result.
+    /// The request is a retry, and the record already has its result.
     Done,
     /// The open transaction must be aborted first.
     Fence,
     /// The producer gets this epoch.
     Epoch(u32),
-    /// The epochs are exhausted.
+    /// The epochs are exhausted, so the producer needs a new producer ID.
     NewProducer,
 }
 
-/// Decides about a registration. A producer that recovers from an error passes its `own` identity.
+/// Decides the next step of registering a producer under the ID that has `record`. A producer that
+/// recovers from an error passes its `own` identity, and is rejected if it has been fenced since.
 pub(super) fn register(
     record: &TransactionRecord,
     own: Option<ProducerIdentity>,
 ) -> Result<Registration, TransactionError> {
     let is_repeated = own.is_some() && own == record.previous;
+    if own.is_some_and(|own| own != record.producer) && !is_repeated {
+        return Err(TransactionError::Fenced);
+    }
     match record.state {
-        _ if own.is_some_and(|own| own != record.producer) && !is_repeated => {
-            Err(TransactionError::Fenced)
-        }
         Prepare(_) => Err(TransactionError::Concurrent),
         Ongoing => Ok(Registration::Fence),
         Empty if is_repeated => Ok(Registration::Done),
@@ -73,19 +81,22 @@ pub(super) fn register(
     }
 }
 
-/// Checks that a producer holds the transactional ID.
+/// Checks that `producer` is the current producer of a transactional ID, with the current epoch.
 pub(super) fn check_holder(
     record: &TransactionRecord,
     producer: ProducerIdentity,
 ) -> Result<(), TransactionError> {
-    match record.producer {
-        holder if holder.id != producer.id => Err(TransactionError::UnknownProducer),
-        holder if holder.epoch != producer.epoch => Err(TransactionError::Fenced),
-        _ => Ok(()),
+    if record.producer.id != producer.id {
+        return Err(TransactionError::UnknownProducer);
     }
+    if record.producer.epoch != producer.epoch {
+        return Err(TransactionError::Fenced);
+    }
+    Ok(())
 }
 
-/// Begins a transaction unless one is open.
+/// Begins a transaction in `record`, unless one is open. Fails while the result of the previous one
+/// is still being sent to participants.
 pub(super) fn begin(
     record: &mut TransactionRecord,
     cluster: ClusterId,
@@ -108,7 +119,9 @@ pub(super) fn begin(
     Ok(())
 }
 
-/// Decides the open transaction. Repeating a decision changes nothing.
+/// Commits or aborts the open transaction in `record`. It is complete at once unless other shards
+/// participate. Repeating a decision changes nothing; any other call without an open transaction
+/// fails.
 pub(super) fn decide(
     record: &mut TransactionRecord,
     result: TransactionResult,
@@ -127,15 +140,16 @@ pub(super) fn decide(
     }
 }
 
-/// Keeps topics that protect the ID. A transaction without any leaves those of an earlier one.
+/// Remembers that using the ID still requires `right` on `topics`, after they are removed from its
+/// transaction. An empty set keeps the topics of an earlier transaction.
 fn keep_topics(record: &mut TransactionRecord, right: Right, topics: BTreeSet<TopicName>) {
     if !topics.is_empty() {
         record.last_topics.insert(right, topics);
     }
 }
 
-/// Aborts the open transaction against the will of its producer. Only `successor` may register with its
-/// old identity.
+/// Aborts the open transaction and fences its producer. Only `successor` may still register with
+/// its old identity.
 pub(super) fn fence(
     record: &mut TransactionRecord,
     successor: Option<ProducerIdentity>,
@@ -145,18 +159,22 @@ pub(super) fn fence(
     decide(record, Abort)
 }
 
-/// Whether the transaction has timed out, or was restored from a backup. The shards of a backup are copied
-/// at different times, so some of its records may be missing.
+/// Returns whether a transaction is open and must be aborted: it has timed out, or was restored
+/// from a backup into another `cluster`. The shards of a backup are copied at different times, so
+/// some of its records may be missing.
 pub(super) fn is_expired(record: &TransactionRecord, cluster: ClusterId, now: Timestamp) -> bool {
     record.state == Ongoing
         && (record.started_ts.ms_until(now) > record.timeout_ms || record.cluster != cluster)
 }
 
+/// Returns the reference by which other shards identify the current or last transaction of `id`.
 pub(super) fn reference(id: &TransactionalId, record: &TransactionRecord) -> TransactionRef {
     TransactionRef { id: id.clone(), producer: record.producer, number: record.number }
 }
 
-/// A shard's record once these partitions have joined a transaction.
+/// Returns a participant's record after `partitions` have joined a transaction. `before` is its
+/// current record for the producer. Fails if the transaction has already ended, or an earlier one
+/// is still open.
 pub(super) fn join(
     before: Option<&ParticipantRecord>,
     transaction: &TransactionRef,
@@ -174,7 +192,8 @@ pub(super) fn join(
     }
 }
 
-/// A shard's record once a transaction has ended; None if that is known already.
+/// Returns a participant's record after a transaction has ended with `result`, or `None` if its
+/// current record `before` already reflects that.
 pub(super) fn leave(
     before: Option<&ParticipantRecord>,
     transaction: &TransactionRef,
@@ -192,6 +211,8 @@ pub(super) fn leave(
     }
 }
 
+/// Returns a participant's record for a transaction, without partitions. `result` is `None` while
+/// the transaction is open.
 fn participant(
     transaction: &TransactionRef,
     result: Option<TransactionResult>,
