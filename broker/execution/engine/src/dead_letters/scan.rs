@@ -12,7 +12,6 @@ use logmill_model::{
 };
 use logmill_runtime::limits::READ_BYTES_MAX;
 use logmill_state::database::Reader;
-use logmill_state::internal::RecordPosition;
 use logmill_wire::{DeadLetterSummary, DeadLettersPage};
 
 use super::find::{DeadLetterEntry, Dlq, Lookup};
