@@ -43,7 +43,7 @@
 //! | 36 | [`DiscardsRecord`] | `_discards` | topic u64, partition u32, first offset u64, big-endian |
 //! | 40 | [`ScheduleRecord`] | `_schedules` | `schedule/`, and the id as 16 bytes |
 //! | 41 | [`SchedulesRecord::Delivered`] | `_schedules` | the same |
-//! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `placement/`, in snapshots only |
+//! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `places/`, in snapshots only |
 //! | 43 | [`CronRecord`] | `_schedules` | `cron/NAME` |
 //! | 44 | [`AuditRecord`] | `_audit` | none |
 //! | 50 | [`TransactionRecord`] | `__transaction_state` | `transaction/ID` |

@@ -1,10 +1,16 @@
-//! The *call history* of a record or timer: the HTTP calls that its handler has made, and their results.
+//! The *call history* of a record or timer: the HTTP calls that its handler has made, and their
+//! results.
 //!
-//! A handler that makes a call is not suspended. It runs again from its start once the result has arrived, and gets the
-//! results of its earlier calls from the history. The history is part of the lane's state, so it is committed atomically with
-//! the record's position, and moves with the lane when a cluster is split.
+//! A handler that makes a call is not suspended. It *runs* again from its start once the result has
+//! arrived, and gets the results of its earlier calls from the history. So one attempt may consist
+//! of several runs. The history is part of the lane's state, so it is committed atomically with the
+//! lane's cursor, and moves with the lane when a cluster is split.
 //!
-//! A history is one small [`CallHistory`], which each run rewrites, and larger [parts](CallPart), which are written once.
+//! A call is *safe* if it has no effect on its receiver, as with `GET`. An unsafe call that may
+//! have had an effect is *pinned*: every later run must repeat it unchanged.
+//!
+//! A history is one small [`CallHistory`], which each run rewrites, and larger [parts](CallPart),
+//! which are written once.
 
 use bytes::{BufMut, Bytes};
 use logmill_model::{CallFailure, CallResponse, Error, Offset, Record, Timestamp, TopicName};
@@ -18,107 +24,117 @@ use crate::fingerprints::Fingerprint;
 const HISTORY: Kind = Kind(15, "call history");
 const PART: Kind = Kind(16, "part of a call history");
 
-/// The second byte of the key of a [`CallHistory`].
+/// The second byte of the state key of a [`CallHistory`].
 const HISTORY_KEY: u8 = 0;
-/// The second byte of the key of a [`CallPart`].
+/// The second byte of the state key of a [`CallPart`].
 const PART_KEY: u8 = 1;
 
-/// The calls of one record or timer.
+/// The HTTP calls that were made for one record or timer, without their bodies.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CallHistory {
-    /// Identifies the record in the idempotency keys of its calls. Redrives and edits do not change it.
+    /// The text that identifies the record in the idempotency keys of its calls. Redriving or
+    /// editing its dead letter does not change it.
     pub origin: String,
-    /// How far the record has come.
+    /// Whether the record is waiting, being retried, dead-lettered or finished.
     pub stage: CallStage,
     /// The calls, in the order in which the handler has made them.
     pub calls: Vec<StoredCall>,
-    /// How many attempts have ended, including those before a redrive.
+    /// How many attempts at the record have ended, including those before a redrive.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub attempts: u32,
-    /// How many calls were sent in all attempts. This is the [ticket](super::ParkedCalls) of the last one.
+    /// How many calls were sent in all attempts. This is also the [ticket
+    /// number](super::ParkedCalls) of the last one.
     pub sent: u32,
     /// How many calls the current attempt has sent.
     pub sent_in_attempt: u32,
-    /// Part of the idempotency keys of new calls. It rises when an unsafe call is discarded, since the receiver may have cached
-    /// its response to the old key.
+    /// A number that is part of the idempotency keys of new calls. It rises when an unsafe call is
+    /// discarded, since the receiver may have cached its response under the old key.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub generation: u32,
-    /// Whether an operator has redriven the record with [`ChangedCalls::Keep`](logmill_model::ChangedCalls::Keep).
+    /// Whether an operator has redriven the record with
+    /// [`ChangedCalls::Keep`](logmill_model::ChangedCalls::Keep), to keep using the recorded calls
+    /// although the module's requests have changed.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub keeps_changed: bool,
-    /// The idempotency keys that the record had claimed when it sent its unsafe calls. They are reserved for it until it has
-    /// its outcome.
+    /// The idempotency keys that the record had claimed when it sent its unsafe calls. They are
+    /// reserved for the record until it has its outcome.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reserved_claims: Vec<Fingerprint>,
 }
 
-/// How far a record with a call history has come.
+/// The stage that a record with a call history has reached.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum CallStage {
-    /// An attempt awaits the result of a call.
+    /// The record's current attempt awaits the result of a call.
     #[default]
     Waiting,
-    /// An attempt has failed, and another one will follow.
+    /// The record's last attempt has failed, and another one will follow.
     Retrying,
-    /// The record is a dead letter in this topic. The history stays for a redrive.
+    /// The record is a dead letter in this topic. Its history is kept for a redrive.
     DeadLetter(TopicName),
-    /// The record is done or dropped. The history is deleted in a later commit, so that a replay finds its last response.
+    /// The record is done or dropped. Its history is deleted only in a later commit, so that a
+    /// replay still finds its last response.
     Finished,
 }
 
-/// A call in a [`CallHistory`].
+/// The description of one HTTP call in a [`CallHistory`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredCall {
-    /// The name that the module has given it.
+    /// The name that the module has given the call, which identifies it among the record's calls.
     pub name: String,
-    /// Its method and URL, without the query, which often has credentials.
+    /// The call's method and URL, without the query, which often has credentials.
     pub line: String,
-    /// Its receiver, as `HOST:PORT`.
+    /// The call's receiver, as `HOST:PORT`.
     pub host: String,
-    /// Whether it has no effect on its receiver.
+    /// Whether the call has no effect on its receiver, so that it may be repeated or omitted
+    /// freely.
     pub is_safe: bool,
-    /// A hash of its method, URL and body.
+    /// A hash of the call's method, URL and body, which shows whether a later run makes the same
+    /// call.
     pub digest: Fingerprint,
-    /// The size of its body, in bytes.
+    /// The size of the request's body, in bytes.
     pub request_bytes: u32,
-    /// The [`CallHistory::generation`] when it was made.
+    /// The value of [`CallHistory::generation`] when the call was made.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub generation: u32,
-    /// The time that the handler saw before it made the call.
+    /// The current time as the handler saw it before it made the call.
     pub now: Timestamp,
-    /// Whether the handler looked up table rows before it made the call.
+    /// Whether the handler looked up rows of tables before it made the call. If so, they are stored
+    /// as [`CallPart::Rows`].
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub has_rows: bool,
     /// Whether the call is being sent, has a response or has failed.
     pub state: CallState,
 }
 
-/// What has become of a call.
+/// The progress or the result of an HTTP call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CallState {
-    /// It is being sent.
+    /// The call is being sent, and has no result yet.
     Awaited {
-        /// Whether an earlier attempt has sent it, and that request may have arrived.
+        /// Whether an earlier attempt has already sent the call, and that request may have arrived.
         is_resent: bool,
     },
-    /// The receiver has responded with a body of this size.
+    /// The receiver has responded. The response is stored as [`CallPart::Response`].
     Responded {
-        /// The status code.
+        /// The HTTP status code of the response.
         status: u16,
-        /// The size of the body, in bytes.
+        /// The size of the response's body, in bytes.
         bytes: u32,
     },
-    /// It has ended without a response.
+    /// The call has ended without a response.
     Failed(CallFailure),
-    /// It has failed in an earlier attempt and may have arrived, so it must be sent again with the same idempotency key.
+    /// The call has failed in an earlier attempt but may have arrived, so it must be sent again
+    /// with the same idempotency key.
     Unconfirmed,
-    /// It is a safe call of an earlier attempt, and will be made again. It only preserves the time and the table rows that led to a
-    /// later, pinned call.
+    /// The call is a safe one from an earlier attempt, and will be made again. It is kept only to
+    /// preserve the time and the table rows that led to a later, pinned call.
     Outdated,
 }
 
 impl StoredCall {
-    /// Whether it is unsafe and may have had an effect. Every later run must repeat such a call.
+    /// Whether the call is unsafe and may have had an effect on its receiver. Every later run must
+    /// repeat such a call.
     pub fn is_pinned(&self) -> bool {
         let may_have_had_effect = match &self.state {
             CallState::Awaited { .. } | CallState::Unconfirmed => true,
@@ -131,15 +147,17 @@ impl StoredCall {
 }
 
 impl CallHistory {
-    /// The common prefix of the keys of all histories in a lane's state. Their parts have another.
+    /// The common prefix of the keys of all call histories in a lane's state. The keys of their
+    /// [parts](CallPart) have another.
     pub const KEY_PREFIX: [u8; 2] = [CALLS, HISTORY_KEY];
 
-    /// The key of a record's history.
+    /// Returns the key of a record's call history in its lane's state.
     pub fn key(record: RecordPosition) -> Vec<u8> {
         record_key(HISTORY_KEY, record)
     }
 
-    /// The record that a [key](Self::key) belongs to; `None` if it is not the key of a history.
+    /// Returns the record whose history has this [key](Self::key); `None` if it is not the key of a
+    /// call history.
     pub fn record_of(key: &[u8]) -> Option<RecordPosition> {
         let mut rest = key.strip_prefix(&Self::KEY_PREFIX)?;
         if rest.len() != PARTITION_BYTES + size_of::<u64>() {
@@ -150,20 +168,20 @@ impl CallHistory {
         Some(RecordPosition { partition, offset })
     }
 
-    /// Encodes the value of its key.
+    /// Encodes this history as a value for the lane's state.
     pub fn encode(&self) -> Bytes {
         HISTORY.encode(self)
     }
 
-    /// Decodes the value of a key.
+    /// Decodes a history from its value in the lane's state.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the value is malformed.
     pub fn decode(value: &[u8]) -> Result<Self, Error> {
         HISTORY.decode(Some(value))?.ok_or_else(|| HISTORY.bad("no value"))
     }
 
-    /// The size of the bodies of its responses, in bytes.
+    /// Returns the total size of the response bodies of all calls, in bytes.
     pub fn response_bytes(&self) -> usize {
         let mut total = 0;
         for call in &self.calls {
@@ -174,21 +192,22 @@ impl CallHistory {
         total
     }
 
-    /// Whether any of its calls is [pinned](StoredCall::is_pinned).
+    /// Whether any call is [pinned](StoredCall::is_pinned), because it may have had an effect.
     pub fn has_pinned(&self) -> bool {
         self.calls.iter().any(StoredCall::is_pinned)
     }
 
-    /// The call whose result the record waits for.
+    /// Returns the call whose result the record waits for, if any.
     pub fn awaited(&self) -> Option<&StoredCall> {
         self.calls.iter().find(|call| matches!(call.state, CallState::Awaited { .. }))
     }
 }
 
-/// A large value of a call history. It is stored in chunks, since it may exceed the size of a record.
+/// Identifies one of the large values that belong to a call history. Each is stored in the lane's
+/// state in chunks, since it may exceed the size of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallPart<'a> {
-    /// The [`StoredInput`].
+    /// The copy of the input record, as a [`StoredInput`].
     Input,
     /// The [request](logmill_model::HttpOutput) of the call with this name.
     Request(&'a str),
@@ -198,25 +217,29 @@ pub enum CallPart<'a> {
     Rows(&'a str),
 }
 
-/// A copy of a record that has calls, which retention and compaction cannot remove.
+/// A copy of a record for which calls were made, kept with its history so that retention and
+/// compaction cannot remove it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredInput {
     /// The record, or its dead letter if it was redriven.
     pub record: Record,
-    /// When the record was appended to its source, if that is known.
+    /// When the record was appended to its source partition, if that is known.
     pub append_ts: Option<Timestamp>,
-    /// The number of modules that it has passed through.
+    /// How many modules the record has passed through.
     pub hops: u8,
 }
 
-/// Table rows: the key of each in the lane's state, and its value if it had one.
+/// The table rows that a handler has looked up: the key of each in the lane's state, and its value
+/// if it had one.
 pub type StoredRows = Vec<(Bytes, Option<Bytes>)>;
 
 impl CallPart<'_> {
-    /// The size of each chunk but the last, which is shorter and may be empty.
+    /// The size of each chunk of a part, in bytes. Only the last chunk is shorter, and it may be
+    /// empty.
     pub const CHUNK_BYTES: usize = 1 << 20;
 
-    /// The key of one of its chunks, which are numbered from 0.
+    /// Returns the state key of one chunk of this part of a record's history. Chunks are numbered
+    /// from 0.
     pub fn key(self, record: RecordPosition, chunk: u16) -> Vec<u8> {
         let (kind, name) = match self {
             Self::Input => (0, ""),
@@ -242,7 +265,8 @@ impl CallPart<'_> {
         chunks
     }
 
-    /// Encodes a value of the part, and returns its chunks with their keys.
+    /// Encodes `value` as this part of a record's history, and returns the chunks with their state
+    /// keys.
     pub fn chunks(
         self,
         record: RecordPosition,
@@ -254,10 +278,12 @@ impl CallPart<'_> {
             .map(move |(chunk, number)| (self.key(record, number), chunk))
     }
 
-    /// Reads and decodes the part. `get` returns the value of a key in the lane's state.
+    /// Reads and decodes this part of a record's history. `get` returns the value of a key in the
+    /// lane's state.
     ///
     /// # Errors
-    /// Any error that `get` returns, and [`Error::Layout`] if a chunk is missing or the value is invalid.
+    /// Any error that `get` returns, and [`Error::Layout`] if a chunk is missing or the value is
+    /// invalid.
     pub fn read<T: DeserializeOwned, E: From<Error>>(
         self,
         record: RecordPosition,
@@ -270,7 +296,8 @@ impl CallPart<'_> {
         Ok(PART.decode(Some(&encoded))?.ok_or_else(|| PART.bad("no value"))?)
     }
 
-    /// Reads the chunks of the part, each with its key. `get` is as for [`read`](Self::read).
+    /// Reads the chunks of this part of a record's history, each with its state key. `get` returns
+    /// the value of a key in the lane's state.
     ///
     /// # Errors
     /// Any error that `get` returns, and [`Error::Layout`] if a chunk is missing.
@@ -293,6 +320,7 @@ impl CallPart<'_> {
     }
 }
 
+/// Builds the beginning of a state key for a record's history or its parts, as `kind` selects.
 fn record_key(kind: u8, record: RecordPosition) -> Vec<u8> {
     let mut key = Vec::with_capacity(48);
     key.extend([CALLS, kind]);

@@ -1,8 +1,18 @@
-//! `_decisions`: the outcome of each attempt at a record, one partition per deployment.
+//! The internal topic `_decisions`: the outcome of each attempt at a record, with one partition per
+//! deployment.
 //!
-//! Each record has all outcomes of one commit of a lane. Adjacent records with the same outcome
-//! share one range, so a run without failures takes about ten bytes. Decisions are never changed or
-//! compacted; they are removed together with the records that they describe.
+//! Traces use these *decisions* to link outputs to their inputs. A replay uses them to give a
+//! module exactly what it got the first time, and to compare the outcomes.
+//!
+//! Each record has all attempts of one commit of a lane, in the order in which they were made.
+//! Adjacent records with the same outcome share one *range*, so a run without failures takes about
+//! ten bytes. An attempt is identified by the index of its range and its index in that range.
+//! Decisions are never changed or compacted; they are removed together with the records that they
+//! describe.
+//!
+//! A *claim* is an idempotency key that a module takes for a record. A stream module has two
+//! *clocks*, processing time and the watermark, and its state has *entries* that can be due by
+//! them, such as timers.
 
 use logmill_model::{
     Clocks, Error, Offset, PartitionId, Record, Timestamp, TopicId, TopicName, serialize_as_array,
@@ -14,44 +24,55 @@ use super::{Kind, RecordPosition};
 
 const DECISIONS: Kind = Kind(23, "decisions record");
 
-/// The outcomes in one commit of a lane.
+/// The attempts of one commit of a lane, and their outcomes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecisionsRecord {
-    /// The lane's source; for a stream module, the lane's timers partition.
+    /// The source partition that identifies the lane; for a stream module, the lane's timers
+    /// partition.
     pub source: PartitionId,
-    /// The version of the deployment.
+    /// The number of the deployment's version that made the attempts.
     pub version: u32,
-    /// The partitions that the commit wrote to.
+    /// The partitions that the commit wrote outputs to. Other fields refer to them by their index
+    /// here.
     pub written: Vec<PartitionId>,
-    /// The outcomes, in the order of the decisions.
+    /// The attempts and their outcomes, in the order in which they were made.
     pub ranges: Vec<DecisionRange>,
-    /// The time that the module was given in all calls of the run.
+    /// The current time that the module was given in all attempts of this commit.
     pub time: Timestamp,
-    /// A hash of the outputs of each `done` record that has outputs, in the order of the decisions.
+    /// For each record that is done and has outputs, one hash of all its outputs, in the order of
+    /// the attempts.
     pub hashes: Vec<u32>,
-    /// A hash of each output of the `done` records that have several, by which a replay finds it in its topic.
+    /// For each record that is done and has several outputs, a hash of each output, by which a
+    /// replay finds that output in its topic.
     pub output_hashes: Vec<u32>,
-    /// The topic and due time of each delayed output.
+    /// The destination topic and due time of each delayed output.
     pub delayed: Vec<(TopicId, Timestamp)>,
-    /// The records that were reprocessed as redriven dead letters, unless `stream` has them.
+    /// The offsets of the records that were handled as redriven dead letters. A stream module's
+    /// lane notes that in `stream` instead.
     pub redriven: Vec<Offset>,
-    /// The repair that has changed the verdicts of the records; None for a lane.
+    /// The ID of the repair that has changed the outcomes of these records; `None` for the ordinary
+    /// commit of a lane.
     pub replay: Option<u64>,
-    /// The outputs that the dedupe windows of their topics dropped, in the order of the commit. The
-    /// sequencer adds them.
+    /// The outputs that were not stored because the dedupe windows of their topics had their keys,
+    /// in the order of the commit. The sequencer fills this in.
     pub duplicates: Vec<DuplicateOutput>,
-    /// Set in the commits of a stream module's lane.
+    /// The input partitions and clocks of the attempts. It is set only by the lanes of stream
+    /// modules.
     pub stream: Option<StreamDecisions>,
-    /// Whether the lane had any state before the commit. If not, a replay can start here without state history.
+    /// Whether the lane had any module state before this commit. If not, a replay can start here
+    /// without the history of that state.
     pub had_state: bool,
-    /// As [`CursorRecord::history_ts`](super::CursorRecord::history_ts). It changes when the state is forgotten.
+    /// The lane's [`CursorRecord::history_ts`](super::CursorRecord::history_ts). A new value means
+    /// that a reset has deleted the module's state.
     pub history_ts: Timestamp,
-    /// The results of the module's own claims, in the order of the decisions. `_claims` keeps only the
-    /// successful ones, and only within the window.
+    /// The result of each claim that the module itself has made, in the order of the attempts.
+    /// `_claims` is not enough for a replay, since it keeps only successful claims, and only within
+    /// their window.
     pub claims: Vec<RecordedClaim>,
-    /// The dead letter that each redriven attempt of a module has read, in the order of the decisions.
+    /// The dead letter that each redriven attempt of a module has read, in the order of the
+    /// attempts.
     pub dead_letters: Vec<RecordedDeadLetter>,
-    /// The attempts that have used a call history, in the order of the decisions.
+    /// The HTTP calls of each attempt that has used a call history, in the order of the attempts.
     pub calls: Vec<RecordedCalls>,
 }
 
@@ -75,39 +96,46 @@ serialize_as_numbered_fields!(DecisionsRecord {
     }
 });
 
-/// The [`AttemptCalls`] of one run, with the position of that run among the decisions. Takes at most 440 bytes.
+/// The [`AttemptCalls`] of one attempt, with the position of that attempt among the decisions.
+/// Takes at most 440 bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordedCalls {
-    /// The run: the index of its range, and its index there.
+    /// The index of the attempt's range in [`DecisionsRecord::ranges`].
     range: usize,
+    /// The index of the attempt in its range.
     index: u32,
     calls: AttemptCalls,
 }
 
 serialize_as_array!(RecordedCalls [range, index, calls]);
 
-/// What one run of a handler has done with HTTP calls. The calls themselves are in its [history](super::CallHistory).
+/// A summary of what one run of a handler has done with HTTP calls. A handler that makes a call
+/// runs again once the call has its result. The calls themselves are in the record's [call
+/// history](super::CallHistory).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AttemptCalls {
-    /// Whether the run continues an attempt, with the result of a call.
+    /// Whether this run continues an attempt, because a call has got its result.
     pub is_resumed: bool,
-    /// The status of that call's response, or of its last try if it has failed.
+    /// For a resumed run, the HTTP status of the call's response, or of its last try if it has
+    /// failed. `None` if there was no response.
     pub status: Option<u16>,
-    /// Whether that call has failed.
+    /// Whether the call after which this run was resumed has failed.
     pub has_failed: bool,
-    /// The name and the host of the call that the run ended with.
+    /// The name and the host of the new call with which this run ended, if it ended with one.
     pub awaited: Option<(String, String)>,
-    /// Whether the record had a pinned call after the run.
+    /// Whether, after this run, the record had a [pinned](super::StoredCall::is_pinned) call: one
+    /// that may have had an effect on its receiver.
     pub has_pinned: bool,
 }
 
 serialize_as_array!(AttemptCalls [is_resumed, status, has_failed, awaited, has_pinned]);
 
-/// The position of the dead letter that an attempt has read. Takes at most 40 bytes.
+/// The position of the dead letter that a redriven attempt has read. Takes at most 40 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordedDeadLetter {
-    /// The attempt: the index of its range, and its index there.
+    /// The index of the attempt's range in [`DecisionsRecord::ranges`].
     range: usize,
+    /// The index of the attempt in its range.
     index: u32,
     topic: TopicId,
     partition: u32,
@@ -116,43 +144,49 @@ pub struct RecordedDeadLetter {
 
 serialize_as_array!(RecordedDeadLetter [range, index, topic, partition, offset]);
 
-/// The result of a key that a module has claimed in an attempt. Takes at most 40 bytes.
+/// The result of one claim of an idempotency key that a module has made in an attempt. Takes at
+/// most 40 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordedClaim {
-    /// The attempt: the index of its range, and its index there.
+    /// The index of the attempt's range in [`DecisionsRecord::ranges`].
     range: usize,
+    /// The index of the attempt in its range.
     index: u32,
-    /// A hash of the key.
+    /// A hash of the idempotency key.
     pub key: u64,
+    /// The topic, partition number and offset of the record that already had the key, if any.
     claimant: Option<(TopicId, u32, Offset)>,
 }
 
 serialize_as_array!(RecordedClaim [range, index, key, claimant]);
 
 impl RecordedClaim {
-    /// The record that had claimed the key before; `None` if the key was new.
+    /// Returns the record that had already claimed the key; `None` if the key was free, and the
+    /// claim succeeded.
     pub fn claimant(&self) -> Option<RecordPosition> {
         let (topic, index, offset) = self.claimant?;
         Some(RecordPosition { partition: PartitionId::new(topic, index), offset })
     }
 }
 
-/// The partitions and clocks of the attempts in one commit of a stream module's lane.
+/// The input partitions and clocks of the attempts in one commit of a stream module's lane.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamDecisions {
     /// The lane's clocks before the commit.
     pub start: Clocks,
-    /// Whether any record was parked then.
+    /// Whether the lane had any parked record before the commit.
     pub had_parked: bool,
-    /// After the commit, no entry is due by these clocks and no parked record is behind them. Its
-    /// watermark is the lane's output watermark.
+    /// The clocks up to which the lane has finished all work after the commit: no entry is due by
+    /// them, and no parked record is behind them. Their watermark is the lane's output watermark.
     pub settled: Clocks,
-    /// After the commit, only the entries of keys that await a retry are due by these clocks. `None` unless
-    /// they are ahead of `settled`.
+    /// The clocks up to which the lane has handled all due entries after the commit, except those
+    /// of keys that await a retry. `None` unless they are ahead of `settled`.
     pub swept: Option<Clocks>,
-    /// The topics that the names of the tables stood for.
+    /// The ID that the name of each of the module's tables stood for at the time of the commit.
     pub tables: Vec<(TopicName, TopicId)>,
+    /// The input partitions that the attempts have read from. Steps refer to them by index.
     sources: Vec<PartitionId>,
+    /// The changes of input partition and clocks between the attempts, in order.
     steps: Vec<Step>,
 }
 
@@ -167,15 +201,20 @@ serialize_as_numbered_fields!(StreamDecisions {
     }
 });
 
-/// The partition and clocks of the ranges from one index up to that of the next step.
+/// The input partition and the clocks that apply to consecutive ranges of attempts, up to the next
+/// step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Step {
+    /// The index of the first range that this step applies to.
     range: usize,
-    /// An index into [`StreamDecisions::sources`].
+    /// The input partition, as an index into [`StreamDecisions::sources`].
     source: usize,
-    /// Milliseconds after [`StreamDecisions::start`]; negative for a parked record.
+    /// The processing time, in milliseconds after that of [`StreamDecisions::start`]. It is
+    /// negative for a parked record, which keeps its earlier clocks.
     processing: i64,
+    /// The watermark, in milliseconds after that of [`StreamDecisions::start`].
     watermark: i64,
+    /// See [`Clocks::held_ms`].
     held_ms: u64,
     is_redriven: bool,
 }
@@ -183,7 +222,7 @@ struct Step {
 serialize_as_array!(Step [range, source, processing, watermark, held_ms, is_redriven]);
 
 impl StreamDecisions {
-    /// Creates the value for a commit without attempts.
+    /// Creates the value for a commit that has no attempts yet, and begins with the clocks `start`.
     pub fn new(start: Clocks) -> Self {
         Self {
             start,
@@ -196,11 +235,12 @@ impl StreamDecisions {
         }
     }
 
-    /// The step of the range with this index.
+    /// Returns the step that applies to the range with this index.
     fn step(&self, range: usize) -> Option<&Step> {
         self.steps[..self.steps.partition_point(|step| step.range <= range)].last()
     }
 
+    /// Returns the absolute clocks of a step.
     fn clocks(&self, step: &Step) -> Clocks {
         let after = |start: Timestamp, ms| Timestamp(start.0.wrapping_add_signed(ms));
         Clocks {
@@ -211,46 +251,48 @@ impl StreamDecisions {
     }
 }
 
-/// An attempt at a record or timer, as its commit recorded it.
+/// One attempt at a record or timer, with everything that its commit recorded about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordedAttempt<'a> {
-    /// The record; a timer's is in the lane's timers partition.
+    /// The position of the record. That of a timer is in the lane's timers partition.
     pub position: RecordPosition,
-    /// Number of the attempt, from 1.
+    /// The number of the attempt, from 1.
     pub attempt: u32,
-    /// The outcome.
+    /// The outcome of the attempt.
     pub decision: Decision,
-    /// As [`DecisionRange::outputs`].
+    /// The attempt's outputs, as pairs of an index into [`DecisionsRecord::written`] and a record
+    /// count.
     pub outputs: &'a [(u32, u32)],
-    /// As [`AttemptOutcome::hash`].
+    /// A hash of the attempt's outputs; `None` unless the record is done and has outputs.
     pub hash: Option<u32>,
-    /// Whether it was handled as a redriven dead letter.
+    /// Whether the record was handled as a redriven dead letter.
     pub is_redriven: bool,
-    /// The position of that dead letter. Queues and webhooks do not record it.
+    /// The position of the dead letter that a redriven attempt has read. Queues and webhooks do not
+    /// record it.
     pub dead_letter: Option<RecordPosition>,
-    /// The clocks that a stream module saw.
+    /// The clocks that the module saw; `None` unless it is a stream module.
     pub clocks: Option<Clocks>,
-    /// The results of the module's claims.
+    /// The results of the claims that the module has made in this attempt.
     pub claims: &'a [RecordedClaim],
-    /// Set if the record had a call history.
+    /// What the attempt has done with HTTP calls; `None` if the record had no call history.
     pub calls: Option<&'a AttemptCalls>,
 }
 
 impl RecordedAttempt<'_> {
-    /// Whether it continues an attempt that has waited for the result of a call.
+    /// Whether this continues an attempt that has waited for the result of an HTTP call.
     pub fn is_resumed(&self) -> bool {
         self.calls.is_some_and(|calls| calls.is_resumed)
     }
 }
 
-/// An output that was not stored, because its topic had a record with its idempotency key.
+/// An output that was not stored, because its topic already had a record with its idempotency key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DuplicateOutput {
-    /// Its partition, as an index into [`written`](DecisionsRecord::written).
+    /// The output's destination partition, as an index into [`written`](DecisionsRecord::written).
     pub written: u32,
-    /// Its index among the commit's outputs to that partition, including duplicates.
+    /// The output's index among the commit's outputs to that partition, including duplicates.
     pub position: u64,
-    /// The partition of the existing record, in the same topic.
+    /// The number of the partition that has the existing record, in the same topic.
     pub partition: u32,
     /// The offset of the existing record.
     pub offset: Offset,
@@ -258,39 +300,43 @@ pub struct DuplicateOutput {
 
 serialize_as_array!(DuplicateOutput [written, position, partition, offset]);
 
-/// Where an output is stored.
+/// Where an output of a commit is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoredOutput {
-    /// At this index among the records that the commit appended to its partition.
+    /// The output has this index among the records that the commit appended to its partition.
     At(u64),
-    /// Nowhere: the record at this partition and offset had its idempotency key.
+    /// The output was not stored, because the record at this partition and offset had its
+    /// idempotency key.
     DuplicateOf(PartitionId, Offset),
 }
 
-/// Adjacent records with the same outcome.
+/// Attempts at records with adjacent offsets that all had the same attempt number, outcome and
+/// pattern of outputs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecisionRange {
-    /// The first offset.
+    /// The offset of the first record.
     pub from: Offset,
-    /// Number of offsets.
+    /// The number of records, at least 1.
     pub count: u32,
-    /// Number of the attempt, from 1; 0 for a late ack.
+    /// The number of the attempt at each record, from 1. It is 0 for an ack that arrived after its
+    /// lease had ended.
     pub attempt: u32,
-    /// The outcome.
+    /// The outcome of each attempt.
     pub decision: Decision,
-    /// The outputs of each record, as pairs of an index into [`written`](DecisionsRecord::written)
-    /// and a record count.
+    /// The outputs of each single record, in order, as pairs of an index into
+    /// [`written`](DecisionsRecord::written) and a record count.
     pub outputs: Vec<(u32, u32)>,
 }
 
 serialize_as_array!(DecisionRange [from, count, attempt, decision, outputs]);
 
 impl DecisionRange {
-    /// Whether each of its records has written to these partitions, in this order.
+    /// Whether each record of this range has exactly the outputs `writes`, which lists the
+    /// partition of each in order. `written` is [`DecisionsRecord::written`].
     #[inline]
     fn has_written(&self, mut writes: &[PartitionId], written: &[PartitionId]) -> bool {
-        for (at, count) in &self.outputs {
-            let partition = written.get(*at as usize);
+        for (index, count) in &self.outputs {
+            let partition = written.get(*index as usize);
             let count = *count as usize;
             match writes.split_at_checked(count) {
                 Some((these, rest)) if these.iter().all(|id| Some(id) == partition) => {
@@ -304,19 +350,18 @@ impl DecisionRange {
 }
 
 impl DecisionsRecord {
-    /// A commit without outcomes.
+    /// Creates the decisions of a commit that has no attempts yet.
     pub fn new(source: PartitionId, version: u32, time: Timestamp) -> Self {
-        let (written, ranges, hashes, redriven, duplicates) = Default::default();
         Self {
             source,
             version,
-            written,
-            ranges,
+            written: Vec::new(),
+            ranges: Vec::new(),
             time,
-            hashes,
-            redriven,
+            hashes: Vec::new(),
+            redriven: Vec::new(),
             replay: None,
-            duplicates,
+            duplicates: Vec::new(),
             stream: None,
             had_state: false,
             history_ts: Timestamp::ZERO,
@@ -328,13 +373,18 @@ impl DecisionsRecord {
         }
     }
 
-    /// Describes the record whose outcome is [pushed](Self::push) next. A stream module's lane calls
-    /// this for every record; other lanes, which have no `clocks`, need it only for redriven ones.
+    /// Notes the position and clocks of the record whose outcome is [pushed](Self::push) next. A
+    /// stream module's lane must call this for every record. Other lanes have no `clocks`, and need
+    /// to call it only for redriven records.
     #[inline]
     pub fn begin(&mut self, position: RecordPosition, clocks: Option<Clocks>, is_redriven: bool) {
         let Some((stream, clocks)) = self.stream.as_mut().zip(clocks) else {
-            return self.redriven.extend(is_redriven.then_some(position.offset));
+            if is_redriven {
+                self.redriven.push(position.offset);
+            }
+            return;
         };
+
         let known = stream.sources.iter().position(|source| *source == position.partition);
         let source = known.unwrap_or_else(|| {
             stream.sources.push(position.partition);
@@ -349,13 +399,15 @@ impl DecisionsRecord {
             held_ms: clocks.held_ms,
             is_redriven,
         };
+        // A new step is needed only if something besides the range has changed.
         if stream.steps.last().is_none_or(|last| Step { range: step.range, ..*last } != step) {
             stream.steps.push(step);
         }
     }
 
-    /// Adds the outcome of the next record, and the partitions that its outputs went to. `hash` is
-    /// the hash of its outputs, for a `done` record that has any.
+    /// Adds the outcome of an attempt, and extends the last range if possible. `writes` has the
+    /// partition of each output, in order. `hash` is the hash of the outputs, for a record that is
+    /// done and has any.
     #[inline]
     pub fn push(
         &mut self,
@@ -366,8 +418,11 @@ impl DecisionsRecord {
         hash: Option<u32>,
     ) {
         self.hashes.extend(hash);
+
+        // A step that was added for this attempt must begin with a new range.
         let step = self.stream.as_ref().and_then(|stream| stream.steps.last());
-        if step.is_none_or(|step| step.range < self.ranges.len())
+        let has_new_step = step.is_some_and(|step| step.range >= self.ranges.len());
+        if !has_new_step
             && let Some(last) = self.ranges.last_mut()
             && last.from.0.checked_add(last.count.into()) == Some(offset.0)
             && (last.attempt, last.decision) == (attempt, decision)
@@ -377,18 +432,20 @@ impl DecisionsRecord {
             last.count += 1;
             return;
         }
+
         let mut outputs = Vec::<(u32, u32)>::new();
         for partition in writes {
-            let at = self.index_of(*partition);
+            let index = self.index_of(*partition);
             match outputs.last_mut() {
-                Some((last, count)) if *last == at => *count += 1,
-                _ => outputs.push((at, 1)),
+                Some((last, count)) if *last == index => *count += 1,
+                _ => outputs.push((index, 1)),
             }
         }
         self.ranges.push(DecisionRange { from: offset, count: 1, attempt, decision, outputs });
     }
 
-    /// The size of its lists that do not grow with the number of attempts, in units of 40 bytes at most.
+    /// Estimates the encoded size of the lists that a limit on the number of attempts does not
+    /// bound, such as the claims. The unit is 40 bytes.
     #[inline]
     pub fn details(&self) -> usize {
         self.claims.len()
@@ -398,33 +455,40 @@ impl DecisionsRecord {
             + self.output_hashes.len() / 8
     }
 
-    /// Adds the result of a claim to the outcome that was pushed last: the hash of its key, and the record
-    /// that had claimed it before.
+    /// Adds the result of a claim to the attempt that was pushed last. `key` is the hash of the
+    /// idempotency key, and `claimant` the record that already had that key, if any.
     pub fn push_claim(&mut self, key: u64, claimant: Option<RecordPosition>) {
         let Some((range, index)) = self.last_attempt() else { return };
         let claimant = claimant.map(|by| (by.partition.topic, by.partition.index, by.offset));
         self.claims.push(RecordedClaim { range, index, key, claimant });
     }
 
-    /// Adds the position of the dead letter that was read to the outcome that was pushed last.
+    /// Notes which dead letter the attempt that was pushed last has read.
     pub fn push_dead_letter(&mut self, position: RecordPosition) {
         let Some((range, index)) = self.last_attempt() else { return };
         let RecordPosition { partition, offset } = position;
-        let (topic, partition) = (partition.topic, partition.index);
-        self.dead_letters.push(RecordedDeadLetter { range, index, topic, partition, offset });
+        self.dead_letters.push(RecordedDeadLetter {
+            range,
+            index,
+            topic: partition.topic,
+            partition: partition.index,
+            offset,
+        });
     }
 
-    /// Adds what a run has done with HTTP calls to the outcome that was pushed last.
+    /// Notes what the attempt that was pushed last has done with HTTP calls.
     pub fn push_calls(&mut self, calls: AttemptCalls) {
         let Some((range, index)) = self.last_attempt() else { return };
         self.calls.push(RecordedCalls { range, index, calls });
     }
 
-    /// The index of the last range, and that of its last attempt.
+    /// Identifies the attempt that was pushed last, by the index of its range and its index in that
+    /// range.
     fn last_attempt(&self) -> Option<(usize, u32)> {
         self.ranges.last().map(|last| (self.ranges.len() - 1, last.count - 1))
     }
 
+    /// Returns the index of a partition in `written`, after adding it if it is missing.
     fn index_of(&mut self, partition: PartitionId) -> u32 {
         let at = self.written.iter().position(|id| *id == partition).unwrap_or_else(|| {
             self.written.push(partition);
@@ -433,21 +497,22 @@ impl DecisionsRecord {
         u32::try_from(at).unwrap_or(u32::MAX)
     }
 
-    /// Whether the commit may have outcomes of records of this partition.
+    /// Whether the commit may include attempts at records of this partition.
     pub fn reads(&self, partition: PartitionId) -> bool {
         self.source == partition
             || self.stream.as_ref().is_some_and(|stream| stream.sources.contains(&partition))
     }
 
-    /// The partition of the range with this index.
+    /// Returns the input partition of the records in the range with this index.
     fn source_at(&self, range: usize) -> PartitionId {
         let source =
             |stream: &StreamDecisions| stream.sources.get(stream.step(range)?.source).copied();
         self.stream.as_ref().and_then(source).unwrap_or(self.source)
     }
 
-    /// All attempts, in the order in which they were made.
+    /// Iterates over all attempts, in the order in which they were made.
     pub fn attempts(&self) -> impl Iterator<Item = RecordedAttempt<'_>> {
+        // These lists are all in the order of the attempts, so each is consumed from its front.
         let mut hashes = self.hashes.iter().copied();
         let mut later_claims = self.claims.as_slice();
         let mut dead_letters = self.dead_letters.iter().peekable();
@@ -455,6 +520,7 @@ impl DecisionsRecord {
         let mut steps =
             self.stream.as_ref().map_or(&[][..], |stream| &stream.steps).iter().peekable();
         let mut current = None;
+
         let records = self.ranges.iter().enumerate().flat_map(move |(index, range)| {
             while let Some(step) = steps.next_if(|step| step.range <= index) {
                 current = Some(step);
@@ -468,12 +534,13 @@ impl DecisionsRecord {
                 (RecordPosition { partition, offset }, (index, within), range, step)
             })
         });
-        records.map(move |(position, at, range, step)| {
-            let own = later_claims.iter().take_while(|claim| (claim.range, claim.index) == at);
+
+        records.map(move |(position, id, range, step)| {
+            let own = later_claims.iter().take_while(|claim| (claim.range, claim.index) == id);
             let (claims, rest) = later_claims.split_at(own.count());
             later_claims = rest;
-            let dead_letter = dead_letters.next_if(|letter| (letter.range, letter.index) == at);
-            let calls = later_calls.next_if(|calls| (calls.range, calls.index) == at);
+            let dead_letter = dead_letters.next_if(|letter| (letter.range, letter.index) == id);
+            let calls = later_calls.next_if(|calls| (calls.range, calls.index) == id);
             let has_hash = range.decision == Decision::Done && !range.outputs.is_empty();
             RecordedAttempt {
                 position,
@@ -496,9 +563,11 @@ impl DecisionsRecord {
         })
     }
 
-    /// The outcomes of a record in this commit, with the positions of its outputs.
+    /// Returns the outcome of each attempt at one record in this commit, with the positions of its
+    /// outputs.
     pub fn outcomes_at(&self, record: RecordPosition) -> Vec<AttemptOutcome> {
         let mut found = Vec::new();
+        // How many outputs the attempts so far have written to each partition.
         let mut next = vec![0_u64; self.written.len()];
         for recorded in self.attempts() {
             let RecordedAttempt { position, attempt, decision, hash, is_redriven, .. } = recorded;
@@ -520,12 +589,14 @@ impl DecisionsRecord {
         found
     }
 
+    /// Iterates over the outputs to a partition that were not stored because they were duplicates.
     fn duplicates_in(&self, partition: PartitionId) -> impl Iterator<Item = &DuplicateOutput> {
         let all = self.duplicates.iter();
         all.filter(move |output| self.written.get(output.written as usize) == Some(&partition))
     }
 
-    /// Where the commit's `position`th output to a partition is stored.
+    /// Returns where an output is stored. `position` is its index among the commit's outputs to
+    /// `partition`, including duplicates.
     pub fn stored(&self, partition: PartitionId, position: u64) -> StoredOutput {
         let mut stored = position;
         for duplicate in self.duplicates_in(partition) {
@@ -533,12 +604,15 @@ impl DecisionsRecord {
                 let existing = PartitionId::new(partition.topic, duplicate.partition);
                 return StoredOutput::DuplicateOf(existing, duplicate.offset);
             }
-            stored -= u64::from(duplicate.position < position);
+            if duplicate.position < position {
+                stored -= 1;
+            }
         }
         StoredOutput::At(stored)
     }
 
-    /// The number of outputs for a partition, including duplicates.
+    /// Returns the number of the commit's outputs to a partition, including duplicates that were
+    /// not stored.
     pub fn outputs_to(&self, partition: PartitionId) -> u64 {
         let is_selected = |index: u32| self.written.get(index as usize) == Some(&partition);
         let mut all = 0;
@@ -550,16 +624,23 @@ impl DecisionsRecord {
         all
     }
 
-    /// The number of outputs that the commit appended to a partition.
+    /// Returns the number of outputs that the commit has stored in a partition, which excludes
+    /// duplicates.
     pub fn stored_in(&self, partition: PartitionId) -> u64 {
         self.outputs_to(partition).saturating_sub(self.duplicates_in(partition).count() as u64)
     }
 
-    /// The record that produced the `position`th record that the commit appended to a partition.
+    /// Returns the input record that produced an output. `position` is the output's index among the
+    /// records that the commit stored in `partition`. Returns `None` if the commit has no such
+    /// output.
     pub fn source_of(&self, partition: PartitionId, mut position: u64) -> Option<RecordPosition> {
+        // Convert the position to one that also counts the duplicates.
         for duplicate in self.duplicates_in(partition) {
-            position += u64::from(duplicate.position <= position);
+            if duplicate.position <= position {
+                position += 1;
+            }
         }
+
         let index = u32::try_from(self.written.iter().position(|id| *id == partition)?).ok()?;
         let mut next = 0;
         for (number, range) in self.ranges.iter().enumerate() {
@@ -575,42 +656,43 @@ impl DecisionsRecord {
         None
     }
 
-    /// Encodes the record to append.
+    /// Encodes this value as a record to append to `_decisions`.
     pub fn encode(&self) -> Record {
         DECISIONS.record(Self::key_of(self.source), Some(self))
     }
 
-    /// The key of the records with this [`source`](Self::source), so that a reader need not decode the others.
+    /// Returns the key of the records that have this [`source`](Self::source), so that a reader can
+    /// skip those of other lanes without decoding them.
     pub fn key_of(source: PartitionId) -> Vec<u8> {
         let mut key = Vec::with_capacity(super::PARTITION_BYTES);
         super::put_partition(&mut key, source);
         key
     }
 
-    /// Decodes a record of `_decisions`.
+    /// Decodes the value of a record of `_decisions`.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the value is missing or malformed.
     pub fn decode(value: Option<&[u8]>) -> Result<Self, Error> {
         DECISIONS.decode(value)?.ok_or_else(|| DECISIONS.bad("missing value"))
     }
 }
 
-/// The outcome of an attempt at one record.
+/// The outcome of one attempt at a record, with the positions of its outputs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttemptOutcome {
-    /// Number of the attempt, from 1.
+    /// The number of the attempt, from 1.
     pub attempt: u32,
-    /// The outcome.
+    /// The outcome of the attempt.
     pub decision: Decision,
-    /// Its outputs: the partition, and the index among the commit's outputs there, from 0. See
-    /// [`DecisionsRecord::stored`].
+    /// The attempt's outputs, each as its partition and its index among the commit's outputs to
+    /// that partition. Pass them to [`DecisionsRecord::stored`] to find where they are stored.
     pub outputs: Vec<(PartitionId, u64)>,
-    /// A hash of the outputs of a record that is done. None if it has none.
+    /// A hash of the attempt's outputs; `None` unless the record is done and has outputs.
     pub hash: Option<u32>,
-    /// Whether it was handled as a redriven dead letter.
+    /// Whether the record was handled as a redriven dead letter.
     pub is_redriven: bool,
-    /// Set if the record had a call history.
+    /// What the attempt has done with HTTP calls; `None` if the record had no call history.
     pub calls: Option<AttemptCalls>,
 }
 

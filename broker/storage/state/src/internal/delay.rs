@@ -1,26 +1,32 @@
-//! How long forwarded records were in transit. Pure.
+//! Summaries of how long the records that other shards have forwarded were in transit.
 //!
-//! A record's append time is that of its arrival. With these summaries, a lane that reads it later, even after a
-//! restart, still knows which timers were due only after its first commit.
+//! A forwarded record is first *committed* to a forwarding queue in its shard of origin, and later
+//! *appended* to its partition. Only the latter time is stored with it. With these summaries, a
+//! lane that reads the record, even after a restart, still knows which timers became due only after
+//! it was first committed.
 
 use logmill_model::{Timestamp, serialize_as_array};
 
-/// A period in which records took about equally long to arrive.
+/// A period in which forwarded records took about equally long to arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Delay {
-    /// When the first of them was committed to its forwarding queue.
+    /// When the first record of the period was committed to its forwarding queue.
     since: Timestamp,
-    /// None was appended later.
+    /// The latest time at which a record of the period was appended to its partition.
     until: Timestamp,
-    /// None took longer, in milliseconds.
+    /// The longest time that a record of the period was in transit, in milliseconds.
     ms: u64,
 }
 
 serialize_as_array!(Delay [since, until, ms]);
 
 impl Delay {
-    /// Adds a record to the `known` delays. Nothing is forgotten: for each order of magnitude, these have the newest
-    /// period, and one that covers all earlier ones. So an outage does not blur the ordinary delays around it.
+    /// Returns the `known` periods, extended to cover a record that was committed and appended at
+    /// these times.
+    ///
+    /// No record is forgotten, but the result stays small. For each order of magnitude (each power
+    /// of 4) of the delay, it has the newest period, and one that covers all earlier ones. So an
+    /// outage does not blur the ordinary delays around it.
     pub fn add(known: &[Self], committed: Timestamp, appended: Timestamp) -> Box<[Self]> {
         let new = Self { since: committed, until: appended, ms: committed.ms_until(appended) };
         let (mut similar, mut all): (Vec<Self>, Vec<_>) =
@@ -31,6 +37,7 @@ impl Delay {
         all.into()
     }
 
+    /// Returns the smallest period that covers both.
     fn union(self, other: Self) -> Self {
         Self {
             since: self.since.min(other.since),
@@ -39,7 +46,8 @@ impl Delay {
         }
     }
 
-    /// The earliest time at which a record that was appended at `time` or later may have been committed.
+    /// Returns the earliest time at which a record that was appended at `time` or later may have
+    /// been committed in its shard of origin, according to the periods `all`.
     pub fn earliest_commit(all: &[Self], time: Timestamp) -> Timestamp {
         let later = all.iter().filter(|delay| time <= delay.until);
         later.map(|delay| time.minus_ms(delay.ms).max(delay.since)).fold(time, Timestamp::min)

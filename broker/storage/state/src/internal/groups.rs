@@ -1,4 +1,8 @@
-//! `_groups`: the members and committed offsets of consumer groups, and the topics that retain records for them.
+//! The internal topic `_groups`: the members and committed offsets of consumer groups, and the
+//! topics that retain records for them.
+//!
+//! A *classic* member is a Kafka client, which takes part in Kafka's classic rebalance protocol. A
+//! *native* member is a Logmill client.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,44 +20,46 @@ const READER: Kind = Kind(33, "group reader");
 const GENERATION: Kind = Kind(34, "group generation");
 const MEMBER: Kind = Kind(35, "group member");
 
-/// The offset that a group has committed in a partition.
+/// The offset that a consumer group has committed in a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommittedRecord {
     /// The offset of the next record to process.
     pub offset: Offset,
-    /// Metadata from the member, which Kafka clients may set.
+    /// The metadata that the member has attached to the offset, as Kafka clients may.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub metadata: String,
-    /// When it was committed.
+    /// When the offset was committed.
     pub committed_ts: Timestamp,
-    /// The leader epoch that a Kafka client has passed, which is only returned to it.
+    /// The leader epoch that a Kafka client has passed with the offset. The broker only returns it
+    /// to clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_epoch: Option<u32>,
 }
 
-/// States that a member of a group has subscribed to a topic that removes processed records.
+/// Notes that a member of a group has subscribed to a topic that removes processed records, so that
+/// the topic keeps its records for the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReaderRecord {
-    /// When it was recorded, or last renewed.
+    /// When the subscription was recorded, or last renewed.
     pub joined_ts: Timestamp,
 }
 
-/// The latest generation of a group of Kafka clients.
+/// The result of the latest rebalance of a group of Kafka clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GenerationRecord {
-    /// Its number.
+    /// The generation ID, which grows with each rebalance.
     pub generation: i32,
-    /// The protocol type, such as `consumer`.
+    /// The group's protocol type, such as `consumer`.
     pub protocol_type: String,
-    /// The protocol that its members use.
+    /// The protocol that the members have agreed on, such as the name of a partition assignor.
     pub protocol: String,
-    /// The ID of the member that assigns partitions.
+    /// The ID of the group's leader: the member that assigns the partitions.
     pub leader: String,
-    /// Whether the stored members have their assignments. Otherwise they must rejoin.
+    /// Whether the stored members have their assignments. If not, they must rejoin the group.
     pub is_stable: bool,
 }
 
-/// A member of a group.
+/// A member of a consumer group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberRecord {
@@ -63,53 +69,56 @@ pub enum MemberRecord {
     Classic(Box<ClassicMemberRecord>),
 }
 
-/// A Logmill client that owns partitions.
+/// A Logmill client that is a member of a group, with the partitions that it owns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NativeMemberRecord {
     /// The client's name.
     pub client: String,
-    /// The topics that it subscribes to, with their numbers of partitions.
+    /// The topics that the member subscribes to, with their numbers of partitions.
     pub topics: BTreeMap<TopicId, u32>,
-    /// The partitions that it owns in each topic, including those that it has yet to release.
+    /// The numbers of the partitions that the member owns in each topic, including those that it
+    /// has yet to release.
     pub owned: BTreeMap<TopicId, Vec<u32>>,
 }
 
-/// A Kafka client: its latest request to join, and its assignment.
+/// A Kafka client that is a member of a group: its latest request to join, and its assignment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClassicMemberRecord {
-    /// Its token, with the rights that it had then; None for the operator. They authorize no request.
+    /// The member's access token, with the rights that it had when it joined; `None` for the
+    /// operator. These stored rights authorize no request.
     pub token: Option<(TokenName, Rights)>,
-    /// The instance ID of a static member.
+    /// The `group.instance.id` of a static member; `None` for a dynamic one.
     pub instance: Option<String>,
     /// The client's name.
     pub client: String,
     /// The client's address.
     pub host: IpAddr,
-    /// The supported protocols with their metadata, in order of preference.
+    /// The protocols that the member supports, each with its metadata, in order of preference.
     pub protocols: Vec<(String, Bytes)>,
-    /// The session timeout.
+    /// The member's session timeout, in milliseconds.
     pub session_ms: u64,
-    /// The rebalance timeout.
+    /// The member's rebalance timeout, in milliseconds.
     pub rebalance_ms: u64,
-    /// The assignment from the leader.
+    /// The member's assignment, as the group's leader has encoded it.
     pub assignment: Bytes,
 }
 
-/// A record of `_groups`. Its value is None if it was deleted.
+/// A record of the internal topic `_groups`. In each variant, a value of `None` deletes the key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupsRecord {
     /// The committed offset of a group in a partition.
     Offset(GroupName, PartitionId, Option<CommittedRecord>),
-    /// A topic that retains records for a group, also without members and offsets.
+    /// A topic that retains its records for a group, even while the group has no members or
+    /// offsets.
     Reader(GroupName, TopicId, Option<ReaderRecord>),
-    /// The generation of a group.
+    /// The latest generation of a group of Kafka clients.
     Generation(GroupName, Option<GenerationRecord>),
-    /// A member of a group, by its ID.
+    /// The member of a group that has this member ID.
     Member(GroupName, String, Option<MemberRecord>),
 }
 
 impl GroupsRecord {
-    /// Encodes the record to append.
+    /// Encodes this value as a record to append to `_groups`.
     pub fn encode(&self) -> Record {
         // Group names may contain slashes, so they come last.
         match self {
@@ -122,7 +131,7 @@ impl GroupsRecord {
             Self::Generation(group, generation) => {
                 GENERATION.record(format!("generation/{group}"), generation.as_ref())
             }
-            // So may member IDs, which therefore follow their length.
+            // Member IDs may contain slashes too, so their length precedes them.
             Self::Member(group, id, member) => {
                 MEMBER.record(format!("member/{}/{id}/{group}", id.len()), member.as_ref())
             }
@@ -132,7 +141,7 @@ impl GroupsRecord {
     /// Decodes a record of `_groups`.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the key or the value is malformed.
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         if let ["generation", group] = key_parts(key, 2)[..] {
             return Ok(Self::Generation(group.parse()?, GENERATION.decode(value)?));

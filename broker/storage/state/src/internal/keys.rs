@@ -1,16 +1,20 @@
-//! `_keys` and `_claims`: pages of idempotency keys, in one partition per owner.
+//! The internal topics `_keys` and `_claims`, which store idempotency keys.
 //!
-//! A page is never changed or deleted by a record: it expires when the partition's start moves past it. Its
-//! record has no key. After its type and version, the value has one byte that is 1 if the page is
-//! [complete](KeyPage::is_complete), and then for each key:
+//! Each *owner* of keys has its own partition: a topic with a dedupe window, or a consumer, whose
+//! keys are called *claims*. A key is *taken* for a period, the owner's *window*. A record of these
+//! topics is a *page* of many keys.
+//!
+//! A page is never changed or deleted by another record: it expires when the partition's start
+//! moves past it. Its record has no key. After its type and version, the value has one byte that is
+//! 1 if the page is [complete](KeyPage::is_complete), and then for each key:
 //!
 //! | bytes | field |
 //! |---:|---|
 //! | 12 | fingerprint |
 //! | 1 to 10 each | time, topic, partition, offset |
 //!
-//! Each number is the wrapping difference to that of the previous key, or to 0, as a zigzag varint of Protocol
-//! Buffers. A key usually takes 16 to 20 bytes.
+//! Each number is the wrapping difference from that of the previous key, or from 0, as a zigzag
+//! varint of Protocol Buffers. A key usually takes 16 to 20 bytes.
 
 use bytes::BufMut;
 use logmill_model::{Error, Offset, PartitionId, Record, RecordBatch, Timestamp, TopicId, varint};
@@ -19,52 +23,58 @@ use super::{Kind, RecordPosition};
 use crate::fingerprints::Fingerprint;
 
 const PAGE: Kind = Kind(20, "page of keys");
-/// Keys of one page. At their largest, they have 832 KiB.
+/// The maximum number of keys in one page. At their largest, they take 832 KiB.
 const PAGE_KEYS_MAX: usize = 16 << 10;
 
-/// An idempotency key that is taken.
+/// An idempotency key that is taken, with the record that has taken it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredKey {
+    /// The hash of the key.
     pub fingerprint: Fingerprint,
-    /// The record that has it.
+    /// The position of the record that has taken the key.
     pub record: RecordPosition,
-    /// When its window began. A time after that of its entry stands for the latter.
+    /// When the key's window began. A time after that of the commit which stores the key stands for
+    /// that commit's time.
     pub time: Timestamp,
 }
 
 impl StoredKey {
-    /// The [`time`](Self::time) of a key whose window begins with its entry.
+    /// The placeholder for the [`time`](Self::time) of a key whose window begins with the commit
+    /// that stores it.
     pub const TIME_OF_ENTRY: Timestamp = Timestamp(u64::MAX);
 
-    /// The entry that frees a claimed key again. It names a record of `_claims`, which no lane reads.
+    /// Creates a value that frees a claimed key again when it is stored. It is recognized by its
+    /// record position in `_claims`, which no real claim can have, since no lane reads that topic.
     pub fn release(fingerprint: Fingerprint) -> Self {
         let partition = PartitionId::new(TopicId::CLAIMS, 0);
         let record = RecordPosition { partition, offset: Offset::ZERO };
         Self { fingerprint, record, time: Self::TIME_OF_ENTRY }
     }
 
-    /// Whether it is a [`release`](Self::release).
+    /// Whether this value [frees](Self::release) its key instead of taking it.
     #[inline]
     pub fn is_release(&self) -> bool {
         self.record.partition.topic == TopicId::CLAIMS
     }
 
+    /// Returns the numeric fields in their stored order.
     fn numbers(&self) -> [u64; 4] {
         let RecordPosition { partition, offset } = self.record;
         [self.time.0, partition.topic.0, partition.index.into(), offset.0]
     }
 }
 
-/// A record of `_keys` or `_claims`.
+/// A record of `_keys` or `_claims`, with a list of idempotency keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyPage {
     pub keys: Vec<StoredKey>,
-    /// Whether this page and the earlier ones have all keys that their owner got before its entry.
+    /// Whether this page and the earlier ones together have all keys that their owner had before
+    /// the page's commit. It is false if further pages of the same save follow.
     pub is_complete: bool,
 }
 
 impl KeyPage {
-    /// Encodes keys as at least one page. The last is complete.
+    /// Encodes keys as the records of one or more pages, of which only the last is complete.
     pub fn encode(keys: impl Iterator<Item = StoredKey>) -> Vec<Record> {
         let mut keys = keys.peekable();
         let mut records = Vec::new();
@@ -84,10 +94,10 @@ impl KeyPage {
         records
     }
 
-    /// Decodes the records of a batch.
+    /// Decodes each record of a batch as a page.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if a record is malformed.
     pub fn decode_batch(batch: &RecordBatch) -> Result<Vec<Self>, Error> {
         let records = batch.decompressed()?;
         records.iter().map(|record| Self::decode(record.value)).collect()
@@ -98,6 +108,8 @@ impl KeyPage {
         Self::from_body(body).ok_or_else(|| PAGE.bad("truncated or out of range"))
     }
 
+    /// Decodes the part of a page's value after its type and version. Returns `None` if it is
+    /// malformed.
     fn from_body(body: &[u8]) -> Option<Self> {
         let (flag, mut body) = body.split_first().filter(|(flag, _)| **flag <= 1)?;
         let mut keys = Vec::with_capacity(body.len() / 16);

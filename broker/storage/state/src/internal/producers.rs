@@ -1,8 +1,9 @@
-//! `_producers`: registered producers and their last batches.
+//! The internal topic `_producers`: the registered idempotent producers, and their last batches.
 //!
-//! The envelopes in the log prove a producer's newest batches as long as they exist. This topic
-//! outlives them: a checkpoint means that it has the state of all producers as of an entry.
-//! Recovery loads that state and then reads only the envelopes of later entries.
+//! The log stores the sequence numbers of each batch in its *envelope*, but retention removes
+//! those. This topic outlives them. A *checkpoint* states that it has the state of all producers as
+//! of a certain commit. Recovery loads that state, and then reads only the envelopes of later
+//! commits.
 
 use logmill_model::{
     Csn, Error, PartitionId, ProducerName, Record, SequencedBatch, Timestamp, TopicId,
@@ -15,47 +16,49 @@ const PRODUCER: Kind = Kind(9, "producer");
 const SEQUENCES: Kind = Kind(10, "sequences");
 const CHECKPOINT: Kind = Kind(11, "checkpoint");
 
-/// A producer that has registered.
+/// The registration of an idempotent producer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProducerRecord {
-    /// Number of registrations, from 1.
+    /// The producer's epoch: how often it has registered under its ID, from 1.
     pub epoch: u32,
-    /// The name for registering again, if any.
+    /// The name under which the producer can register again and keep its ID; `None` if it is
+    /// anonymous.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<ProducerName>,
-    /// When it last registered.
+    /// When the producer last registered.
     pub registered_ts: Timestamp,
 }
 
-/// The last batches of a producer in one partition.
+/// The last batches of a producer in one partition, by which a resent batch is recognized.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SequencesRecord {
-    /// The epoch of its batches.
+    /// The producer epoch of the batches.
     pub epoch: u32,
-    /// Its last batches in order; at least one.
+    /// The batches, oldest first. There is at least one.
     pub batches: Vec<SequencedBatch>,
 }
 
-/// This topic has the complete state of all producers up to this entry.
+/// States that `_producers` has the complete state of all producers as of a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointRecord {
-    /// The entry.
+    /// The sequence number of the last commit that the checkpoint covers.
     pub csn: Csn,
 }
 
-/// A record of `_producers`; None means that the key was deleted.
+/// A record of the internal topic `_producers`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProducersRecord {
-    /// A producer by its id; None if it expired.
+    /// The registration of the producer with this ID; `None` deletes it, because the producer has
+    /// expired.
     Producer(u64, Option<ProducerRecord>),
-    /// The last batches of a producer in a partition.
+    /// The last batches of the producer with this ID in a partition; `None` deletes them.
     Sequences(u64, PartitionId, Option<SequencesRecord>),
-    /// The entry up to which this topic is complete.
+    /// The commit up to which the topic is complete.
     Checkpoint(CheckpointRecord),
 }
 
 impl ProducersRecord {
-    /// Encodes the record to append.
+    /// Encodes this value as a record to append to `_producers`.
     pub fn encode(&self) -> Record {
         match self {
             Self::Producer(id, producer) => {
@@ -71,7 +74,7 @@ impl ProducersRecord {
     /// Decodes a record of `_producers`.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the key or the value is malformed.
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let bad = |what: &str| Error::Layout { noun: "producers record", what: what.to_owned() };
         let number = |text: &str| text.parse::<u64>().map_err(|_| bad("invalid number in key"));

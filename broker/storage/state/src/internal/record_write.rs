@@ -1,20 +1,23 @@
-//! A record that is yet to be written. Repairs store these in their pages.
+//! A record that is yet to be written, such as a module's output or a dead letter. Repairs also
+//! store these among their staged changes.
 
 use logmill_model::{HttpOutput, Record, Timestamp, TopicName, is_default};
 use serde::{Deserialize, Serialize};
 
-/// A record and its destination.
+/// A record, with the topic and the time at which to write it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordWrite {
+    /// The destination topic; [`HttpOutput::TOPIC`] if the record is an outgoing HTTP request.
     #[serde(deserialize_with = "HttpOutput::deserialize_destination")]
     pub topic: TopicName,
     pub record: Record,
-    /// Number of modules that it has passed through.
+    /// How many modules the record has passed through.
     pub hops: u8,
-    /// When to deliver it; `None` means immediately.
+    /// When to deliver the record to its topic; `None` means immediately.
     #[serde(default, skip_serializing_if = "is_default")]
     pub deliver_at: Option<Timestamp>,
-    /// Whether a module has replaced the create time that the record would have had.
+    /// Whether a module has set the record's create time, in place of the one that it would have
+    /// had.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_custom_time: bool,
 }
@@ -25,7 +28,7 @@ impl RecordWrite {
         Self { topic, record, hops, deliver_at: None, has_custom_time: false }
     }
 
-    /// Whether it is an HTTP request.
+    /// Whether the record is an outgoing HTTP request, rather than an output to a topic.
     pub fn is_request(&self) -> bool {
         self.topic.as_str() == HttpOutput::TOPIC
     }

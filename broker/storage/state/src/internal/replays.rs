@@ -1,4 +1,14 @@
-//! `_replays`: replays, their progress on each lane, their differences, and the repairs that were applied.
+//! The internal topic `_replays`: replays, their progress on each lane, their differences, and the
+//! repairs that were applied.
+//!
+//! A *replay* runs a version of a module over past records, on a private copy of its state. It
+//! follows the order of attempts that the lanes recorded in `_decisions`, and reports each
+//! *difference* from the original outcomes. In a cluster, a *spread* replay has one *part* in each
+//! shard that runs the deployment.
+//!
+//! A *repair* is a replay whose result is applied. It stages that result as *pages* in `_repairs`:
+//! its *amendments*, which are the changed outcomes, and its *swap*, which changes the live state.
+//! One record here commits them. The repair then writes the changed outputs as *corrections*.
 //!
 //! A replay commits its progress together with its outputs. Each commit is conditional on the
 //! revision of the previous one, so outputs are never duplicated.
@@ -25,300 +35,334 @@ const PROGRESS: Kind = Kind(25, "replay progress");
 const REPAIR: Kind = Kind(29, "repair");
 const DIFFERENCE: Kind = Kind(26, "replay difference");
 
-/// A replay.
+/// The definition and the status of a replay. It has all that is needed to resume the replay after
+/// a restart.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayRecord {
-    /// The deployment. A later one of the same name has another id.
+    /// The ID of the deployment that is replayed. A later deployment of the same name has another
+    /// ID.
     pub deployment: DeploymentId,
-    /// Its name.
+    /// The name of the deployment that is replayed.
     pub name: DeploymentName,
-    /// Where the outputs go.
+    /// What the replay does with its outputs, such as discarding them or applying them as a repair.
     pub mode: ReplayMode,
-    /// The baseline for comparing outcomes.
+    /// What the replay's outcomes are compared with.
     pub compare: ReplayBaseline,
-    /// Maximum number of records per second.
+    /// The maximum number of records to replay per second; `None` for no limit.
     pub rate: Option<u64>,
-    /// The number of parts that share the rate equally, if it is spread.
+    /// For a spread replay, the number of parts that share `rate` equally.
     pub rate_shares: Option<u64>,
-    /// The shards that each have a part with this ID; empty unless the deployment is spread.
+    /// The shards that each run a part of this replay, under the same ID. Empty unless the replay
+    /// is spread.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardId>,
-    /// The version that handles the records.
+    /// The version of the module that handles the records.
     pub version: ReplayedVersion,
-    /// The version that it is compared with, if it is not compared with recorded outcomes.
+    /// The version whose outcomes those of `version` are compared with; `None` unless the replay
+    /// compares two versions.
     pub baseline: Option<ReplayedVersion>,
-    /// The range to replay in each partition.
+    /// The offsets to replay in each source partition.
     pub ranges: Vec<ReplayRange>,
-    /// The parts of the requested period that retention had removed.
+    /// The parts of the requested period that cannot be replayed, because retention had removed
+    /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<ReplayRemoval>,
-    /// The history that it follows.
+    /// The recorded history of the lanes that the replay follows.
     pub order: RecordedOrder,
-    /// What was known about the deployment's outputs when it was started.
+    /// What was known about the deployment's output topics when the replay was started.
     pub outputs: ReplayOutputs,
-    /// What it does with late records, HTTP calls and earlier stages.
+    /// How the replay treats late records, HTTP calls, and the corrections of upstream modules.
     pub options: ReplayOptions,
-    /// Set for a repair.
+    /// The history that retention must keep for this replay. It is set only for a repair.
     pub hold: Option<RepairHold>,
-    /// The earlier repair that has moved its start.
+    /// If the requested start was within the range of an earlier repair, and had to be moved back:
+    /// the ID of that repair.
     pub moved_by: Option<ReplayId>,
-    /// The earliest possible start, if it has failed because history is gone.
+    /// The earliest time from which a replay is possible. It is set if this one has failed because
+    /// the history it needs is gone.
     pub earliest_start: Option<Timestamp>,
-    /// The changes of a repair, once they are known.
+    /// A summary of the changes that a repair makes, once they are known.
     pub repair: Option<RepairSummary>,
-    /// Set once a repair is confirmed.
+    /// The choices with which an operator has confirmed a repair; `None` before the confirmation.
     pub choices: Option<RepairChoices>,
-    /// When it was started.
+    /// When the replay was started.
     pub created_ts: Timestamp,
-    /// Its status.
+    /// Whether the replay is running, waiting, or has ended, and how.
     pub state: ReplayState,
-    /// Why it failed.
+    /// The reason why the replay failed, if it did.
     pub reason: Option<String>,
-    /// When it ended.
+    /// When the replay ended; `None` until then.
     pub ended_ts: Option<Timestamp>,
 }
 
-/// The options of a [`ReplayRequest`](logmill_wire::ReplayRequest) that have the same names there.
+/// The options of a replay, copied from the fields of the same names in its
+/// [`ReplayRequest`](logmill_wire::ReplayRequest).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReplayOptions {
-    /// Whether all late records are inserted where they would have been on time.
+    /// Whether all late records are handled at the point where they would have been on time.
     pub admit_late: bool,
-    /// Whether a repair sends the safe calls that have no recorded result.
+    /// Whether a repair sends the safe (read-only) HTTP calls for which no result was recorded.
     pub refetch: bool,
-    /// Whether a repair may only apply the corrections of its sources.
+    /// Whether this is the repair of a downstream module in a pipeline, which only applies the
+    /// corrections that upstream repairs have written for its sources.
     pub is_later_stage: bool,
 }
 
-/// The properties of a deployment's output topics that decide what a repair does with their records.
+/// The properties of a deployment's output topics that determine what a repair does with their
+/// records.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReplayOutputs {
-    /// Their known readers.
+    /// The known readers of the output topics.
     pub downstream: BTreeSet<Downstream>,
-    /// The compacted ones, which get new last values instead of corrections.
+    /// The output topics that are compacted. A repair writes new last values to them instead of
+    /// corrections.
     pub compacted: BTreeSet<TopicName>,
-    /// Whether failed records are repaired even if a reader misses their outputs.
+    /// Whether the operator has accepted that failed records are repaired even though a reader,
+    /// such as a queue, will miss their outputs.
     pub may_be_missed: bool,
 }
 
-/// The history that a repair keeps from retention and compaction until it is committed or has ended.
+/// The history that retention and compaction must keep for a repair, until it is committed or has
+/// ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairHold {
-    /// No record, decision or change of state from this time on is removed.
+    /// No record, decision or change of state from this time on may be removed.
     pub since: Timestamp,
-    /// The time from which `_state` had every change when the hold began.
+    /// The time from which `_state` had every change of the module's state when the hold began.
     pub state_known_since: Timestamp,
 }
 
-/// A repair that is committed: from here on it cannot fail. It is kept as long as its pages in `_repairs`.
+/// The record that commits a repair, which from then on cannot fail. It is kept as long as the
+/// repair's pages in `_repairs`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairRecord {
-    /// The deployment.
+    /// The deployment that was repaired.
     pub deployment: DeploymentId,
-    /// The offsets that it covers, including those of timers. The logged state within them is that of the faulty
-    /// version, so a replay can start there only at a [`RestartPoint`].
+    /// The offsets that the repair covers, including those of timers. Within them, `_state` has the
+    /// state of the faulty version, so a later replay can start there only at a [`RestartPoint`].
     pub ranges: Vec<ReplayRange>,
-    /// For each lane that it covers, the time from which it has replayed that lane.
+    /// The source partition of each lane that the repair covers, with the time from which it has
+    /// replayed that lane.
     pub starts: Vec<(PartitionId, Timestamp)>,
-    /// Whether it may have inserted attempts, so that later replays must [begin by time](ReplayLane::begins_at) too.
+    /// Whether the repair may have inserted attempts between the recorded ones, so that later
+    /// replays must [begin by time](ReplayLane::begins_at) too.
     pub begins_by_time: bool,
-    /// When it was committed.
+    /// When the repair was committed.
     pub applied_ts: Timestamp,
-    /// When its swap ended.
+    /// When the repair's swap was completely applied; `None` until then.
     pub swapped_ts: Option<Timestamp>,
-    /// The output topics in which it has found wrong or missing records.
+    /// The output topics in which the repair has found wrong or missing records.
     pub corrected_topics: BTreeSet<TopicName>,
-    /// Those of them that were compacted, and have got new last values.
+    /// The topics among `corrected_topics` that are compacted, and have got new last values.
     pub rewritten_topics: BTreeSet<TopicName>,
-    /// The output topics with delayed records that it retracts. No delayed record is delivered to them until the repair
-    /// is complete, and has canceled those.
+    /// The output topics for which the repair retracts delayed records. No delayed record is
+    /// delivered to these topics until the repair is complete, and has canceled those.
     pub topics_with_delays: BTreeSet<TopicName>,
-    /// Its first page. The pages from here to `restart_points` have the contents of those points.
+    /// The offset of the repair's first page in `_repairs`. The pages from here up to
+    /// `restart_points` have the contents of its restart points.
     pub first_page: Offset,
-    /// The pages that list its [`RestartPoint`]s.
+    /// The offsets in `_repairs` of the pages that list the repair's [`RestartPoint`]s.
     pub restart_points: Range<Offset>,
-    /// The pages with its changes of recorded outcomes.
+    /// The offsets in `_repairs` of the pages with the repair's amendments: its changes of recorded
+    /// outcomes.
     pub amendments: Range<Offset>,
-    /// The pages with its [`SwapStep`](super::SwapStep)s.
+    /// The offsets in `_repairs` of the pages with the repair's [`SwapStep`](super::SwapStep)s.
     pub swap: Range<Offset>,
-    /// What remains to be done.
+    /// How far the committed repair has been applied.
     pub phase: RepairPhase,
 }
 
-/// A place within the range of a repair at which a later replay of one lane can start.
+/// A point within the range of a repair at which a later replay of one lane can start, because the
+/// repair has stored its corrected state there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartPoint {
-    /// The source of the lane.
+    /// The source partition that identifies the lane.
     pub lane: PartitionId,
     /// The append time of the lane's first commit after the point.
     pub time: Timestamp,
-    /// The hash of that commit's decisions. Unlike its number, this survives a restore and a split.
+    /// The hash of the decisions of the lane's first commit after the point. Unlike that commit's
+    /// number, it survives restoring a backup and splitting a shard.
     pub commit_hash: u64,
-    /// For each input of the lane, the first offset that had had no attempt.
+    /// For each input partition of the lane, the first offset that had had no attempt at the point.
     pub next: Vec<(PartitionId, Offset)>,
-    /// The pages of `_repairs` that say how the repaired lane differs from the recorded one at the point.
+    /// The offsets in `_repairs` of the pages that describe how the repaired lane differs from the
+    /// recorded one at the point.
     pub pages: Range<Offset>,
 }
 
-/// The progress of a committed repair.
+/// How far a committed repair has been applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RepairPhase {
-    /// Its swap must be applied before the lanes run.
+    /// The repair's swap is not completely applied yet. The deployment's lanes may not run until it
+    /// is.
     Swapping,
-    /// The corrections of this page of amendments are next, except for the first few.
+    /// The repair is writing its corrections. It continues with the page of amendments at this
+    /// offset of `_repairs`, after skipping this number of its items.
     Publishing(Offset, usize),
-    /// Nothing remains.
+    /// The repair is completely applied.
     Complete,
 }
 
-/// The history that a replay follows, as of its start.
+/// The extent of the recorded history that a replay follows, as determined when the replay was
+/// started.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecordedOrder {
-    /// The end of the deployment's `_decisions`.
+    /// The end offset of the deployment's partition of `_decisions` when the replay was started.
     pub decisions_end: Offset,
-    /// No attempt in the replay is older than this.
+    /// A time that no attempt in the replay precedes.
     pub since: Timestamp,
-    /// Whether the replay has no end position, so that it includes the timers after the last record.
+    /// Whether the replay was requested without an end position, so that it includes the timers
+    /// that fired after the last record.
     pub is_open_ended: bool,
     /// The lanes that are replayed.
     pub lanes: Vec<ReplayLane>,
-    /// The topics that were removed from the deployment's sources, and are the last sources of the replayed
-    /// version. Only their recorded attempts are repeated.
+    /// The topics that have been removed from the deployment's sources. They are listed last among
+    /// the sources of the replayed version, and only their recorded attempts are repeated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_sources: Vec<TopicId>,
 }
 
-/// A lane that is replayed in recorded order.
+/// The part of a replay that repeats the attempts of one lane, in their recorded order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplayLane {
-    /// Its source; for a stream module, its timers partition.
+    /// The source partition that identifies the lane; for a stream module, its timers partition.
     pub source: PartitionId,
-    /// Whether its timers are compared and written.
+    /// Whether the outcomes of the lane's timers are compared, and their outputs written.
     pub selects_timers: bool,
-    /// The ranges of its inputs. Only those in [`ReplayRecord::ranges`] are compared and written.
+    /// The offsets to replay in each input partition of the lane. Only the records in
+    /// [`ReplayRecord::ranges`] are compared, and have their outputs written.
     pub inputs: Vec<ReplayInput>,
-    /// Set if it starts within an earlier repair.
+    /// The point at which the lane's replay starts, if that is within the range of an earlier
+    /// repair.
     pub restart: Option<RestartPoint>,
-    /// Set if the replay may insert attempts between the recorded ones. It then begins with the lane's state at this time,
-    /// even if no record follows. Otherwise it begins with the first attempt at a record of `inputs`.
+    /// Set if the replay may insert attempts between the recorded ones. It then begins with the
+    /// lane's state at this time, even if no record follows. If `None`, it begins with the first
+    /// recorded attempt at a record of `inputs`.
     pub begins_at: Option<Timestamp>,
 }
 
 serialize_as_array!(ReplayLane [source, selects_timers, inputs, restart, begins_at]);
 
-/// The offsets of a lane's input that are replayed.
+/// The offsets of one input partition of a lane that are replayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplayInput {
-    /// The partition.
     pub source: PartitionId,
-    /// The first offset.
+    /// The first offset to replay.
     pub from: Offset,
-    /// The offset after the last.
+    /// The offset after the last one to replay.
     pub to: Offset,
-    /// The first offset that the lane had yet to settle; None if it does not read the partition.
+    /// The first offset that the live lane had yet to settle when the replay was started; `None` if
+    /// the lane does not read this partition.
     pub cursor: Option<Offset>,
 }
 
 serialize_as_array!(ReplayInput [source, from, to, cursor]);
 
 impl ReplayInput {
-    /// Its partition and offsets.
+    /// Returns the partition and offsets of this input.
     pub fn range(&self) -> ReplayRange {
         ReplayRange { source: self.source, from: self.from, to: self.to }
     }
 }
 
-/// A copy of the version that a replay uses, since the deployment may remove it meanwhile.
+/// The version of a deployment that a replay runs. It is a copy, since the deployment may remove
+/// the version during the replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayedVersion {
-    /// Its number; that of the next one if it was not deployed.
+    /// The version's number. A candidate has the number that the next deployed version would get.
     pub number: u32,
-    /// Whether it is a candidate that was not deployed.
+    /// Whether the version is a candidate: one that was uploaded for the replay, and is not
+    /// deployed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_candidate: bool,
-    /// The limits of its instances.
+    /// The resource limits of the module's instances.
     pub limits: ModuleLimits,
-    /// The module and its settings.
+    /// The version's module and settings.
     pub version: VersionRecord,
 }
 
-/// The offsets of a partition that are replayed.
+/// The offsets of one partition that are replayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayRange {
-    /// The partition.
     pub source: PartitionId,
-    /// The first offset.
+    /// The first offset to replay.
     pub from: Offset,
-    /// The offset after the last.
+    /// The offset after the last one to replay.
     pub to: Offset,
 }
 
-/// The place of an outcome in the replay of a lane. It is the same after a restart.
+/// The position of an outcome in the replay of a lane. Positions grow as the replay proceeds, and
+/// are the same when it is repeated after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct ReplayPosition {
-    /// The part of the history.
+    /// The part of the lane's history that the outcome belongs to.
     pub period: ReplayPeriod,
-    /// The time of the lane's commit, or outside the recorded period that of the record.
+    /// The time of the lane's original commit or, outside the recorded period, the time of the
+    /// record.
     pub time: Timestamp,
-    /// The number of the event at that time, from 1.
+    /// The number of the event, such as an attempt, among those with the same `time`, from 1.
     pub event: u64,
-    /// The number of the outcome in that event, from 0.
+    /// The number of the outcome within its event, from 0.
     pub outcome: u64,
 }
 
 serialize_as_array!(ReplayPosition [period, time, event, outcome]);
 
-/// The parts of a lane's history, in order.
+/// The parts of a lane's history, in the order in which a replay passes them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub enum ReplayPeriod {
-    /// The records from before the lane began.
+    /// The records before the offset at which the lane began to read.
     #[default]
     Earlier,
-    /// The lane's commits.
+    /// The records that the lane has handled, in the order of its commits.
     Recorded,
-    /// The records that the lane has not settled.
+    /// The records that the lane has not settled yet.
     Later,
 }
 
-/// A replay's progress on a lane.
+/// A replay's stored progress on one lane.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReplayProgressRecord {
-    /// How often it was committed, from 1.
+    /// Starts at 1, and grows with each commit of this record.
     pub revision: u64,
-    /// The last outcome that is counted and written.
+    /// The position of the last outcome that is counted, and whose outputs are written.
     pub position: ReplayPosition,
-    /// For each source, the offset after the highest one that is counted.
+    /// For each source partition, the offset after the highest one that is counted.
     pub next: Vec<(PartitionId, Offset)>,
-    /// Whether the lane is replayed to the end.
+    /// Whether the lane is replayed to its end.
     pub is_complete: bool,
-    /// Whether the module has set state or claimed keys, which are only in memory: a restart
-    /// reprocesses the records up to `position` and discards their outputs.
+    /// Whether the module has set state or claimed keys, which a replay keeps only in memory. If
+    /// so, a restart reprocesses the records up to `position`, and discards their outputs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_state: bool,
-    /// Counts of the records up to `position`.
+    /// The counts of the outcomes up to `position`.
     pub counts: ReplayCounts,
 }
 
-/// A record of `_replays`; None means that the key was deleted.
+/// A record of the internal topic `_replays`. In each variant, a value of `None` deletes the key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplaysRecord {
-    /// A replay; None once it is deleted.
+    /// The definition and status of a replay.
     Replay(ReplayId, Option<Box<ReplayRecord>>),
-    /// A replay's progress on a lane.
+    /// A replay's progress on the lane with this source partition.
     Progress(ReplayId, PartitionId, Option<ReplayProgressRecord>),
-    /// A record or timer whose outcome differs.
+    /// The difference that a replay has found for the record or timer at this partition and offset.
     Difference(ReplayId, PartitionId, Offset, Option<Box<ReplayDifference>>),
-    /// A repair that is committed. It outlives its replay.
+    /// The record that commits a repair. It is kept even after its replay is deleted.
     Repair(ReplayId, Option<RepairRecord>),
 }
 
 impl ReplaysRecord {
-    /// The differences of timers without an offset are numbered from here, in their timers partition.
+    /// The first of the artificial offsets, in a timers partition, under which the differences of
+    /// new timers are stored. Such timers have no real offset, since they never fired in the live
+    /// lane.
     pub const NEW_TIMERS: Offset = Offset(1 << 63);
-    /// The failures of a candidate on the current state are numbered from here, in their lane's first input.
+    /// The first of the artificial offsets, in a lane's first input, under which the failures of a
+    /// candidate version on the lane's current state are stored.
     pub const STATE_FAILURES: Offset = Offset(3 << 62);
 
-    /// Encodes the record to append.
+    /// Encodes this value as a record to append to `_replays`.
     pub fn encode(&self) -> Record {
         match self {
             Self::Replay(id, replay) => REPLAY.record(format!("replay/{id}"), replay.as_ref()),
@@ -333,11 +377,10 @@ impl ReplaysRecord {
         }
     }
 
-    /// The appends that write these records.
+    /// Encodes these records as appends to `_replays`.
     ///
     /// # Errors
-    ///
-    /// If one does not fit a batch.
+    /// If a record does not fit a batch.
     pub fn appends(records: &[Self]) -> Result<Vec<Append>, Error> {
         let batches = RecordBatch::pack(records.iter().map(Self::encode))?;
         Ok(batches.into_iter().map(|batch| Append::new(PartitionId::REPLAYS, batch)).collect())
@@ -346,7 +389,7 @@ impl ReplaysRecord {
     /// Decodes a record of `_replays`.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the key or the value is malformed.
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let parts = key_parts(key, 5);
         let (kind, numbers) = parts.split_first().unwrap_or((&"", &[]));
@@ -371,7 +414,8 @@ impl ReplaysRecord {
         })
     }
 
-    /// The key of the progress on a partition, for commits that are conditional on it.
+    /// Returns the key of a replay's progress on a partition, for commits that depend on its
+    /// revision.
     pub fn revision_key(id: ReplayId, partition: PartitionId) -> RevisionKey {
         RevisionKey { topic: TopicId::REPLAYS, key: progress_key(id, partition).into() }
     }

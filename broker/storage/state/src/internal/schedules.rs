@@ -1,7 +1,8 @@
-//! `_schedules`: delayed records and cron entries.
+//! The internal topic `_schedules`: delayed records and cron entries.
 //!
-//! A delayed record keeps its headers and its create time. The value of its internal record has the rest,
-//! big-endian:
+//! A *delayed record* waits here until it is due, and is then *delivered*: appended to its topic.
+//! It is wrapped in an internal record, which keeps its headers and its create time. The value of
+//! that record has the rest, in big-endian order:
 //!
 //! | bytes | |
 //! |---:|---|
@@ -9,12 +10,13 @@
 //! | 8 | when it is due |
 //! | 8, 4 | its topic and partition; `ffffffff` is by key |
 //! | 1 | how many modules it has passed through |
-//! | 1 | 1 if it has a key, and 2 if it has a value |
+//! | 1 | flags: 1 if it has a key, and 2 if it has a value |
 //! | 4 | the length of its key |
 //! | … | its key and its value |
 //!
-//! The commit that delivers a record also deletes it. If it had an idempotency key, a marker stays
-//! for a while. A snapshot holds only the offsets of delayed records, not the records.
+//! The commit that delivers a record also deletes it here. If it had an idempotency key, a note of
+//! the delivery stays for a while. A snapshot holds only the offsets of delayed records, not their
+//! contents.
 
 use bytes::{Buf, BufMut, Bytes};
 use logmill_model::{
@@ -30,68 +32,74 @@ const DELIVERED: Kind = Kind(41, "delivery marker");
 const PLACES: Kind = Kind(42, "delayed record index");
 const CRON: Kind = Kind(43, "cron entry");
 
-/// The key prefix of a delayed record, followed by its id.
+/// The key prefix of a delayed record in `_schedules`, which is followed by the record's ID.
 const SCHEDULE_PREFIX: &[u8] = b"schedule/";
 const CRON_PREFIX: &[u8] = b"cron/";
 const PLACES_KEY: &[u8] = b"places/";
 
+/// The stored partition number that stands for choosing the partition by the record's key.
 const BY_KEY: u32 = u32::MAX;
 const HAS_KEY: u8 = 1;
 const HAS_VALUE: u8 = 2;
+/// The size of the fields between the version and the key of a delayed record.
 const FIXED_BYTES: usize = 8 + PARTITION_BYTES + 2 + 4;
+/// The size of an encoded [`ScheduleLocation`].
 const PLACE_BYTES: usize = ScheduleId::BYTES + 8 * 3;
 
-/// When and where a delayed record is delivered.
+/// When and where a delayed record is to be delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScheduleRecord {
     /// When the record is due.
     pub due: Timestamp,
-    /// The topic.
+    /// The topic to deliver the record to.
     pub topic: TopicId,
-    /// The partition; None partitions by the record's key.
+    /// The number of the partition to deliver the record to; `None` chooses it by the record's key.
     pub partition: Option<u32>,
-    /// How many modules it has passed through.
+    /// How many modules the record has passed through.
     pub hops: u8,
 }
 
-/// The location of a delayed record in the log.
+/// An entry of the index of pending delayed records: when and where to deliver one, and where its
+/// contents are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScheduleLocation {
-    /// Its id.
+    /// The ID of the delayed record.
     pub id: ScheduleId,
-    /// When it is due.
+    /// When the record is due.
     pub due: Timestamp,
-    /// The topic to deliver it to.
+    /// The topic to deliver the record to.
     pub topic: TopicId,
-    /// Its offset in `_schedules`.
+    /// The offset in `_schedules` at which the record is stored.
     pub offset: Offset,
 }
 
-/// A cron entry and its progress.
+/// A cron entry, which produces a record on a recurring schedule, and its progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CronRecord {
-    /// The entry.
+    /// The definition of the cron entry.
     #[serde(flatten)]
     pub entry: CronEntry,
-    /// The time of its last record.
+    /// The scheduled time of the last record that the entry has produced, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_ts: Option<Timestamp>,
-    /// The time of the next one.
+    /// When the entry's next record is due.
     pub next_ts: Timestamp,
 }
 
 /// A record of `_schedules`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SchedulesRecord {
-    /// A pending delayed record.
+    /// A delayed record that is pending, without its contents.
     Schedule(ScheduleId, ScheduleRecord),
-    /// It was delivered to this topic at this time; its idempotency key is kept for a while.
+    /// Notes that the delayed record with this ID was delivered to this topic at this time, so that
+    /// its idempotency key is remembered for a while.
     Delivered(ScheduleId, TopicId, Timestamp),
-    /// It was delivered or canceled.
+    /// Deletes the delayed record with this ID, which was delivered or canceled, or the note of its
+    /// delivery.
     Deleted(ScheduleId),
-    /// The locations of pending records. Only in snapshots.
+    /// The locations of many pending records. This variant occurs only in snapshots.
     Places(Vec<ScheduleLocation>),
-    /// A cron entry; None if it was deleted.
+    /// Sets the cron entry of this name, or deletes it if the value is `None`.
     Cron(CronName, Option<Box<CronRecord>>),
 }
 
@@ -100,7 +108,7 @@ fn key_of(id: ScheduleId) -> Bytes {
 }
 
 impl ScheduleRecord {
-    /// Encodes the record to append, with the delayed record in it.
+    /// Wraps a delayed `record` in the record that stores it in `_schedules`.
     pub fn encode(&self, id: ScheduleId, record: &Record) -> Record {
         let key = record.key.as_deref();
         let value = record.value.as_deref();
@@ -112,19 +120,26 @@ impl ScheduleRecord {
         body.put_u8(self.hops);
         let has = |part: Option<&[u8]>, flag| if part.is_some() { flag } else { 0 };
         body.put_u8(has(key, HAS_KEY) | has(value, HAS_VALUE));
+
         body.put_u32(u32::try_from(key.map_or(0, <[u8]>::len)).expect("key length fits in u32"));
-        [key, value].into_iter().flatten().for_each(|part| body.put_slice(part));
+        for part in [key, value].into_iter().flatten() {
+            body.put_slice(part);
+        }
+
         let headers = record.headers.clone();
         let create_ts = record.create_ts;
         Record { key: Some(key_of(id)), value: Some(SCHEDULE.value(&body)), headers, create_ts }
     }
 
-    /// The ID in the key of a delayed record's record in `_schedules`.
+    /// Returns the ID of a delayed record from the key of the record that stores it in
+    /// `_schedules`; `None` for a key of another kind.
     pub fn id_of(stored: &Record) -> Option<ScheduleId> {
         let bytes = stored.key.as_ref()?.strip_prefix(SCHEDULE_PREFIX)?;
         Some(ScheduleId::from_bytes(bytes.try_into().ok()?))
     }
 
+    /// Decodes the fixed fields of a stored delayed record. Returns them with its flags, and the
+    /// length of its key in bytes.
     fn split(value: &[u8]) -> Result<(Self, u8, usize), Error> {
         let mut body = SCHEDULE.body(value)?;
         if body.len() < FIXED_BYTES {
@@ -142,10 +157,10 @@ impl ScheduleRecord {
         Ok((Self { due, topic, partition, hops }, flags, key_bytes))
     }
 
-    /// Extracts the delayed record from a record of `_schedules`.
+    /// Unwraps a record of `_schedules`, and returns the schedule and the delayed record in it.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the value is missing or malformed.
     pub fn delayed(stored: Record) -> Result<(Self, Record), Error> {
         let value = stored.value.ok_or_else(|| SCHEDULE.bad("missing value"))?;
         let (schedule, flags, key_bytes) = Self::split(&value)?;
@@ -158,7 +173,8 @@ impl ScheduleRecord {
 }
 
 impl SchedulesRecord {
-    /// Encodes the record to append. For a delayed record, use [`ScheduleRecord::encode`].
+    /// Encodes this value as a record to append to `_schedules`. To store a delayed record with its
+    /// contents, use [`ScheduleRecord::encode`] instead.
     pub fn encode(&self) -> Record {
         let record = |key, value| Record { key: Some(key), value, ..Record::default() };
         match self {
@@ -172,7 +188,9 @@ impl SchedulesRecord {
                 let mut body = Vec::with_capacity(places.len() * PLACE_BYTES);
                 for ScheduleLocation { id, due, topic, offset } in places {
                     body.put_slice(&id.to_bytes());
-                    [due.0, topic.0, offset.0].into_iter().for_each(|field| body.put_u64(field));
+                    body.put_u64(due.0);
+                    body.put_u64(topic.0);
+                    body.put_u64(offset.0);
                 }
                 record(Bytes::from_static(PLACES_KEY), Some(PLACES.value(&body)))
             }
@@ -183,10 +201,10 @@ impl SchedulesRecord {
         }
     }
 
-    /// Decodes a record of `_schedules`.
+    /// Decodes a record of `_schedules`, without the contents of a delayed record.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the key or the value is malformed.
     pub fn decode(record: RecordRef<'_>) -> Result<Self, Error> {
         let key = record.key.unwrap_or_default();
         if let Some(name) = key.strip_prefix(CRON_PREFIX) {
@@ -213,6 +231,7 @@ impl SchedulesRecord {
     }
 }
 
+/// Decodes the value of a [`SchedulesRecord::Places`].
 fn places(body: &[u8]) -> Result<Vec<ScheduleLocation>, Error> {
     let (places, rest) = body.as_chunks::<PLACE_BYTES>();
     if !rest.is_empty() {

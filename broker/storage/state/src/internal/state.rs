@@ -1,8 +1,13 @@
-//! `_state`: module state of the lanes, one partition per deployment.
+//! The internal topic `_state`: the module state of lanes, with one partition per deployment.
 //!
-//! The state of a lane is one sorted map of bytes. The first byte of a key tells its kind, since no
-//! UTF-8 text begins with 0xF8 or more. Integers are big-endian. A record key is *escaped* to keep its
-//! order: 0x00 becomes 0x00 0xFF, and 0x00 0x01 ends it.
+//! The state of a lane is one sorted map from *state keys* to bytes, and each record changes one key.
+//! It holds the module's *plain* keys; the *entries* of a stream module, which are named values or
+//! timers that belong to a record key, and may have a due time; the *rows* of its tables; and call
+//! histories.
+//!
+//! The first byte of a state key shows its kind, since no UTF-8 text begins with 0xF8 or more.
+//! Integers are big-endian. A record key is *escaped*, so that it can be followed by a name and still
+//! sort in the same order: 0x00 becomes 0x00 0xFF, and 0x00 0x01 ends it.
 //!
 //! | key | value |
 //! |---|---|
@@ -24,36 +29,43 @@ use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
 
 const STATE: Kind = Kind(21, "state record");
 
+// The first byte of each kind of state key, as in the table above.
 const ENTRY: u8 = 0xF8;
 const REARMED: u8 = 0xF9;
 const TABLE: u8 = 0xFA;
 pub(super) const CALLS: u8 = 0xFB;
 const INDEX: u8 = 0xFC;
-/// The bytes of an index key before the key of its entry.
+/// The size of the part of an index key that precedes the key of its entry: the kind, the clock and
+/// the due time.
 const INDEX_HEAD_BYTES: usize = 10;
+/// The replacement for a zero byte in an escaped record key.
 const ESCAPED_ZERO: [u8; 2] = [0x00, 0xFF];
+/// The terminator of an escaped record key.
 const KEY_END: [u8; 2] = [0x00, 0x01];
 
+// The flags in the first byte of a `StoredEntry`.
 const HAS_DUE: u8 = 1;
 const IS_EVENT_TIME: u8 = 2;
 const IS_TIMER: u8 = 4;
 
-/// A clock and a time of it, in the order of the index.
+/// The clock by which an entry is due, and its due time. These pairs sort in the same order as the
+/// index.
 pub type DueTime = (TimeDomain, Timestamp);
 
-/// A key of a lane's state and its value; None if it was deleted.
+/// A record of `_state`, which sets or deletes one key of a lane's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateRecord {
-    /// The lane's source; for a stream module, the lane's timers partition.
+    /// The source partition that identifies the lane; for a stream module, the lane's timers
+    /// partition.
     pub source: PartitionId,
-    /// An encoded [`StateKey`].
+    /// The state key, in the encoding that [`StateKey`] describes.
     pub key: Bytes,
-    /// The value.
+    /// The key's new value; `None` deletes the key.
     pub value: Option<Bytes>,
 }
 
 impl StateRecord {
-    /// Encodes the record to append.
+    /// Encodes this value as a record to append to `_state`.
     pub fn encode(&self) -> Record {
         let mut key = Vec::with_capacity(PARTITION_BYTES + self.key.len());
         put_partition(&mut key, self.source);
@@ -62,7 +74,8 @@ impl StateRecord {
         Record { key: Some(key.into()), value, ..Record::default() }
     }
 
-    /// Encodes keys and values of one lane as [`encode`](Self::encode) does, in as few batches as possible.
+    /// Encodes the changed keys and values of one lane as records of `_state`, in as few batches as
+    /// possible. A value of `None` deletes its key.
     ///
     /// # Errors
     /// If a key and its value do not fit a batch.
@@ -71,15 +84,17 @@ impl StateRecord {
         changes: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
     ) -> Result<Vec<RecordBatch>, Error> {
         let mut packer = BatchPacker::default();
-        let (mut key_bytes, mut value_bytes) = (Vec::new(), Vec::from(STATE.value(&[])));
+        // These buffers keep their prefixes, and are reused for each change.
+        let mut key_bytes = Vec::new();
         put_partition(&mut key_bytes, source);
+        let mut value_bytes = Vec::from(STATE.value(&[]));
         let value_at = value_bytes.len();
         for (key, value) in changes {
             key_bytes.truncate(PARTITION_BYTES);
             key_bytes.extend_from_slice(key);
             value_bytes.truncate(value_at);
             value_bytes.extend_from_slice(value.unwrap_or_default());
-            let value = value.map(|_| &value_bytes[..]);
+            let value = value.is_some().then_some(&value_bytes[..]);
             packer.push(&RecordParts { key: Some(&key_bytes), value, ..RecordParts::default() })?;
         }
         Ok(packer.finish())
@@ -88,7 +103,7 @@ impl StateRecord {
     /// Decodes a record of `_state`.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the key or the value is malformed.
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let key = key.filter(|key| key.len() >= PARTITION_BYTES);
         let mut key = key.ok_or_else(|| STATE.bad("missing partition in key"))?;
@@ -102,37 +117,41 @@ impl StateRecord {
     }
 }
 
-/// The meaning of a key in a lane's state. The functions that build keys do not need a value of this type.
+/// A decoded key of a lane's state. The associated functions build and inspect encoded keys
+/// directly, without a value of this type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StateKey<'a> {
-    /// A key of the `lane-state` interface.
+    /// A key that a module has chosen, through the `lane-state` interface.
     Plain(&'a str),
-    /// An entry of a record key.
+    /// The entry with this `name` that a stream module keeps for a record `key`.
     Entry { key: Vec<u8>, name: &'a str },
-    /// A row of a table.
+    /// The row of a table that has the latest value of a record `key`.
     Row { table: TopicId, key: &'a [u8] },
-    /// The index of an entry with a due time. `entry` is its encoded key.
+    /// A key of the index of entries by due time. The entry with the encoded key `entry` is due
+    /// `at` this time of the clock `domain`.
     Index { domain: TimeDomain, at: Timestamp, entry: &'a [u8] },
 }
 
 impl<'a> StateKey<'a> {
-    /// All plain keys are below this one, and all others are not.
+    /// The exclusive upper bound of the plain keys: they all sort below it, and no other key does.
     pub const PLAIN_END: &'static [u8] = &[ENTRY];
-    /// The keys that a module sets, which are plain keys and entries, are those below this one.
+    /// The exclusive upper bound of the keys that a module sets itself: its plain keys and entries.
     pub const MODULE_END: &'static [u8] = &[REARMED];
-    /// The keys that a repair replaces, which are all but rows, call histories and the index, are those below this one.
+    /// The exclusive upper bound of the keys that a repair replaces: all except table rows, call
+    /// histories and the index.
     pub const REPAIRED_END: &'static [u8] = &[TABLE];
 
-    /// The keys of call histories are those from the first of these up to the second, exclusive.
+    /// The inclusive lower and the exclusive upper bound of the keys of call histories.
     pub const CALLS: (&'static [u8], &'static [u8]) = (&[CALLS], &[INDEX]);
 
-    /// The key that lists the timers of a record key which a repair has armed again. With an empty `key`, it is the
-    /// common prefix of all such lists.
+    /// Returns the state key that lists the timers of a record `key` which a repair has armed
+    /// again. With an empty `key`, returns the common prefix of all such lists.
     pub fn rearmed(key: &[u8]) -> Vec<u8> {
         [&[REARMED][..], key].concat()
     }
 
-    /// Decodes a key; `None` if it has none of the known layouts.
+    /// Decodes a state key. Returns `None` if it is malformed, or of a kind that has no variant
+    /// here.
     pub fn decode(bytes: &'a [u8]) -> Option<Self> {
         match bytes.split_first() {
             Some((&ENTRY, rest)) => {
@@ -152,14 +171,15 @@ impl<'a> StateKey<'a> {
         }
     }
 
-    /// The key of an entry. It is also the common prefix of the key's entries whose names begin with `name`.
+    /// Returns the state key of the entry `name` of a record `key`. That is also the common prefix
+    /// of the record key's entries whose names begin with `name`.
     pub fn entry(key: &[u8], name: &str) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(1 + key.len() + KEY_END.len() + name.len());
         Self::put_entry(&mut bytes, key, name);
         bytes
     }
 
-    /// Appends the key of an [entry](Self::entry).
+    /// Appends the state key of an [entry](Self::entry) to `bytes`.
     #[inline]
     pub fn put_entry(bytes: &mut Vec<u8>, key: &[u8], name: &str) {
         put_escaped(bytes, key);
@@ -167,67 +187,75 @@ impl<'a> StateKey<'a> {
         bytes.extend(name.as_bytes());
     }
 
-    /// The common prefix of the entries of all record keys that begin with `key_prefix`.
+    /// Returns the common prefix of the entries of all record keys that begin with `key_prefix`.
     pub fn entries_of_prefix(key_prefix: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
         put_escaped(&mut bytes, key_prefix);
         bytes
     }
 
-    /// The key of a table's row. With an empty `key`, it is the common prefix of the table's rows.
+    /// Returns the state key of a table's row. With an empty `key`, returns the common prefix of
+    /// the table's rows.
     pub fn row(table: TopicId, key: &[u8]) -> Vec<u8> {
         [&[TABLE][..], &table.0.to_be_bytes(), key].concat()
     }
 
-    /// The key that indexes the entry with the encoded key `entry` under its due time.
+    /// Returns the key that lists an entry in the index by due time. `entry` is the entry's own
+    /// state key.
     pub fn index(due: Due, entry: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(INDEX_HEAD_BYTES + entry.len());
         Self::put_index(&mut bytes, (due.domain, due.at), entry);
         bytes
     }
 
-    /// Appends a key of the [index](Self::index).
+    /// Appends the key of an entry in the [index by due time](Self::index) to `bytes`.
     pub fn put_index(bytes: &mut Vec<u8>, (domain, at): DueTime, entry: &[u8]) {
         bytes.extend(Self::index_prefix(domain));
         bytes.extend(at.0.to_be_bytes());
         bytes.extend(entry);
     }
 
-    /// The common prefix of the index of one clock.
+    /// Returns the common prefix of the index keys for one clock.
     pub fn index_prefix(domain: TimeDomain) -> [u8; 2] {
         [INDEX, domain as u8]
     }
 
-    /// The due time in the value of a key, if the key is that of an entry.
+    /// Returns the due time that is stored in `value`. Returns `None` if `key` is not that of an
+    /// entry, or the entry has no due time.
     #[inline]
     pub(crate) fn due(key: &[u8], value: &[u8]) -> Option<Due> {
-        let mut value = Some(value).filter(|_| key.first() == Some(&ENTRY))?;
-        StoredEntry::get_due(&mut value).flatten().map(|(due, ..)| due)
+        if key.first() != Some(&ENTRY) {
+            return None;
+        }
+        EntryHead::take(&mut &value[..])?.due
     }
 
-    /// The time under which the index has a key with this value, if it does.
+    /// Returns the clock and time under which the index lists a state key that has this value.
+    /// Returns `None` unless it is an entry with a due time.
     #[inline]
     pub fn due_time(key: &[u8], value: Option<&[u8]>) -> Option<DueTime> {
         Self::due(key, value?).map(|due| (due.domain, due.at))
     }
 
-    /// Whether a key belongs to the index, which is not logged and does not count towards the quota.
+    /// Whether a state key belongs to the index by due time, which is not stored in `_state`, and
+    /// does not count toward the module's quota.
     #[inline]
     pub fn is_derived(key: &[u8]) -> bool {
         key.first() == Some(&INDEX) && key.len() > INDEX_HEAD_BYTES
     }
 
-    /// Whether a key is that of a table's row.
+    /// Whether a state key is that of a table's row.
     pub fn is_row(key: &[u8]) -> bool {
         key.first() == Some(&TABLE)
     }
 
-    /// Whether a key belongs to a call history.
+    /// Whether a state key belongs to a call history.
     pub fn is_call(key: &[u8]) -> bool {
         key.first() == Some(&CALLS)
     }
 
-    /// The lowest key above all keys that begin with `prefix`; `None` if there is none.
+    /// Returns the lowest key that sorts above all keys that begin with `prefix`; `None` if there
+    /// is no such key.
     pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
         let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
         let mut end = prefix[..=last].to_vec();
@@ -236,6 +264,8 @@ impl<'a> StateKey<'a> {
     }
 }
 
+/// Appends the first byte of an entry's state key, and the escaped record `key` without its
+/// terminator.
 fn put_escaped(bytes: &mut Vec<u8>, key: &[u8]) {
     bytes.push(ENTRY);
     for (index, part) in key.split(|byte| *byte == 0).enumerate() {
@@ -246,7 +276,8 @@ fn put_escaped(bytes: &mut Vec<u8>, key: &[u8]) {
     }
 }
 
-/// Splits an escaped record key from the bytes that follow it.
+/// Decodes the escaped record key at the front of `bytes`, and returns it with the bytes after its
+/// terminator. Returns `None` if it is malformed.
 fn unescape(mut bytes: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let mut key = Vec::new();
     loop {
@@ -260,24 +291,27 @@ fn unescape(mut bytes: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     }
 }
 
-/// The value of an entry, with its due time.
+/// The stored value of an entry in a stream module's state, with its due time.
 ///
-/// Layout: flags u8 (1 has a due time, 2 in event time, 4 is a timer); with a due time, the time u64;
-/// for a timer, hops u8 and depth u32; then the module's value.
+/// The layout is a byte of flags (1: has a due time, 2: in event time, 4: is a timer); with a due
+/// time, that time as a u64; for a timer, its hops as a u8 and its depth as a u32; and then the
+/// module's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredEntry {
-    /// The module's value.
+    /// The value that the module has stored.
     pub value: Bytes,
-    /// When the entry is removed.
+    /// When the entry is removed or, if it is a timer, fires; `None` if it is kept indefinitely.
     pub due: Option<Due>,
-    /// As in [`Timer`](logmill_model::Timer); 0 for other entries.
+    /// For a timer, how many modules the record that set it had passed through; 0 for other
+    /// entries.
     pub hops: u8,
-    /// As in [`Timer`](logmill_model::Timer); 0 for other entries.
+    /// For a timer, how many timers before it each set the next one to a time that had already
+    /// passed; 0 for other entries.
     pub depth: u32,
 }
 
 impl StoredEntry {
-    /// Encodes the value of the entry's key.
+    /// Encodes this entry as a value for the lane's state.
     pub fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(14 + self.value.len());
         Self::put_head(&mut bytes, self.due, self.hops, self.depth);
@@ -285,7 +319,7 @@ impl StoredEntry {
         bytes.into()
     }
 
-    /// Appends what precedes the module's value.
+    /// Appends the part of an encoded entry that precedes the module's value to `bytes`.
     #[inline]
     pub fn put_head(bytes: &mut Vec<u8>, due: Option<Due>, hops: u8, depth: u32) {
         match due {
@@ -302,43 +336,57 @@ impl StoredEntry {
         }
     }
 
-    /// The module's value in the value of an entry's key.
+    /// Returns the module's value from an encoded entry.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the entry is truncated.
     #[inline]
     pub fn value_of(mut bytes: &[u8]) -> Result<&[u8], Error> {
-        Self::get_due(&mut bytes).ok_or_else(|| STATE.bad("truncated entry"))?;
+        EntryHead::take(&mut bytes).ok_or_else(|| STATE.bad("truncated entry"))?;
         Ok(bytes)
     }
 
-    /// Decodes the value of an entry's key, without copying.
+    /// Decodes an entry, without copying the module's value.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the entry is truncated.
     pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
         let mut rest = &bytes[..];
-        let due = Self::get_due(&mut rest).ok_or_else(|| STATE.bad("truncated entry"))?;
+        let EntryHead { due, hops, depth } =
+            EntryHead::take(&mut rest).ok_or_else(|| STATE.bad("truncated entry"))?;
         let value = bytes.slice(bytes.len() - rest.len()..);
-        let (hops, depth) = due.map_or((0, 0), |(_, hops, depth)| (hops, depth));
-        Ok(Self { value, due: due.map(|(due, ..)| due), hops, depth })
+        Ok(Self { value, due, hops, depth })
     }
+}
 
-    /// Reads the due time, hops and depth before the module's value; `None` if they are truncated.
+/// The fields of a [`StoredEntry`] that precede the module's value.
+#[derive(Default)]
+struct EntryHead {
+    due: Option<Due>,
+    hops: u8,
+    depth: u32,
+}
+
+impl EntryHead {
+    /// Takes the head from the front of an encoded entry. Returns `None` if it is truncated.
     #[inline]
-    fn get_due(bytes: &mut &[u8]) -> Option<Option<(Due, u8, u32)>> {
+    fn take(bytes: &mut &[u8]) -> Option<Self> {
+        let mut head = Self::default();
         let flags = bytes.try_get_u8().ok()?;
         if flags & HAS_DUE == 0 {
-            return Some(None);
+            return Some(head);
         }
+
         let is_event_time = flags & IS_EVENT_TIME != 0;
         let domain = if is_event_time { TimeDomain::Event } else { TimeDomain::Processing };
         let at = Timestamp(bytes.try_get_u64().ok()?);
-        let due = Due { domain, at, is_timer: flags & IS_TIMER != 0 };
-        Some(Some(match due.is_timer {
-            true => (due, bytes.try_get_u8().ok()?, bytes.try_get_u32().ok()?),
-            false => (due, 0, 0),
-        }))
+        let is_timer = flags & IS_TIMER != 0;
+        head.due = Some(Due { domain, at, is_timer });
+        if is_timer {
+            head.hops = bytes.try_get_u8().ok()?;
+            head.depth = bytes.try_get_u32().ok()?;
+        }
+        Some(head)
     }
 }
 

@@ -1,8 +1,10 @@
-//! `__transaction_state`: the transactions of Kafka producers.
+//! The internal topic `__transaction_state`: the transactions of Kafka producers.
 //!
-//! The controller shard *coordinates*: it has a [`TransactionRecord`] for each transactional ID. Each shard with
-//! partitions in a transaction *participates*: it has a [`ParticipantRecord`] for the producer, and the
-//! offsets that its transactions cover.
+//! A producer is identified across restarts by its *transactional ID*. The controller shard is the
+//! *coordinator*: it has a [`TransactionRecord`] for each transactional ID. Each shard with
+//! partitions in a transaction is a *participant*: it has a [`ParticipantRecord`] for the producer,
+//! and the *ranges* of offsets that its open and aborted transactions cover. A transaction ends
+//! with a *transaction marker* in each of its partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,25 +22,27 @@ const PARTICIPANT: Kind = Kind(51, "transaction participant");
 const OPEN: Kind = Kind(52, "open range");
 const ABORTED: Kind = Kind(53, "aborted range");
 
-/// An upper estimate of the memory for a record or an entry of its collections, without texts, in bytes.
+/// An upper estimate of the memory for one item in the collections of a [`TransactionRecord`],
+/// without its texts, in bytes.
 const ENTRY_BYTES: usize = 64;
-/// The same for a partition of an open transaction. It is also in a participant and in an open range, which
-/// the view and the sequencer each have, and in the index for readers.
+/// An upper estimate of the memory for one partition of an open transaction, in bytes. The
+/// partition is also in a participant and in an open range, which the view and the sequencer each
+/// have, and in the index for readers.
 const ACTIVE_PARTITION_BYTES: usize = 256;
-/// The same for a partition of a complete transaction.
+/// An upper estimate of the memory for one partition of a complete transaction, in bytes.
 const PARTITION_BYTES: usize = 16;
 
 /// How a transaction ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TransactionResult {
-    /// Its records and offsets take effect.
+    /// The transaction's records become visible, and its group offsets are committed.
     Commit,
-    /// They are discarded.
+    /// The transaction's records and group offsets are discarded.
     Abort,
 }
 
-/// The state of a transactional ID, with Kafka's names.
+/// The state of a transactional ID. The variants have the same names as in Kafka.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TransactionState {
@@ -46,76 +50,85 @@ pub enum TransactionState {
     Empty,
     /// A transaction is open.
     Ongoing,
-    /// The result is decided, but other shards may lack their markers.
+    /// The transaction's result is decided, but other shards may not have stored their transaction
+    /// markers yet.
     Prepare(TransactionResult),
-    /// All markers are stored.
+    /// The transaction has ended with this result, and all its markers are stored.
     Complete(TransactionResult),
 }
 
-/// A transactional ID, and its current or last transaction.
+/// The coordinator's record of a transactional ID, and of its current or last transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionRecord {
-    /// Grows with each change, to at least the end of the topic at that time. So it orders the IDs by their last
-    /// use, and does not recur when an ID is deleted and registered again.
+    /// The revision of this record. It grows with each change, to at least the end offset of
+    /// `__transaction_state` at that time. So it orders the IDs by their last use, and does not
+    /// recur when an ID is deleted and registered again.
     pub revision: u64,
-    /// The only producer that may use the ID.
+    /// The ID and epoch of the only producer that may use the transactional ID.
     pub producer: ProducerIdentity,
-    /// Its identity before it requested a new epoch, with which it may repeat that request (KIP-360).
+    /// The producer's ID and epoch before it requested a new epoch. It may repeat that request with
+    /// them (KIP-360).
     pub previous: Option<ProducerIdentity>,
-    /// How long a transaction may be open, in milliseconds.
+    /// How long a transaction may be open before it is aborted, in milliseconds.
     pub timeout_ms: u64,
-    /// Counts the transactions.
+    /// The number of the current or last transaction. It grows with each transaction of this ID.
     pub number: u64,
-    /// The state.
     pub state: TransactionState,
-    /// When the transaction began, or else when the producer registered.
+    /// When the transaction began or, if there was none yet, when the producer registered.
     pub started_ts: Timestamp,
-    /// The cluster in which the transaction began. A restore into another one aborts it.
+    /// The cluster in which the transaction began. Restoring a backup into another cluster aborts
+    /// the transaction.
     pub cluster: ClusterId,
-    /// The partitions of the transaction.
+    /// The numbers of the partitions that were added to the transaction, by topic.
     pub partitions: BTreeMap<TopicName, BTreeSet<u32>>,
-    /// The other shards that may participate.
+    /// The other shards that may take part in the transaction.
     pub shards: BTreeSet<ShardId>,
-    /// The groups of an open transaction, with the offsets that a commit stores for them.
+    /// The consumer groups that were added to an open transaction, each with the offsets to store
+    /// for it if the transaction commits.
     pub groups: BTreeMap<GroupName, Vec<PendingOffset>>,
-    /// The token that registered the producer; None for an operator.
+    /// The access token that registered the producer; `None` for an operator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<TokenName>,
-    /// Whether that token may produce to all topics, which exempts it from the memory quota.
+    /// Whether the owner's token may produce to all topics, which exempts it from the memory quota
+    /// for transactional IDs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unrestricted: bool,
-    /// The topics that still protect the ID after they were removed from `partitions` or `groups`, by the right
-    /// that they require. They are dropped when a later transaction adds a partition.
+    /// The topics that have been removed from `partitions` or `groups`, by the right that they
+    /// require. A client still needs those rights to use the ID. They are dropped when a later
+    /// transaction adds a partition.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub last_topics: BTreeMap<Right, BTreeSet<TopicName>>,
 }
 
-/// An offset that a group commits with a transaction.
+/// An offset of a consumer group that is stored if its transaction commits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingOffset {
-    /// The topic, by name, since its ID changes when it moves to the controller shard.
+    /// The topic. It is stored by name, since its ID changes when it moves to the controller shard.
     pub topic: TopicName,
     /// The topic's ID when the offset was added, which distinguishes it from a later topic of its name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic_id: Option<TopicId>,
-    /// The partition.
+    /// The number of the partition.
     pub partition: u32,
-    /// The offset of the next record to process; None deletes the committed one.
+    /// The offset of the next record to process; `None` deletes the group's committed offset.
     pub offset: Option<Offset>,
-    /// Metadata from the client.
+    /// The metadata that the client has attached to the offset.
     pub metadata: String,
-    /// The leader epoch that a Kafka client has passed, which is only returned to it.
+    /// The leader epoch that a Kafka client has passed with the offset. The broker only returns it
+    /// to clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_epoch: Option<u32>,
 }
 
 impl TransactionRecord {
-    /// Whether no transaction is open, and the last one has all its markers and offsets.
+    /// Whether no transaction is open, and the last one has stored all its transaction markers and
+    /// group offsets.
     pub fn is_idle(&self) -> bool {
         matches!(self.state, TransactionState::Empty | TransactionState::Complete(_))
     }
 
-    /// The topics for which the open transaction has offsets, once for each group.
+    /// Iterates over the topics for which the open transaction has group offsets, once for each
+    /// group.
     pub fn sources(&self) -> impl Iterator<Item = &TopicName> {
         // The offsets of a group are sorted by topic.
         self.groups
@@ -124,7 +137,8 @@ impl TransactionRecord {
             .map(|offsets| &offsets[0].topic)
     }
 
-    /// The rights on topics that using the ID requires.
+    /// Iterates over the rights on topics that a client needs in order to use this transactional
+    /// ID.
     pub fn required_rights(&self) -> impl Iterator<Item = (Right, &TopicName)> {
         let outputs = self.partitions.keys().map(|topic| (Right::Produce, topic));
         let sources = self.sources().map(|topic| (Right::Consume, topic));
@@ -133,7 +147,7 @@ impl TransactionRecord {
         outputs.chain(sources).chain(last)
     }
 
-    /// An upper estimate of its encoded size, in bytes.
+    /// Returns an upper estimate of the encoded size of this record, in bytes.
     pub fn bytes(&self) -> usize {
         let partitions = self.partitions.iter();
         let partitions = partitions.map(|(topic, all)| topic.as_str().len() + 8 * all.len());
@@ -146,44 +160,49 @@ impl TransactionRecord {
         16 * ENTRY_BYTES + entries.sum::<usize>()
     }
 
-    /// An upper estimate of the memory for the ID and its transaction, in bytes. Ending a transaction never
-    /// increases it.
+    /// Returns an upper estimate of the memory for the transactional ID and its transaction, in
+    /// bytes. Ending a transaction never increases it.
     pub fn memory_bytes(&self) -> usize {
         let each = if self.is_idle() { PARTITION_BYTES } else { ACTIVE_PARTITION_BYTES };
         self.bytes() + each * self.partitions.values().map(BTreeSet::len).sum::<usize>()
     }
 }
 
-/// One shard's part in the current or last transaction of a producer. It outlives the transaction, so that
-/// delayed requests of the coordinator or the producer are recognized.
+/// One shard's record of its part in the current or last transaction of a producer. It outlives the
+/// transaction, so that delayed requests of the coordinator or the producer are recognized.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ParticipantRecord {
-    /// Counts the changes of this record.
+    /// The revision of this record, which grows with each change.
     pub revision: u64,
     /// The producer's transactional ID.
     pub id: TransactionalId,
-    /// The producer's epoch. Batches of earlier ones are fenced.
+    /// The producer's epoch. Batches with an earlier epoch are rejected as fenced.
     pub epoch: u32,
     /// The [number](TransactionRecord::number) of the transaction.
     pub number: u64,
-    /// None while it is open. The sequencer adds the markers to the commit that sets it.
+    /// How the transaction has ended; `None` while it is open. The sequencer adds the transaction
+    /// markers to the commit that sets this.
     pub result: Option<TransactionResult>,
-    /// When the shard joined it.
+    /// When this shard joined the transaction.
     pub started_ts: Timestamp,
-    /// The local partitions that the producer may append to; empty once it has ended.
+    /// The partitions of this shard that the producer may append to. Empty once the transaction has
+    /// ended.
     pub partitions: BTreeSet<PartitionId>,
 }
 
-/// A record of `__transaction_state`; None deletes its key.
+/// A record of the internal topic `__transaction_state`. In each variant, a value of `None` deletes
+/// the key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TransactionsRecord {
-    /// A transactional ID.
+    /// The coordinator's record of a transactional ID.
     Transaction(TransactionalId, Option<Box<TransactionRecord>>),
-    /// The part of this shard, by producer ID.
+    /// This shard's part in the transaction of the producer with this ID.
     Participant(u64, Option<ParticipantRecord>),
-    /// The first offset of a producer's open transaction in a partition. Only the sequencer writes it.
+    /// The first offset that the open transaction of the producer with this ID has in a partition.
+    /// Only the sequencer writes it.
     Open(u64, PartitionId, Option<Offset>),
-    /// The offset of the marker that ends an aborted range.
+    /// The range of an aborted transaction in a partition, with the offset of the transaction
+    /// marker that ends it.
     Aborted(AbortedRange, Option<Offset>),
 }
 
@@ -201,7 +220,8 @@ impl TransactionsRecord {
         }
     }
 
-    /// The key and revision of a record that has revisions. A deleted one has revision 0.
+    /// Returns the key and the revision of this record, for commits that depend on it. A deletion
+    /// has revision 0. Returns `None` for ranges, which have no revisions.
     pub fn revision(&self) -> Option<(RevisionKey, u64)> {
         let revision = match self {
             Self::Transaction(_, record) => record.as_ref().map(|record| record.revision),
@@ -212,7 +232,7 @@ impl TransactionsRecord {
         Some((key, revision.unwrap_or(0)))
     }
 
-    /// Encodes the record to append.
+    /// Encodes this value as a record to append to `__transaction_state`.
     pub fn encode(&self) -> Record {
         let key = self.key();
         match self {
@@ -226,7 +246,7 @@ impl TransactionsRecord {
     /// Decodes a record of `__transaction_state`.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the key or the value is malformed.
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         // Transactional IDs may contain slashes.
         if let ["transaction", id] = key_parts(key, 2)[..] {
