@@ -1,11 +1,16 @@
 //! Budgets for the memory that grows with traffic. All shards of a process share them.
 //!
-//! **A budget limits only admission.** An [`Account`] records whatever its holder uses, so recovery on a
-//! smaller machine discards nothing. Whatever admits new work asks for the [room](Account::room) first.
+//! A *holder* is a topic, deployment or token that uses a part of a budget. A *tenant* is an access
+//! token that is restricted to some topics, together with all holders that it can make grow.
 //!
-//! **No holder can exhaust a budget.** A topic or deployment may use four fifths of what the others leave. All those
-//! that one token can make grow may together use eight ninths, so that one of them does not block the rest. This is the dynamic threshold of Choudhury and Hahne, "Dynamic queue
-//! length thresholds for shared-memory packet switches" (1998), with α = 4 and 8.
+//! **A budget limits only admission.** An [`Account`] records whatever its holder uses, so recovery
+//! on a smaller machine discards nothing. Code that admits new work asks for the
+//! [room](Account::room) first.
+//!
+//! **No holder can exhaust a budget.** A holder may use four fifths of what the others leave. A
+//! tenant's holders may together use eight ninths, so that one of them does not block the rest.
+//! This is the dynamic threshold of Choudhury and Hahne, "Dynamic queue length thresholds for
+//! shared-memory packet switches" (1998), with α = 4 and 8.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,11 +24,12 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::read_memory::ReadMemory;
 use crate::views::tokens::Tokens;
 
-/// A holder, and all holders of a tenant, may use this many times the free bytes.
+/// A holder may use this many times the bytes that are free in its budget.
 const HOLDER_ALPHA: u64 = 4;
+/// All holders of a tenant together may use this many times the bytes that are free in the budget.
 const TENANT_ALPHA: u64 = 8;
 
-/// The user of a part of a budget.
+/// The topic, deployment or token that is charged for memory in a budget.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum Holder {
     #[display("topic {_0}")]
@@ -34,7 +40,8 @@ pub enum Holder {
     Token(String),
 }
 
-/// One budget of each [kind](BudgetKind), and the memory for reads. Clones share them.
+/// The memory budgets of a process: one of each [kind](BudgetKind), and the memory for reads.
+/// Clones share them.
 #[derive(Debug, Clone)]
 pub struct Budgets {
     ledgers: [Arc<Mutex<Ledger>>; BudgetKind::ALL.len()],
@@ -48,7 +55,7 @@ impl Default for Budgets {
 }
 
 impl Budgets {
-    /// Creates budgets of these sizes, in bytes.
+    /// Creates the budgets. `max_bytes` returns the size of each kind, in bytes.
     pub fn new(max_bytes: impl Fn(BudgetKind) -> u64) -> Self {
         let ledger = |kind| {
             let rights: &[Right] = match kind {
@@ -64,7 +71,8 @@ impl Budgets {
         }
     }
 
-    /// The default size of a budget, from the memory that the process may use.
+    /// Returns the default size of a budget in bytes, which is a part of the memory that the
+    /// process may use.
     pub fn default_bytes(kind: BudgetKind) -> u64 {
         let usage = match kind {
             BudgetKind::Keys => MemoryUse::Keys,
@@ -74,7 +82,8 @@ impl Budgets {
         usage.default_bytes()
     }
 
-    /// Opens an empty account. The accounts of one holder, such as those of its lanes, count together.
+    /// Opens an empty account in the budget of this `kind`. All accounts of one holder, such as
+    /// those of a deployment's lanes, count together.
     pub fn account(&self, kind: BudgetKind, holder: Holder, catalog: &Catalog) -> Account {
         let topic = match &holder {
             Holder::Topic(name) => Some(name),
@@ -85,24 +94,29 @@ impl Budgets {
         Account { ledger: Arc::clone(&self.ledgers[kind as usize]), holder, topic, bytes: 0 }
     }
 
-    /// Updates the tokens, whose rights determine the holders that count together.
+    /// Passes the current access tokens to the budgets. Their rights determine which holders count
+    /// together as a tenant.
     pub fn set_tokens(&self, tokens: &Tokens) {
-        self.ledgers.iter().for_each(|ledger| ledger.lock().set_tokens(tokens));
+        for ledger in &self.ledgers {
+            ledger.lock().set_tokens(tokens);
+        }
     }
 
-    /// The bytes of a budget that are in use, and its size.
+    /// Returns the bytes of a budget that are in use, and its size in bytes.
     pub fn total(&self, kind: BudgetKind) -> (u64, u64) {
         let ledger = self.ledgers[kind as usize].lock();
         (ledger.used_bytes, ledger.max_bytes)
     }
 
-    /// The bytes that a shard keeps for idempotent producers, and as many for transactional IDs. These tables
-    /// are outside the budgets: when one is full, it evicts the entries that were idle for longest.
+    /// Returns the memory that each shard may use for its table of idempotent producers, in bytes.
+    /// The same limit applies to its table of transactional IDs. These tables are outside the
+    /// budgets: when one is full, it evicts the entries that were idle for longest.
     pub fn producer_table_bytes(&self) -> usize {
         usize::try_from(self.total(BudgetKind::Clients).1 / 4).unwrap_or(usize::MAX)
     }
 
-    /// The usage of each holder and each tenant of a budget, in no order.
+    /// Lists each holder and each tenant that uses a part of a budget, with its usage and its room,
+    /// in no particular order.
     pub fn usage(&self, kind: BudgetKind) -> Vec<BudgetUsage> {
         let ledger = self.ledgers[kind as usize].lock();
         let shares = ledger.shares.iter();
@@ -121,19 +135,20 @@ impl Budgets {
     }
 }
 
-/// A part of the memory of a holder. Dropping it frees that part.
+/// A charge for some of a holder's memory in one budget. Dropping the account releases the charge.
 #[derive(derive_more::Debug)]
 #[debug("Account({holder}, {bytes})")]
 pub struct Account {
     ledger: Arc<Mutex<Ledger>>,
     holder: Holder,
-    /// The holder, or its first source. It belongs to the tokens with a right on that topic.
+    /// The topic that determines the holder's tenants: the holder itself, or a deployment's first
+    /// source. The holder belongs to each tenant with a right on that topic.
     topic: Option<TopicName>,
     bytes: u64,
 }
 
 impl Account {
-    /// Records how many bytes it uses now, whether or not there was room for them.
+    /// Sets how many bytes this account uses now, whether or not there was room for them.
     pub fn set(&mut self, bytes: u64) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if before != bytes {
@@ -141,18 +156,18 @@ impl Account {
         }
     }
 
-    /// The bytes that it uses.
+    /// Returns how many bytes this account uses.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The bytes by which its holder may still grow.
+    /// Returns by how many bytes this account's holder may still grow.
     pub fn room(&self) -> u64 {
         let ledger = self.open();
         ledger.room(&ledger.shares[&self.holder])
     }
 
-    /// Locks the ledger, with a share for the holder.
+    /// Locks the ledger, and adds a share for this account's holder if it has none.
     fn open(&self) -> MutexGuard<'_, Ledger> {
         let mut ledger = self.ledger.lock();
         if !ledger.shares.contains_key(&self.holder) {
@@ -176,26 +191,29 @@ impl Drop for Account {
     }
 }
 
+/// The size of one budget, and who uses how much of it.
 #[derive(Debug, Default)]
 struct Ledger {
     max_bytes: u64,
     used_bytes: u64,
-    /// The rights on a topic with which a token can make its holders grow.
+    /// The rights on a topic that let a token make the topic's holders grow in this budget.
     rights: &'static [Right],
     shares: HashMap<Holder, Share>,
     tenants: HashMap<TokenName, Tenant>,
 }
 
-/// The memory of one holder.
+/// The memory that all accounts of one holder use together.
 #[derive(Debug)]
 struct Share {
     bytes: u64,
+    /// The topic that determines the holder's tenants; see [`Account::topic`].
     topic: Option<TopicName>,
-    /// The tenants with a right on that topic.
+    /// The tenants that have a right on `topic`.
     tenants: Vec<TokenName>,
 }
 
-/// A token that is restricted to some topics, and the memory of all holders on those.
+/// An access token that is restricted to some topics, and the memory that all holders on those
+/// topics use together.
 #[derive(Debug)]
 struct Tenant {
     principal: Principal,
@@ -203,6 +221,8 @@ struct Tenant {
 }
 
 impl Tenant {
+    /// Whether a share belongs to this tenant, because the token has any of `rights` on the share's
+    /// topic.
     fn owns(&self, share: &Share, rights: &[Right]) -> bool {
         let allows = |topic| rights.iter().any(|right| self.principal.allows(*right, topic));
         share.topic.as_ref().is_some_and(allows)
@@ -210,7 +230,8 @@ impl Tenant {
 }
 
 impl Ledger {
-    /// Adds a difference in two's complement.
+    /// Adds `bytes` to the usage of a holder, its tenants and the whole budget. The addition wraps,
+    /// so a decrease is passed in two's complement.
     fn add(&mut self, holder: &Holder, bytes: u64) {
         let share = self.shares.get_mut(holder).expect("the account has opened it");
         share.bytes = share.bytes.wrapping_add(bytes);
@@ -221,25 +242,33 @@ impl Ledger {
         }
     }
 
-    /// Its own limit applies, and that of each of its tenants.
+    /// Returns by how many bytes a holder may grow, under its own limit and that of each of its
+    /// tenants.
     fn room(&self, share: &Share) -> u64 {
         let tenants = share.tenants.iter().map(|name| self.tenants[name].bytes);
         let rooms = tenants.map(|bytes| self.room_of(bytes, TENANT_ALPHA));
         rooms.fold(self.room_of(share.bytes, HOLDER_ALPHA), u64::min)
     }
 
+    /// Returns by how many bytes a usage of `used_bytes` may grow, until it is `alpha` times the
+    /// bytes that are then free.
     fn room_of(&self, used_bytes: u64, alpha: u64) -> u64 {
         let free = self.max_bytes.saturating_sub(self.used_bytes);
         free.saturating_mul(alpha).saturating_sub(used_bytes) / (alpha + 1)
     }
 
+    /// Removes the tenants whose tokens were deleted or have other rights, and adds one for each
+    /// restricted token that has none.
     fn set_tokens(&mut self, tokens: &Tokens) {
         let outdated = self.tenants.extract_if(|name, tenant| {
             tokens.by_name.get(name).is_none_or(|token| token.rights != *tenant.principal)
         });
         for (name, _) in outdated {
-            self.shares.values_mut().for_each(|share| share.tenants.retain(|own| *own != name));
+            for share in self.shares.values_mut() {
+                share.tenants.retain(|own| *own != name);
+            }
         }
+
         for (name, token) in &tokens.by_name {
             let is_everywhere = |right: &Right| token.rights.allows_everywhere(*right);
             if self.tenants.contains_key(name) || self.rights.iter().any(is_everywhere) {

@@ -1,16 +1,18 @@
 //! The only part of this crate that reads clocks. Everything else gets the time as a value.
 //!
-//! An entry's time determines when retention removes it and when a retry is due, so a briefly wrong
-//! wall clock must do no lasting harm. The engine compares the wall clock with the monotonic boot
-//! clock and **ignores jumps of more than an hour in either direction.** Until the wall clock is
-//! back within an hour, or an operator accepts it, time follows the boot clock and the broker's
-//! status reports the jump. Time never moves backward on its own: after a backward step of less
-//! than an hour, it slews until both clocks agree.
+//! The time of a log entry (a commit) determines when retention removes it and when a retry is due,
+//! so a briefly wrong wall clock must do no lasting harm. The engine compares the wall clock with
+//! the *boot clock*, which counts monotonically from the machine's boot, and **ignores jumps of
+//! more than an hour in either direction.** Until the wall clock is back within an hour, or an
+//! operator accepts it, time follows the boot clock, and the broker's status reports the jump. Time
+//! never moves backward on its own: after a backward step of less than an hour, it *slews*, by
+//! running slower until both clocks agree.
 //!
 //! A restart within the same boot resumes the previous run's time (`clock/boot_time.rs`). After a
 //! reboot, the downtime is unknown. If the newest entry is then more than an hour from the wall
-//! clock, **age-based retention is suspended** for ten minutes, or until an operator accepts the
-//! clock. If that entry is in the future, time continues from there.
+//! clock, that clock is *unconfirmed*: **age-based retention is suspended** for ten minutes, or
+//! until an operator accepts the clock. If that entry is in the future, time continues from there.
+
 mod boot_time;
 
 use std::path::Path;
@@ -25,16 +27,18 @@ use tokio::time::{Instant, sleep};
 
 use boot_time::BootTime;
 
-/// The largest jump that is accepted, in milliseconds.
+/// The largest jump of the wall clock that is followed, in milliseconds. Larger ones are ignored.
 const JUMP_MS_MAX: u64 = 60 * 60 * 1000;
 /// How long an unconfirmed wall clock suspends age-based retention, in milliseconds.
 const CONFIRM_MS: u64 = 10 * 60 * 1000;
-/// Slew rate: while the wall clock is behind, time runs slower by 1/N.
+/// While the wall clock is behind the broker's time, that time runs slower by one part in this
+/// many.
 const SLEW_DIVISOR: u64 = 16;
 
-/// How often the time is compared with that of timers.
+/// How often the broker's time is compared with the clock of Tokio's timers.
 const GAIN_CHECK: Duration = Duration::from_millis(250);
-/// How far it may run ahead of timers before they are set again, in milliseconds.
+/// How far the broker's time may run ahead of Tokio's timers before sleeping tasks are told to set
+/// theirs again, in milliseconds.
 const GAIN_MS_MAX: u64 = 20;
 
 /// Identifies one boot of a machine.
@@ -58,13 +62,15 @@ pub fn boot_id() -> Option<BootId> {
 
 /// A source of time: the system clocks, or a mock in tests.
 pub trait TimeSource: Send + Sync {
-    /// The wall clock.
+    /// Reads the wall clock, which may jump.
     fn wall(&self) -> Timestamp;
 
-    /// Milliseconds since the machine's boot, suspended time included. It cannot be set.
+    /// Returns the milliseconds since the machine booted, including time in suspend. This clock
+    /// cannot be set.
     fn since_boot_ms(&self) -> u64;
 
-    /// The current boot ID. If it is unknown, every start is treated as following a reboot.
+    /// Returns the ID of the current boot. If it is unknown, every start is treated as following a
+    /// reboot.
     fn boot_id(&self) -> Option<[u8; 16]> {
         None
     }
@@ -86,7 +92,7 @@ impl TimeSource for SystemClock {
     }
 }
 
-/// The engine's clock. All clones share one clock.
+/// The engine's clock: the wall clock, guarded against large jumps. All clones share one state.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Clock")]
 pub struct Clock(Arc<Inner>);
@@ -94,8 +100,10 @@ pub struct Clock(Arc<Inner>);
 struct Inner {
     source: Box<dyn TimeSource>,
     guarded: Mutex<Guarded>,
-    /// Locked during a small write. Reading the time doesn't wait for it.
+    /// The file that saves the time for the next start. It has its own lock, so that reading the
+    /// time does not wait for a write.
     boot_time: Mutex<BootTime>,
+    /// See [`Clock::gains`].
     gains: watch::Sender<()>,
 }
 
@@ -106,7 +114,7 @@ impl Clock {
         Self::new(Box::new(SystemClock))
     }
 
-    /// A clock that reads `source`.
+    /// Creates a clock that reads `source`, such as a mock in tests.
     #[must_use]
     pub fn new(source: Box<dyn TimeSource>) -> Self {
         Self(Arc::new(Inner {
@@ -117,8 +125,9 @@ impl Clock {
         }))
     }
 
-    /// Resumes from the newest entry of a newly opened log, and from the time saved earlier in this
-    /// boot.
+    /// Initializes the clock for a log that was just opened. The time continues no earlier than
+    /// `last_entry`, the time of the log's newest entry, and from the time that an earlier start in
+    /// this boot has saved in `data_dir`.
     pub fn resume(&self, data_dir: &Path, last_entry: Timestamp) {
         let reading = self.reading();
         let boot_time = BootTime::open(data_dir, self.0.source.boot_id());
@@ -128,14 +137,16 @@ impl Clock {
         self.save_boot_time();
     }
 
-    /// Saves the time for the next start in this boot, if it has changed.
+    /// Saves the time at which the machine booted, if that has changed, so that the next start in
+    /// this boot can trust it. Does nothing while the wall clock is unconfirmed.
     pub(crate) fn save_boot_time(&self) {
         if let Some(Reading { wall, boot_ms }) = self.confirmed() {
             self.0.boot_time.lock().save(wall.minus_ms(boot_ms));
         }
     }
 
-    /// The current time; `None` while the wall clock is unconfirmed.
+    /// Returns the guarded time, with the boot clock's reading; `None` while the wall clock is
+    /// unconfirmed.
     fn confirmed(&self) -> Option<Reading> {
         let reading = self.reading();
         let mut guarded = self.0.guarded.lock();
@@ -150,14 +161,15 @@ impl Clock {
         self.0.guarded.lock().read(reading)
     }
 
-    /// The time for computing ages: the Unix epoch while the wall clock is unconfirmed, so that
-    /// nothing expires.
+    /// Returns the time to use for computing ages. That is the current time, or the Unix epoch
+    /// while the wall clock is unconfirmed, so that nothing expires.
     #[must_use]
     pub fn confirmed_now(&self) -> Timestamp {
         self.confirmed().map_or(Timestamp::ZERO, |believed| believed.wall)
     }
 
-    /// Returns why age-based retention is suspended, if the wall clock is unconfirmed.
+    /// Describes why and until when age-based retention is suspended; `None` if the wall clock is
+    /// confirmed.
     #[must_use]
     pub fn unconfirmed(&self) -> Option<UnconfirmedClock> {
         let reading = self.reading();
@@ -181,7 +193,8 @@ impl Clock {
         guarded.jumped.then_some(ClockJump { wall: reading.wall, believed })
     }
 
-    /// Accepts the wall clock as it is now.
+    /// Accepts the wall clock as correct, on an operator's request. The time follows it from now
+    /// on, even if that is a jump backward.
     pub fn accept(&self) {
         let reading = self.reading();
         *self.0.guarded.lock() = Guarded { believed: Some(reading), ..Guarded::default() };
@@ -189,16 +202,17 @@ impl Clock {
         self.save_boot_time();
     }
 
-    /// Changes when the time has run ahead of timers, as after an adjustment of the wall clock or a suspend. A task
-    /// that sleeps until a time must then set its timer again.
+    /// Returns a channel that is notified of each *gain*: when this clock has run ahead of Tokio's
+    /// timers, as after an adjustment of the wall clock or a suspend. A task that sleeps until a
+    /// certain time must then set its timer again.
     pub fn gains(&self) -> watch::Receiver<()> {
         self.0.gains.subscribe()
     }
 
-    /// Detects [gains](Self::gains), forever, so that no other task has to poll the clock.
+    /// Polls the clock to detect [gains](Self::gains), so that no other task has to. Never returns.
     pub async fn detect_gains(self) {
         let started = Instant::now();
-        // The least by which the time was ahead of `started` since the last gain.
+        // The smallest difference between this clock and the timers' clock since the last gain.
         let mut least = Timestamp::ZERO;
         loop {
             let ahead = self.now().minus_ms(as_ms(started.elapsed()));
@@ -216,7 +230,7 @@ impl Clock {
     }
 }
 
-/// Both clocks at one moment.
+/// The wall clock and the boot clock, read at the same moment.
 #[derive(Debug, Clone, Copy)]
 struct Reading {
     wall: Timestamp,
@@ -226,23 +240,27 @@ struct Reading {
 /// The state that guards the time against jumps.
 #[derive(Debug, Default)]
 struct Guarded {
-    /// The last accepted reading. After a jump, its wall clock is computed from the boot clock.
+    /// The last reading that was accepted as the current time. While a jump is ignored, its `wall`
+    /// is computed from the boot clock.
     believed: Option<Reading>,
+    /// Whether the wall clock currently differs from the believed time by more than
+    /// [`JUMP_MS_MAX`].
     jumped: bool,
     unconfirmed: Option<Unconfirmed>,
 }
 
-/// A wall clock that could not be verified at startup.
+/// The state of a wall clock that could not be verified at startup.
 #[derive(Debug, Clone, Copy)]
 struct Unconfirmed {
-    /// Boot-clock time at startup.
+    /// The boot clock's reading at startup, in milliseconds.
     since_ms: u64,
-    /// The time of the newest entry at startup.
+    /// The time of the log's newest entry at startup.
     last_entry: Timestamp,
 }
 
 impl Guarded {
-    /// The state at startup. `confirmed` is the time saved by an earlier start in this boot.
+    /// Creates the state at startup. `confirmed` is the current time according to what an earlier
+    /// start in this boot has saved, if there was one.
     fn resumed(reading: Reading, confirmed: Option<Timestamp>, last_entry: Timestamp) -> Self {
         let wall = confirmed.unwrap_or(reading.wall).max(last_entry);
         let is_far = last_entry.0.abs_diff(reading.wall.0) > JUMP_MS_MAX;
@@ -257,7 +275,8 @@ impl Guarded {
         guarded
     }
 
-    /// Whether ages are reliable. The wall clock is confirmed after [`CONFIRM_MS`] without a jump.
+    /// Whether the wall clock is confirmed, so that ages are reliable. An unconfirmed one becomes
+    /// confirmed after [`CONFIRM_MS`], unless a jump is being ignored.
     fn is_confirmed(&mut self, boot_ms: u64) -> bool {
         let is_over = |unconfirmed: &mut Unconfirmed| boot_ms >= unconfirmed.since_ms + CONFIRM_MS;
         if !self.jumped {
@@ -266,12 +285,13 @@ impl Guarded {
         self.unconfirmed.is_none()
     }
 
-    /// The time at a reading.
+    /// Returns the guarded time for a new reading of the clocks, and updates the state.
     fn read(&mut self, reading: Reading) -> Timestamp {
         let Some(last) = self.believed else {
             self.believed = Some(reading);
             return reading.wall;
         };
+
         // Readings from two threads may arrive out of order; treat that as no elapsed time.
         let passed_ms = reading.boot_ms.saturating_sub(last.boot_ms);
         let expected = last.wall.plus_ms(passed_ms);
@@ -287,7 +307,9 @@ impl Guarded {
             tracing::info!(wall = reading.wall.0, "wall clock is correct again");
         }
         self.jumped = jumped;
+
         let wall = if jumped { expected } else { reading.wall };
+        // The time never goes back. If the wall clock has, the time slews until that catches up.
         let least = last.wall.plus_ms(passed_ms - passed_ms / SLEW_DIVISOR);
         if wall < least {
             return least;

@@ -1,4 +1,4 @@
-//! The errors of reads and commits, and their codes.
+//! The errors of reads and commits, and their mapping to the error codes of the wire protocol.
 
 use std::fmt;
 
@@ -9,45 +9,45 @@ use logmill_wire::{ErrorCode, Fault};
 use crate::corrupt::without_location;
 use crate::{CorruptRange, Rejection, TransactionError};
 
-/// Why a read or a commit has failed. Its message is for operators, and may name files and buckets;
-/// [`redacted`](Self::redacted) is for all others.
+/// The reason why a read or a commit has failed. Its message is meant for operators, and may name
+/// files and buckets; use [`redacted`](Self::redacted) for all other clients.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A definition is missing, or does not allow the request.
+    /// A topic or deployment does not exist, or its definition does not allow the request.
     #[error(transparent)]
     Catalog(#[from] CatalogError),
-    /// The cluster's store is not responding.
+    /// The cluster's object store is not responding. The request may have taken effect.
     #[error(
         "the cluster's store is not responding; the broker resumes when it recovers, so check whether the request took effect and retry"
     )]
     NoStore,
-    /// The resource belongs to another shard.
+    /// The request concerns a resource in another shard, and must be sent there.
     #[error("{name} is in shard {shard}; connect to that shard")]
     OtherShard {
         /// The resource, such as `topic orders`.
         name: String,
-        /// The shard.
+        /// The shard that has the resource.
         shard: ShardId,
     },
     /// A request to another shard has failed.
     #[error("a request to shard {shard} has failed: {cause}")]
     ShardUnavailable {
-        /// The shard.
+        /// The shard that the request was sent to.
         shard: ShardId,
-        /// The code of its error, or of that of the link.
+        /// The code of the error that the shard returned, or that the connection to it failed with.
         code: ErrorCode,
-        /// Its error, or that of the link.
+        /// The message of that shard's error, or of the connection's.
         cause: String,
     },
-    /// The shard may lack changes of the catalog.
+    /// This shard's catalog may be outdated, because it has yet to get the current one from the
+    /// controller shard.
     #[error("this shard is waiting for the catalog from shard 0; try again")]
     NoController,
-    /// The partition does not exist.
+    /// The topic exists, but has no partition with the requested number.
     #[error("partition {partition} does not exist; topic {topic} has partitions 0 to {last}", last = .partitions - 1)]
     UnknownPartition {
-        /// The topic.
         topic: TopicName,
-        /// The requested partition.
+        /// The number of the requested partition.
         partition: u32,
         /// The topic's partition count.
         partitions: u32,
@@ -65,26 +65,29 @@ pub enum Error {
         asked: Offset,
         /// The first available offset.
         start: Offset,
-        /// The durable end.
+        /// The partition's durable end offset.
         end: Offset,
     },
-    /// Aborted ranges were removed during each attempt at a read.
+    /// A read was tried several times, and each time the cleanup of aborted transactions interfered
+    /// with it.
     #[error(
         "the read was repeatedly interrupted by the cleanup of aborted transactions; try again"
     )]
     ReadInterrupted,
-    /// Outputs that a replay compares are not readable yet.
+    /// The earlier outputs that a replay has to compare with are not readable yet.
     #[error(
         "earlier outputs are not forwarded yet, or are behind an open transaction; try again later"
     )]
     OutputsPending,
-    /// A committed repair has yet to deliver corrections of a topic.
+    /// A committed repair has yet to write or forward some of its corrections for this topic.
     #[error("a repair is still writing the corrections of {0}; try again later")]
     CorrectionsPending(TopicName),
-    /// A deployment's state did not become readable in time.
+    /// The module state of this deployment did not become readable in time, because it is being
+    /// loaded or rebuilt.
     #[error("the state of {0} is being loaded or rebuilt; try again later")]
     StateNotReady(DeploymentName),
-    /// A topic has used its share of the delivery budget. It may be that of a copy, so the text does not name it.
+    /// A topic has used up its share of the memory budget for delivery. It may be a topic that a
+    /// binding copies to, which the client may not know, so the message does not name it.
     #[error(
         "the topic has reached its share of the memory for delayed records and aborted transactions; try again later, or raise `logmill serve --delivery-memory`"
     )]
@@ -92,10 +95,10 @@ pub enum Error {
     /// The backup request is invalid. Nothing was changed.
     #[error("backup failed: {0}")]
     Backup(String),
-    /// An accepted batch has the right checksum, but its records don't match its header.
+    /// A stored batch has the right checksum, but its records do not match its header.
     #[error("cannot read the batch at offset {base}: {error}")]
     Unreadable {
-        /// Its first offset.
+        /// The first offset of the batch.
         base: Offset,
         /// The decoding error.
         error: logmill_model::Error,
@@ -106,13 +109,12 @@ pub enum Error {
         wait = advice_when_full(.frees_space)
     )]
     TopicFull {
-        /// The topic.
         topic: TopicName,
-        /// The partition.
+        /// The number of the full partition.
         partition: u32,
-        /// Its size, including in-flight commits.
+        /// The partition's size in bytes, including commits in flight.
         bytes: u64,
-        /// Its limit.
+        /// The partition's size limit, in bytes.
         max: u64,
         /// Whether waiting may free space: the topic has a retention time, or removes processed records.
         frees_space: bool,
@@ -122,7 +124,6 @@ pub enum Error {
         "topic full: a queue on {topic} has reached its maximum length of {max}; wait for its workers, or raise the limit with `logmill queue create QUEUE --max-length N`"
     )]
     QueueFull {
-        /// The topic.
         topic: TopicName,
         /// The queue's maximum length, in records per partition.
         max: u64,
@@ -133,7 +134,7 @@ pub enum Error {
     /// The disk is full. Nothing was written. Writes resume when there is space.
     #[error("{}", Rejection::DiskFull)]
     DiskFull,
-    /// The requested offsets are lost.
+    /// The requested offsets cannot be read, because their file is damaged.
     #[error("{0}; resume from offset {to}, or restore from a backup", to = .0.to)]
     CorruptRange(CorruptRange),
     /// The cache of a module's state has failed, or is being rebuilt. Nothing is lost.
@@ -142,7 +143,8 @@ pub enum Error {
     /// The requested data is corrupt on disk.
     #[error(transparent)]
     Corrupt(logmill_log::Error),
-    /// Internal records that the request may depend on are corrupt on disk.
+    /// The request may depend on internal records that are corrupt on disk, so it is not served
+    /// until an operator accepts the loss. Has the explanation.
     #[error("{0}")]
     Quarantined(String),
     /// The broker stopped with the commit in flight. It was written entirely or not at all.
@@ -161,9 +163,9 @@ pub enum Error {
         "cannot read the internal record at or after offset {offset} of {partition}: {source}; restore the data directory from a backup"
     )]
     UnreadableState {
-        /// The internal topic.
+        /// The partition of the internal topic.
         partition: PartitionId,
-        /// The first offset of the batch.
+        /// The first offset of the batch that has the record.
         offset: Offset,
         /// The decoding error.
         source: logmill_model::Error,
@@ -185,7 +187,8 @@ pub enum Error {
     /// The stored module at this path does not match its digest.
     #[error("module refused: {0} is damaged; upload the module again")]
     DamagedModule(String),
-    /// Compaction may have removed values of a module's state before this position.
+    /// A replay cannot start at the requested position, because compaction may have removed the
+    /// module's state of that time. Has the earliest position at which it can.
     #[error("the module's state at that position is no longer known; begin at {0} or later")]
     StateCompacted(StartPosition),
 }
@@ -199,9 +202,10 @@ fn removal_hint(asked: &Offset, start: &Offset) -> &'static str {
 }
 
 fn advice_when_full(frees_space: &bool) -> &'static str {
-    match *frees_space {
-        true => "produce again after retention has removed records, ",
-        false => "it has no retention time, so it stays full: ",
+    if *frees_space {
+        "produce again after retention has removed records, "
+    } else {
+        "it has no retention time, so it stays full: "
     }
 }
 
@@ -221,13 +225,15 @@ impl From<logmill_log::Error> for Error {
 }
 
 impl Error {
-    /// Converts a read error to one that names the topic.
+    /// Converts an error of a read from the log. If offsets are damaged, the result has the name of
+    /// their topic instead of its ID.
     pub(crate) fn from_read(error: logmill_log::Error, catalog: &Catalog) -> Self {
         let name = |topic| catalog.display_topic(topic);
         CorruptRange::from_log_error(error, name).map_or_else(Self::from, Self::CorruptRange)
     }
 
-    /// The message without the paths of files and the URLs of buckets.
+    /// Returns the error's message without the paths of files and the URLs of buckets, for clients
+    /// that are not operators.
     #[must_use]
     pub fn redacted(&self) -> String {
         use logmill_log::Error::{Io, StoreLost, Sync};
@@ -244,7 +250,7 @@ impl Error {
         format!("{what}; see the broker's log")
     }
 
-    /// The corruption that caused this error, if any.
+    /// Returns the description of the damaged data that caused this error, if that was the cause.
     pub fn corrupt(&self) -> Option<&dyn fmt::Display> {
         match self {
             Self::CorruptRange(range) => Some(range),
@@ -279,7 +285,8 @@ impl Error {
         ) || self.is_conflict()
     }
 
-    /// Whether the commit conflicted with a concurrent change to internal state.
+    /// Whether a commit was rejected because the internal state that it was planned from has
+    /// changed. It can be planned and tried again.
     #[must_use]
     pub fn is_conflict(&self) -> bool {
         match self {
@@ -289,13 +296,14 @@ impl Error {
         }
     }
 
-    /// Whether the commit required an end offset of a user's topic, and that partition ends elsewhere.
+    /// Whether a commit was rejected because it required an end offset in a user's topic, and that
+    /// partition ends elsewhere.
     #[must_use]
     pub fn is_end_moved(&self) -> bool {
         matches!(self, Self::Rejected(Rejection::EndMoved { .. })) && !self.is_conflict()
     }
 
-    /// Whether it is certain that nothing was changed.
+    /// Whether it is certain that the failed request has changed nothing.
     #[must_use]
     pub fn has_no_side_effects(&self) -> bool {
         !matches!(
@@ -314,7 +322,7 @@ impl From<Rejection> for Error {
     }
 }
 
-/// The text is [redacted](Error::redacted).
+/// Converts an error for a client. The message is [redacted](Error::redacted).
 impl From<Error> for Fault {
     fn from(error: Error) -> Self {
         let code = match error {

@@ -1,12 +1,15 @@
-//! Idempotency keys: those within the dedupe window of each topic, and the claims of each consumer.
+//! The idempotency keys in memory: those within the dedupe window of each topic, and the *claims*
+//! of each consumer, which are the keys of the records that it has processed.
 //!
-//! Each of these *owners* has a [`KeyWindow`] in memory, into which only the sequencer inserts. A key is taken
-//! while less than the window has passed since its entry. **No key is forgotten early:** at the limit of the
-//! [budget](crate::budget), new keys are rejected or wait. Only a repair may [release](StoredKey::release) a claim.
+//! Each such topic or consumer is an *owner*, and has a [`KeyWindow`], into which only the
+//! sequencer inserts. A key is *taken* until the length of the window has passed since its commit.
+//! **No key is forgotten early:** at the limit of the [memory budget](crate::budget), new keys are
+//! rejected or wait. Only a repair may [release](StoredKey::release) a claim.
 //!
-//! A key becomes durable with its *source*: the topic's record, or the lane's append to `_claims`. Reading a
-//! day of those would take hours, so the sequencer also saves the keys to `_keys`, in large pages. Recovery reads
-//! the pages, and then only the sources after the last one.
+//! A key becomes durable with its *source*: the topic's record, or the lane's append to `_claims`.
+//! Reading a day of those at startup would take hours, so the sequencer also *saves* the keys to
+//! the internal topic `_keys`, in large records called *pages*. Recovery reads the pages, and then
+//! only the sources after the last one.
 
 mod list;
 mod recovery;
@@ -22,16 +25,16 @@ use parking_lot::{Mutex, RwLock};
 use crate::budget::{Account, Budgets, Holder};
 use crate::fingerprints::Fingerprint;
 use crate::internal::{KeyPage, RecordPosition, ResourceName, StoredKey};
-use crate::limits::UNSAVED_BYTES;
+use crate::limits::{UNSAVED_BYTES_MAX, UNSAVED_BYTES_MIN};
 use list::KeyList;
 use table::{KeyTable, PREFETCH_BUCKETS};
 
 pub use table::KEY_BYTES;
 
-/// The windows of a shard.
+/// The windows of idempotency keys of all topics and consumers in a shard.
 #[derive(Debug, Default)]
 pub struct Keys {
-    /// By the owner's partition of `_keys`.
+    /// Each owner's window, by the owner's partition of `_keys`.
     windows: RwLock<HashMap<PartitionId, Arc<KeyWindow>>>,
     budgets: Budgets,
 }
@@ -41,12 +44,13 @@ impl Keys {
         Self { windows: RwLock::default(), budgets }
     }
 
-    /// The claims of a consumer; None if there is no such consumer.
+    /// Returns the window with a consumer's claims; `None` if there is no such consumer.
     pub fn claims(&self, deployment: DeploymentId) -> Option<Arc<KeyWindow>> {
         self.windows.read().get(&PartitionId::keys_of(deployment)?).cloned()
     }
 
-    /// The window whose sources are in a partition of a topic, or of `_claims`.
+    /// Returns the window that gets the keys of a partition of a topic, or of `_claims`; `None` if
+    /// there is none.
     pub(crate) fn fed_by(&self, source: PartitionId) -> Option<Arc<KeyWindow>> {
         let pages = match source.topic {
             TopicId::CLAIMS => PartitionId::new(TopicId::KEYS, source.index),
@@ -55,7 +59,8 @@ impl Keys {
         self.windows.read().get(&pages).cloned()
     }
 
-    /// Opens, resizes or closes the window of a topic or deployment that is in the catalog.
+    /// Opens, resizes or closes the window of a topic or deployment, so that it matches the owner's
+    /// settings in `catalog`. Returns the window, if the owner is in the catalog and has one.
     pub(crate) fn follow(&self, catalog: &Catalog, owner: ResourceName) -> Option<Arc<KeyWindow>> {
         let (pages, window_ms) = match &owner {
             ResourceName::Topic(name) => {
@@ -75,6 +80,7 @@ impl Keys {
                 (pages, consumer.map(|consumer| consumer.idempotency_window_ms))
             }
         };
+
         let holder = match owner {
             ResourceName::Topic(name) => Holder::Topic(name),
             ResourceName::Deployment(name) => Holder::Deployment(name),
@@ -92,19 +98,24 @@ impl Keys {
         Some(Arc::clone(window))
     }
 
-    /// Drops the window with this partition of `_keys`, if there is one.
+    /// Drops the window whose partition of `_keys` is `pages`, if there is one.
     pub(crate) fn close(&self, pages: PartitionId) {
         self.windows.write().remove(&pages);
     }
 
-    /// Frees the memory of expired keys.
+    /// Frees the memory of the keys that have expired by `now`, in all windows.
     pub fn expire(&self, now: Timestamp) {
-        self.all().iter().for_each(|window| window.state.lock().expire(now));
+        for window in self.all() {
+            window.state.lock().expire(now);
+        }
     }
 
-    /// Keys of a later time than `now` count as stored now.
+    /// Applies a correction of the clock: keys with a later time than `now` count as stored at
+    /// `now`.
     pub(crate) fn correct_time(&self, now: Timestamp) {
-        self.all().iter().for_each(|window| window.state.lock().table.list.correct_time(now));
+        for window in self.all() {
+            window.state.lock().table.list.correct_time(now);
+        }
     }
 
     fn all(&self) -> Vec<Arc<KeyWindow>> {
@@ -112,24 +123,28 @@ impl Keys {
     }
 }
 
-/// The keys of one topic or consumer, including those that are sequenced but not durable yet. A commit that
-/// depends on such a key is sequenced later, and so cannot outlive it.
+/// The idempotency keys of one topic or consumer, including those of commits that are not durable
+/// yet. That is safe, since a commit that depends on such a key is sequenced later, and so cannot
+/// survive a crash without it.
 #[derive(derive_more::Debug)]
 #[debug("KeyWindow({pages})")]
 pub struct KeyWindow {
-    /// Its partition of `_keys`.
+    /// The partition of `_keys` to which this window's keys are saved.
     pub(crate) pages: PartitionId,
-    /// Locked for the keys of at most one commit.
+    /// The lock is held for the keys of at most one commit, so that the sequencer never waits long.
     state: Mutex<WindowState>,
 }
 
 struct WindowState {
     table: KeyTable,
+    /// The account in the memory budget for keys, which is charged for `table`.
     account: Account,
-    /// The number of the newest keys that are in no page, and the size of the sources since the last page.
+    /// How many of the newest keys are not saved to `_keys` yet.
     unsaved_keys: usize,
+    /// The size of the batches that were appended to the sources since the last save, in bytes.
+    /// Recovery would have to read them.
     unsaved_bytes: u64,
-    /// Why some claims may be missing.
+    /// The reason why claims may be missing, if recovery could not read all sources.
     loss: Option<String>,
 }
 
@@ -140,27 +155,30 @@ impl KeyWindow {
         Arc::new(Self { pages, state: Mutex::new(state) })
     }
 
-    /// The length of the window, in milliseconds.
+    /// Returns how long a key stays taken, in milliseconds.
     pub fn window_ms(&self) -> u64 {
         self.state.lock().table.list.window_ms
     }
 
-    /// Changes the length of the window. The sequencer does that when the catalog changes.
+    /// Sets how long a key stays taken, in milliseconds. The sequencer calls this when the catalog
+    /// changes.
     pub fn set_window(&self, window_ms: u64) {
         self.state.lock().table.list.window_ms = window_ms;
     }
 
-    /// Why claims within the window may be missing: recovery could not read their records.
+    /// Returns the reason why claims within the window may be missing, if recovery could not read
+    /// all their records.
     pub fn loss(&self) -> Option<String> {
         self.state.lock().loss.clone()
     }
 
-    /// The key with this fingerprint, if it is taken at `now`.
+    /// Looks up the key with this fingerprint. Returns `None` unless it is taken at `now`.
     pub fn get(&self, key: Fingerprint, now: Timestamp) -> Option<StoredKey> {
         self.state.lock().table.get(key, now)
     }
 
-    /// The record of each of these keys that is taken at `now`. Faster than single lookups.
+    /// Looks up several keys, faster than one by one. Returns for each the record that has taken
+    /// it; `None` if it is free at `now`.
     pub(crate) fn get_all(
         &self,
         keys: impl Iterator<Item = Fingerprint>,
@@ -169,7 +187,7 @@ impl KeyWindow {
         let table = &self.state.lock().table;
         let keys = Vec::from_iter(keys);
         let mut found = Vec::with_capacity(keys.len());
-        // The addresses of a whole batch would not fit in the CPU's translation cache.
+        // Prefetch in groups: the addresses of a whole batch would not fit in the CPU's TLB.
         for group in keys.chunks(PREFETCH_BUCKETS) {
             table.prefetch(group.iter().copied());
             found.extend(group.iter().map(|key| Some(table.get(*key, now)?.record)));
@@ -177,8 +195,9 @@ impl KeyWindow {
         found
     }
 
-    /// The keys in the order of their insertion, including some that have expired or were released. The window is locked for
-    /// only one chunk at a time, so the keys that are added meanwhile may be missing.
+    /// Iterates over the keys in the order of their insertion, including some that have expired or
+    /// were released. The window is locked for only one chunk of keys at a time, so keys that are
+    /// added meanwhile may be missing.
     pub fn scan(&self) -> impl Iterator<Item = StoredKey> {
         let mut next = None;
         let chunks = std::iter::from_fn(move || {
@@ -189,19 +208,21 @@ impl KeyWindow {
         chunks.flatten()
     }
 
-    /// Makes the next lookups of these keys faster. With millions of keys, each waits for main memory.
+    /// Loads the parts of the index for these keys into the CPU's caches, so that their next
+    /// lookups are faster. With millions of keys, each lookup would otherwise wait for main memory.
     pub fn prefetch(&self, keys: impl Iterator<Item = Fingerprint>) {
         self.state.lock().table.prefetch(keys);
     }
 
-    /// How many more keys may be admitted at `now`.
+    /// Frees the keys that have expired by `now`, and returns how many more the memory budget
+    /// allows.
     pub fn room(&self, now: Timestamp) -> u64 {
         let mut state = self.state.lock();
         state.expire(now);
         if state.table.list.is_full() { 0 } else { state.account.room() / KEY_BYTES }
     }
 
-    /// Adds the keys of a source that is being sequenced.
+    /// Adds the keys of a commit that is being sequenced.
     pub(crate) fn insert(&self, keys: impl ExactSizeIterator<Item = StoredKey>) {
         let mut state = self.state.lock();
         state.unsaved_keys += keys.len();
@@ -209,21 +230,24 @@ impl KeyWindow {
         state.charge();
     }
 
-    /// Counts a source, with or without keys. Returns whether a page is due.
+    /// Counts a batch of `bytes` that was appended to a source of this window, with or without
+    /// keys. Returns whether it is now time to save the window's keys.
     ///
-    /// Large windows get large pages, which are fast to read. Small ones get theirs early, because recovery reads
-    /// the unsaved sources of all windows.
+    /// Large windows get large pages, which are fast to read. Small windows are saved earlier,
+    /// because recovery reads the unsaved sources of all windows.
     pub(crate) fn add_source(&self, bytes: usize) -> bool {
         let mut state = self.state.lock();
         state.unsaved_bytes += bytes as u64;
-        state.unsaved_bytes >= (state.table.bytes() / 16).clamp(UNSAVED_BYTES.0, UNSAVED_BYTES.1)
+        let threshold = (state.table.bytes() / 16).clamp(UNSAVED_BYTES_MIN, UNSAVED_BYTES_MAX);
+        state.unsaved_bytes >= threshold
     }
 
     pub(crate) fn has_unsaved_keys(&self) -> bool {
         self.state.lock().unsaved_keys > 0
     }
 
-    /// The pages with the unsaved keys. The caller must append them.
+    /// Encodes the unsaved keys as pages, and counts them as saved. The caller must append the
+    /// records to `_keys`.
     pub(crate) fn save(&self) -> Vec<Record> {
         let mut state = self.state.lock();
         let count = std::mem::take(&mut state.unsaved_keys);
@@ -235,7 +259,8 @@ impl KeyWindow {
     pub(crate) fn clear(&self) {
         let mut state = self.state.lock();
         state.table = KeyTable::new(KeyList::new(state.table.list.window_ms));
-        (state.unsaved_keys, state.loss) = (0, None);
+        state.unsaved_keys = 0;
+        state.loss = None;
         state.charge();
     }
 }
@@ -246,6 +271,7 @@ impl WindowState {
         self.charge();
     }
 
+    /// Updates the account to the current memory of the table.
     fn charge(&mut self) {
         self.account.set(self.table.bytes());
     }

@@ -1,21 +1,21 @@
 //! Bounds the memory of the batches that readers load, for all shards of a broker.
 //!
-//! Readers budget for ordinary batches themselves. But any read may return one record of 16 MiB, and
-//! hundreds of queues may read at once. Three rules keep that from exhausting the memory:
+//! Readers budget for ordinary batches themselves. But any read may return one record of 16 MiB,
+//! and hundreds of queues may read at once. Three rules keep that from exhausting the memory:
 //!
 //! 1. **A load from storage first reserves room for the largest batch**, since its size is unknown.
 //! 2. **Readers of the same batch share one copy.**
-//! 3. **A [large](RecordBatch::is_large) batch is charged until its last byte is dropped**, wherever
-//!    it has been passed. If there is no room, the reader drops it, waits, and reads it again.
-//!    Reads of ordinary batches never wait for this.
+//! 3. **A [large](RecordBatch::is_large) batch is charged until its last byte is dropped**,
+//!    wherever it has been passed. If there is no room, the reader drops it, waits, and reads it
+//!    again. Reads of ordinary batches never wait for this.
 //!
 //! The readers of one topic may keep their batches for long, as webhooks do whose receiver hangs.
 //! So that they do not block other topics, part of the memory is a *reserve*, in which each topic
 //! may have only one batch.
 //!
 //! A reader may need a second large batch before it can drop its first, as a join does. So that
-//! this cannot deadlock, the first reader in line may exceed the budget if nothing is freed for a
-//! while. That while doubles as the excess grows.
+//! this cannot deadlock, the first reader in line may exceed the budget if no memory is freed for
+//! some time. That time doubles as the excess grows.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -28,37 +28,41 @@ use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, Semaphore, SemaphorePermit, watch};
 use tokio::time::timeout;
 
-/// Smaller batches are not worth sharing.
+/// The size from which readers of the same batch share one copy, in bytes. Smaller batches are not
+/// worth the lookup.
 const SHARED_BYTES_MIN: usize = 64 << 10;
-/// How long nothing must be freed before a reader exceeds the budget.
+/// How long a reader waits without any memory being freed before it exceeds the budget. This
+/// doubles for each half of the budget by which that is already exceeded.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The memory for reads. Half is for loads in progress, and half for large batches in use.
+/// The memory budget for reads. Half of it is for loads from storage that are in progress, and half
+/// for large batches that are in use.
 #[derive(Debug)]
 pub(crate) struct ReadMemory {
-    /// Has one permit for each [`BATCH_BYTES_MAX`].
+    /// Limits the concurrent loads from storage. Each permit stands for [`BATCH_BYTES_MAX`] bytes.
     loads: Semaphore,
     /// The memory for the large batches of any topic.
     common: Pool,
     /// The memory for one large batch per topic, if `common` is full.
     reserve: Pool,
-    /// For each topic, the lock of the reader that uses `reserve` or waits for it.
+    /// For each topic, the lock that is held by the one reader which uses `reserve` or waits for
+    /// it.
     turns: Mutex<HashMap<TopicId, Weak<AsyncMutex<()>>>>,
-    /// The batches in use that later readers can share, by checksum.
+    /// The batches in use that later readers can share, by their checksums.
     in_use: Mutex<HashMap<u32, Weak<SharedBatch>>>,
 }
 
-/// A budget for large batches, which serves its readers in the order of their arrival.
+/// A memory budget for large batches, which serves waiting readers in the order of their arrival.
 #[derive(Debug)]
 struct Pool {
     bytes_max: usize,
     /// The bytes in use: the sum of this pool's [`Charge`]s.
     used: watch::Sender<usize>,
-    /// Held by the first reader in line.
+    /// The lock on which waiting readers queue. The first in line holds it.
     line: AsyncMutex<()>,
 }
 
-/// The memory of a large batch. Dropping it frees that memory.
+/// The share of a [`Pool`] that one large batch uses. Dropping it returns that memory to the pool.
 #[derive(Debug)]
 pub(crate) struct Charge {
     /// The bytes in use of the [`Pool`] that this charge belongs to.
@@ -68,7 +72,7 @@ pub(crate) struct Charge {
     turn: Option<OwnedMutexGuard<()>>,
 }
 
-/// The one copy of a batch that its readers share.
+/// The one copy of a batch that all its readers share.
 #[derive(Debug)]
 struct SharedBatch {
     batch: RecordBatch,
@@ -78,12 +82,13 @@ struct SharedBatch {
 /// Where a read has found its batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// The cache of the newest batches, whose bytes are already shared and budgeted.
+    /// The log's cache of the newest batches, whose bytes are already shared and budgeted.
     Cache,
+    /// The disk or the object store.
     Storage,
 }
 
-/// The batches of a read need this many bytes, which are not free.
+/// The error for a read whose first batch needs this many bytes, which are not free.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NoRoom(usize);
 
@@ -99,13 +104,18 @@ impl ReadMemory {
         }
     }
 
-    /// Waits for the room to load from storage. Keep the permit until the batches are admitted or dropped.
+    /// Waits until there is memory for one load from storage. Keep the permit until the loaded
+    /// batches are admitted or dropped.
     pub(crate) async fn begin_load(&self) -> SemaphorePermit<'_> {
         self.loads.acquire().await.expect("the semaphore is never closed")
     }
 
-    /// Shares and charges the batches of a read. `reserved` comes from [`wait_for`](Self::wait_for),
-    /// if this is the second attempt.
+    /// Accounts for the batches that a read has returned: replaces each by a shared copy where
+    /// possible, and charges the large ones. Returns only the batches before the first for which
+    /// there is no room, and fails if that is the first one.
+    ///
+    /// `reserved` is the result of [`wait_for`](Self::wait_for), if the read is repeated after such
+    /// a failure.
     pub(crate) fn admit(
         &self,
         mut batches: Vec<StoredBatch>,
@@ -126,6 +136,7 @@ impl ReadMemory {
         Ok(batches)
     }
 
+    /// Shares and charges one batch, by attaching a guard to its bytes. Uses `reserved` first.
     fn admit_batch(
         &self,
         batch: &mut RecordBatch,
@@ -151,12 +162,14 @@ impl ReadMemory {
         Ok(())
     }
 
-    /// Finds an equal batch that is in use. It may be a binding's copy in another topic.
+    /// Finds a batch in use that has the same contents. It may be a copy that a binding made in
+    /// another topic.
     fn find_shared(&self, batch: &RecordBatch) -> Option<Arc<SharedBatch>> {
         let shared = self.in_use.lock().get(&batch.crc())?.upgrade()?;
         (shared.batch == *batch).then_some(shared)
     }
 
+    /// Registers a batch as the copy that later readers share.
     fn share(&self, batch: &RecordBatch, charge: Option<Charge>) -> Arc<SharedBatch> {
         let shared = Arc::new(SharedBatch { batch: batch.clone(), _charge: charge });
         let mut in_use = self.in_use.lock();
@@ -167,8 +180,8 @@ impl ReadMemory {
         shared
     }
 
-    /// Reserves the memory for a batch of `topic` that [`admit`](Self::admit) has rejected, from the
-    /// first pool that has room.
+    /// Waits until one of the pools has the memory for a batch of `topic` that
+    /// [`admit`](Self::admit) has rejected, and reserves it.
     pub(crate) async fn wait_for(&self, topic: TopicId, NoRoom(bytes): NoRoom) -> Charge {
         let from_reserve = async {
             let turn = self.turn_lock(topic).lock_owned().await;
@@ -183,6 +196,7 @@ impl ReadMemory {
         }
     }
 
+    /// Returns the lock that admits one reader of a topic at a time to the reserve.
     fn turn_lock(&self, topic: TopicId) -> Arc<AsyncMutex<()>> {
         let mut turns = self.turns.lock();
         if let Some(lock) = turns.get(&topic).and_then(Weak::upgrade) {
@@ -200,18 +214,21 @@ impl Pool {
         Self { bytes_max, used: watch::Sender::new(0), line: AsyncMutex::default() }
     }
 
+    /// Whether `bytes` more may be charged while `used` are. An empty pool admits a batch of any
+    /// size.
     fn fits(&self, used: usize, bytes: usize) -> bool {
         used == 0 || used + bytes <= self.bytes_max
     }
 
-    /// Charges `bytes` if they are free, and no other reader waits for them.
+    /// Charges `bytes` if they are free, and no other reader is waiting.
     fn try_charge(&self, bytes: usize) -> Result<Charge, NoRoom> {
         let _first_in_line = self.line.try_lock().map_err(|_| NoRoom(bytes))?;
         let used = *self.used.borrow();
         if self.fits(used, bytes) { Ok(self.charge(bytes)) } else { Err(NoRoom(bytes)) }
     }
 
-    /// Waits until `bytes` are free, or nothing has been freed for too long.
+    /// Waits until `bytes` are free, and charges them. If no memory is freed for too long, charges
+    /// them anyway.
     async fn wait_for(&self, bytes: usize) -> Charge {
         let _first_in_line = self.line.lock().await;
         let mut changes = self.used.subscribe();

@@ -1,4 +1,5 @@
-//! Deterministic seeds and hashes of names, offsets and keys, and random secrets.
+//! Deterministic seeds and hashes, which are the same when an attempt is replayed, and random bytes
+//! for secrets.
 
 use logmill_model::{DeploymentName, Offset, TopicName};
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -6,7 +7,10 @@ use sha2::{Digest, Sha256};
 
 use crate::Error;
 
-/// Bytes from the operating system's generator.
+/// Returns random bytes from the operating system's secure generator.
+///
+/// # Errors
+/// [`Error::Io`] if the generator fails.
 pub fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).map_err(|_| Error::Io {
@@ -16,7 +20,8 @@ pub fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
     Ok(bytes)
 }
 
-/// The seed of a deployment on a partition.
+/// Derives the seed for the pseudorandom numbers of a deployment on one partition of a topic, from
+/// their names.
 pub fn seed(deployment: &DeploymentName, topic: &TopicName, partition: u32) -> u64 {
     let digest = Sha256::new()
         .chain_update(deployment.as_str())
@@ -28,8 +33,8 @@ pub fn seed(deployment: &DeploymentName, topic: &TopicName, partition: u32) -> u
     u64::from_le_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
 }
 
-/// The seed of one attempt at one record: SplitMix64's finalizer (Steele, Lea, Flood 2014) over the
-/// arguments. `record` is the record's offset.
+/// Derives the seed for one attempt at one record from a lane's `seed`. `record` is the record's
+/// offset. The function is the finalizer of SplitMix64 (Steele, Lea, Flood 2014).
 pub fn mix(seed: u64, record: u64, attempt: u32) -> u64 {
     let mut z = seed
         .wrapping_add(record.wrapping_mul(0x9e37_79b9_7f4a_7c15))
@@ -39,7 +44,8 @@ pub fn mix(seed: u64, record: u64, attempt: u32) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Hashes a record's key; never 0. A record without a key gets a hash of its own.
+/// Hashes a record's key, for ordering records by key. The result is never 0. For a record without
+/// a key, hashes its offset instead, so that it is ordered independently of the others.
 pub fn key_hash(key: Option<&[u8]>, offset: Offset) -> u64 {
     let digest = match key {
         Some(key) => Sha256::new().chain_update([1]).chain_update(key).finalize(),

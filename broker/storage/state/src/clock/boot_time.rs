@@ -1,8 +1,9 @@
-//! Persists the machine's boot time for the next start within the same boot.
+//! Saves the time at which the machine booted, so that the next start within the same boot can
+//! compute the current time without trusting the wall clock.
 //!
-//! The file `clock` in the data directory is one line: the boot's id in hexadecimal, and the time of the boot
-//! in milliseconds since 1970, both padded with zeros. It is overwritten in place and never synced: after a
-//! power cut it belongs to an earlier boot anyway.
+//! The file `clock` in the data directory has one line: the boot's ID in hexadecimal, and the time
+//! of the boot in milliseconds since 1970, both padded with zeros. It is overwritten in place and
+//! never synced: after a power failure it belongs to an earlier boot anyway.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -14,14 +15,14 @@ use logmill_model::Timestamp;
 use super::BootId;
 
 const FILE: &str = "clock";
-/// Smaller changes are not written, in milliseconds.
+/// The smallest change of the boot time that is written to the file, in milliseconds.
 const CHANGE_MS_MIN: u64 = 60_000;
 
-/// The file, and the time it holds for this boot.
+/// The file with the boot time, and the value that it has for the current boot.
 #[derive(Debug, Default)]
 pub(super) struct BootTime {
     path: PathBuf,
-    /// If it is unknown, nothing is saved.
+    /// The ID of the current boot. If it is unknown, nothing is saved.
     boot: Option<BootId>,
     saved: Option<Timestamp>,
 }
@@ -35,15 +36,18 @@ impl BootTime {
         Self { path, boot, saved }
     }
 
-    /// The time of this boot that an earlier start saved.
+    /// Returns the time of the current boot as it was last saved, if it was.
     pub(super) fn saved(&self) -> Option<Timestamp> {
         self.saved
     }
 
-    /// Saves the time of this boot.
+    /// Saves the time of the current boot, unless it is close to the saved one. A failure is only
+    /// logged.
     pub(super) fn save(&mut self, time: Timestamp) {
-        let is_saved = self.saved.is_some_and(|saved| saved.0.abs_diff(time.0) < CHANGE_MS_MIN);
-        let Some(boot) = self.boot.filter(|_| !is_saved) else { return };
+        let Some(boot) = self.boot else { return };
+        if self.saved.is_some_and(|saved| saved.0.abs_diff(time.0) < CHANGE_MS_MIN) {
+            return;
+        }
         // Try once per change: on failure, the next start is treated as following a reboot.
         self.saved = Some(time);
         if let Err(error) = self.write(&line(boot, time)) {
@@ -64,10 +68,13 @@ fn line(boot: BootId, time: Timestamp) -> String {
     format!("{:032x} {:020}\n", u128::from_le_bytes(boot), time.0)
 }
 
+/// Parses the file's contents. Returns `None` if they are malformed, or belong to another boot.
 fn read(text: &str, boot: BootId) -> Option<Timestamp> {
     let (id, time) = text.trim_end().split_once(' ')?;
-    let is_same_boot = u128::from_str_radix(id, 16).ok()? == u128::from_le_bytes(boot);
-    time.parse().ok().filter(|_| is_same_boot).map(Timestamp)
+    if u128::from_str_radix(id, 16).ok()? != u128::from_le_bytes(boot) {
+        return None;
+    }
+    time.parse().ok().map(Timestamp)
 }
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
-//! Idempotency keys in the order of their insertion, at 24 bytes each. Pure.
+//! A compact list of idempotency keys in the order of their insertion, at 24 bytes each.
 //!
-//! Keys are stored in *chunks*, relative to the chunk's first time and to its table of partitions. The oldest
-//! chunk is dropped as a whole once its newest key has expired.
+//! A key expires once the length of the *window* has passed since its time. Keys are stored as
+//! *entries* in *chunks*. An entry packs its time relative to the chunk's first time, and refers to
+//! its record's partition through the chunk's table of *sources*. The oldest chunk is dropped as a
+//! whole once its newest key has expired.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -10,67 +12,82 @@ use logmill_model::{Offset, PartitionId, Timestamp};
 use crate::fingerprints::Fingerprint;
 use crate::internal::{RecordPosition, StoredKey};
 
-/// The fields of [`Entry::place`]: 4.6 hours, 4,096 sources and 268 million offsets.
+/// The bits of [`Entry::packed`] for the time, in milliseconds after the chunk's first. They span
+/// 4.6 hours.
 const TIME_BITS: u32 = 24;
+/// The bits of [`Entry::packed`] for the index of the source. They allow 4,096 sources per chunk.
 const SOURCE_BITS: u32 = 12;
+/// The bits of [`Entry::packed`] for the lower part of the offset. They span 268 million offsets.
 const OFFSET_BITS: u32 = 28;
-/// The keys of a chunk. That leaves the index of [`Address::NONE`] unused.
+/// The maximum number of keys in a chunk. It leaves the index of [`Address::NONE`] unused.
 const CHUNK_KEYS_MAX: usize = u16::MAX as usize;
-/// A chunk spans at most this part of the window, so that few expired keys stay in memory.
+/// A chunk spans at most the window divided by this number, so that few expired keys stay in
+/// memory.
 const WINDOW_PART: u64 = 32;
-/// The chunks at which a list counts as full: 3 billion keys. Addresses tell 65,536 apart.
+/// The number of chunks at which a list counts as full, which is about 3 billion keys. It stays
+/// well below the 65,536 chunks that addresses can tell apart.
 const CHUNKS_MAX: usize = 48 << 10;
 
-/// The wrapping number of a chunk in the upper half, and an index in that chunk.
+/// The position of an entry in a [`KeyList`]. The upper 16 bits are the number of its chunk, which
+/// wraps around, and the lower 16 bits its index in that chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Address(u32);
 
 impl Address {
+    /// The address that refers to no entry.
     pub(super) const NONE: Self = Self(u32::MAX);
 }
 
+/// The stored form of one key.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry {
     pub(super) fingerprint: Fingerprint,
-    /// For the index: the next older entry of the same bucket.
+    /// The next older entry in the same bucket of the hash index.
     pub(super) previous: Address,
-    /// From the highest bits: the time, the index of the source, and the lower bits of the offset.
-    place: u64,
+    /// The time, the index of the source, and the lower bits of the offset, from the highest bits to
+    /// the lowest.
+    packed: u64,
 }
 
-/// A partition, and the upper bits of an offset in it.
+/// A partition, and the bits of an offset in it above [`OFFSET_BITS`]. Many entries of a chunk
+/// share one source.
 type Source = (PartitionId, u64);
 
+/// Keys that were inserted consecutively, and are dropped together.
 #[derive(Debug)]
 struct Chunk {
     entries: Vec<Entry>,
     sources: Vec<Source>,
+    /// The time of the first entry, to which the times of all entries are relative.
     first_time: Timestamp,
-    /// The highest time of an entry. A correction of the clock lowers it, and with it those of the entries.
+    /// The latest time of an entry. A correction of the clock lowers it, and it then caps the times
+    /// of the entries.
     last_time: Timestamp,
 }
 
 impl Chunk {
+    /// Unpacks one of this chunk's entries.
     fn key(&self, entry: &Entry) -> StoredKey {
-        let field = |shift: u32, bits: u32| entry.place >> shift & ((1 << bits) - 1);
+        let field = |shift: u32, bits: u32| (entry.packed >> shift) & ((1 << bits) - 1);
         let time = self.first_time.plus_ms(field(SOURCE_BITS + OFFSET_BITS, TIME_BITS));
         let (partition, high) = self.sources[field(OFFSET_BITS, SOURCE_BITS) as usize];
-        let offset = Offset(high << OFFSET_BITS | field(0, OFFSET_BITS));
+        let offset = Offset((high << OFFSET_BITS) | field(0, OFFSET_BITS));
         let record = RecordPosition { partition, offset };
         StoredKey { fingerprint: entry.fingerprint, record, time: time.min(self.last_time) }
     }
 }
 
-/// The keys of one window, oldest first.
+/// The keys of one topic or consumer, oldest first.
 #[derive(Debug)]
 pub(super) struct KeyList {
+    /// How long a key stays taken, in milliseconds.
     pub(super) window_ms: u64,
     chunks: VecDeque<Chunk>,
-    /// The number of the oldest chunk.
+    /// The number of the oldest chunk. It wraps around.
     first: u16,
-    /// The indices of the newest chunk's sources. Empty if that chunk takes no more keys.
+    /// The index of each source of the newest chunk. Empty if that chunk takes no more keys.
     open: HashMap<Source, u64>,
-    /// The source of the newest key and its index, which saves most lookups in `open`.
+    /// The source of the newest key, with its index. It saves most lookups in `open`.
     last: Option<(Source, u64)>,
     len: usize,
     bytes: usize,
@@ -78,16 +95,23 @@ pub(super) struct KeyList {
 
 impl KeyList {
     pub(super) fn new(window_ms: u64) -> Self {
-        let (chunks, first, open, last, len, bytes) = Default::default();
-        Self { window_ms, chunks, first, open, last, len, bytes }
+        Self {
+            window_ms,
+            chunks: VecDeque::new(),
+            first: 0,
+            open: HashMap::new(),
+            last: None,
+            len: 0,
+            bytes: 0,
+        }
     }
 
-    /// The number of keys, including expired ones that were not dropped yet.
+    /// Returns the number of keys, including expired ones that are not dropped yet.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Its memory, in bytes.
+    /// Returns the memory that the list uses, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -96,30 +120,35 @@ impl KeyList {
         self.chunks.len() >= CHUNKS_MAX
     }
 
-    /// Whether a key of this time is still taken.
+    /// Whether a key that was stored at `time` is still within the window at `now`.
     pub(super) fn is_within(&self, time: Timestamp, now: Timestamp) -> bool {
         time.ms_until(now) < self.window_ms
     }
 
-    /// Appends a key. Keys should come in the order of their times, or else chunks stay small.
+    /// Appends a key, links it to the entry `previous`, and returns its address. Keys should come
+    /// in the order of their times, or else the chunks stay small.
     pub(super) fn push(&mut self, key: StoredKey, previous: Address) -> Address {
         let StoredKey { fingerprint, record: RecordPosition { partition, offset }, time } = key;
         if !self.has_open_chunk(time) {
             self.add_chunk(time);
         }
+
         let source = self.source_index((partition, offset.0 >> OFFSET_BITS));
         let number = self.chunks.len() - 1;
         let chunk = &mut self.chunks[number];
-        let place = (chunk.first_time.ms_until(time) << SOURCE_BITS | source) << OFFSET_BITS
-            | offset.0 & ((1 << OFFSET_BITS) - 1);
+        let time_delta = chunk.first_time.ms_until(time);
+        let low_offset = offset.0 & ((1 << OFFSET_BITS) - 1);
+        let packed =
+            (time_delta << (SOURCE_BITS + OFFSET_BITS)) | (source << OFFSET_BITS) | low_offset;
         let index = chunk.entries.len();
-        chunk.entries.push(Entry { fingerprint, previous, place });
+        chunk.entries.push(Entry { fingerprint, previous, packed });
         chunk.last_time = chunk.last_time.max(time);
         self.len += 1;
         self.bytes += size_of::<Entry>();
         self.address(number, index)
     }
 
+    /// Whether the newest chunk can take a key with this time, even if the key has a new source.
     fn has_open_chunk(&self, time: Timestamp) -> bool {
         let span_ms = (self.window_ms / WINDOW_PART).clamp(1, 1 << TIME_BITS);
         self.chunks.back().is_some_and(|chunk| {
@@ -144,14 +173,17 @@ impl KeyList {
         self.bytes += size_of::<Chunk>();
     }
 
+    /// Makes the newest chunk take no more keys, and frees its spare capacity.
     fn close_chunk(&mut self) {
-        (self.open, self.last) = Default::default();
+        self.open = HashMap::new();
+        self.last = None;
         if let Some(chunk) = self.chunks.back_mut() {
             chunk.entries.shrink_to_fit();
             chunk.sources.shrink_to_fit();
         }
     }
 
+    /// Returns the index of a source in the newest chunk, after adding the source if it is new.
     fn source_index(&mut self, source: Source) -> u64 {
         if let Some((_, index)) = self.last.filter(|(last, _)| *last == source) {
             return index;
@@ -166,7 +198,7 @@ impl KeyList {
         index
     }
 
-    /// Drops the oldest chunks while all of their keys have expired.
+    /// Drops each of the oldest chunks in which all keys have expired by `now`.
     pub(super) fn expire(&mut self, now: Timestamp) {
         let window_ms = self.window_ms;
         while let Some(Chunk { entries, sources, .. }) =
@@ -179,13 +211,16 @@ impl KeyList {
         }
     }
 
-    /// Keys of a later time than `now` count as stored now.
+    /// Applies a correction of the clock: keys with a later time than `now` count as stored at
+    /// `now`.
     pub(super) fn correct_time(&mut self, now: Timestamp) {
         self.close_chunk();
-        self.chunks.iter_mut().for_each(|chunk| chunk.last_time = chunk.last_time.min(now));
+        for chunk in &mut self.chunks {
+            chunk.last_time = chunk.last_time.min(now);
+        }
     }
 
-    /// The newest `count` keys, oldest first.
+    /// Iterates over the newest `count` keys, oldest first.
     pub(super) fn newest(&self, count: usize) -> impl Iterator<Item = StoredKey> {
         let mut first = self.chunks.len();
         let mut covered = 0;
@@ -199,7 +234,8 @@ impl KeyList {
         entries.skip(covered.saturating_sub(count)).map(|(chunk, entry)| chunk.key(entry))
     }
 
-    /// The keys of the chunk with a number, or else of the oldest one, and the number of the next chunk. None after the last.
+    /// Returns the keys of one chunk, and the number to pass for the next. Takes the oldest chunk
+    /// if `number` is `None`, or if that chunk was dropped. Returns `None` after the newest chunk.
     pub(super) fn chunk(&self, number: Option<u16>) -> Option<(Vec<StoredKey>, u16)> {
         let distance = number.map_or(0, |number| usize::from(number.wrapping_sub(self.first)));
         // A chunk that was dropped meanwhile seems to be far ahead.
@@ -209,7 +245,7 @@ impl KeyList {
         Some((keys, self.first.wrapping_add(index as u16 + 1)))
     }
 
-    /// All entries, oldest first.
+    /// Iterates over all entries with their addresses, oldest first.
     pub(super) fn entries_mut(&mut self) -> impl Iterator<Item = (Address, &mut Entry)> {
         let first = self.address(0, 0).0;
         (0_u32..).zip(&mut self.chunks).flat_map(move |(number, chunk)| {
@@ -222,40 +258,44 @@ impl KeyList {
         })
     }
 
-    /// A number that orders the entries from the oldest. Those that were dropped come last.
+    /// Returns a number that orders the entries from the oldest to the newest. The addresses of
+    /// dropped entries rank after all others.
     #[inline]
     pub(super) fn rank(&self, address: Address) -> u32 {
         address.0.wrapping_sub(u32::from(self.first) << u16::BITS)
     }
 
-    /// The entry at an address; None if it was dropped, until the numbers of the chunks have wrapped around.
+    /// Returns the entry at an address; `None` if it was dropped. Once the chunk numbers have
+    /// wrapped around, the address of a dropped entry may refer to a new one.
     #[inline]
     pub(super) fn get(&self, address: Address) -> Option<&Entry> {
         let (number, index) = self.locate(address);
         self.chunks.get(number)?.entries.get(index)
     }
 
-    /// The entry at an address, which must exist.
+    /// Returns the entry at an address. Panics if there is none.
     pub(super) fn entry_mut(&mut self, address: Address) -> &mut Entry {
         let (number, index) = self.locate(address);
         &mut self.chunks[number].entries[index]
     }
 
-    /// The key at an address, which must exist.
+    /// Returns the key at an address. Panics if there is none.
     pub(super) fn key(&self, address: Address) -> StoredKey {
         let (number, index) = self.locate(address);
         let chunk = &self.chunks[number];
         chunk.key(&chunk.entries[index])
     }
 
+    /// Converts an address to an index into `chunks`, and an index into that chunk's entries.
     #[inline]
     fn locate(&self, address: Address) -> (usize, usize) {
         let rank = self.rank(address) as usize;
         (rank >> u16::BITS, rank & usize::from(u16::MAX))
     }
 
+    /// Converts an index into `chunks`, and an index into that chunk's entries, to an address.
     fn address(&self, number: usize, index: usize) -> Address {
         let number = self.first.wrapping_add(number as u16);
-        Address(u32::from(number) << u16::BITS | index as u32)
+        Address((u32::from(number) << u16::BITS) | index as u32)
     }
 }

@@ -1,6 +1,11 @@
-//! Recovers the windows: each from its pages, and then from its sources after the last complete page.
+//! Rebuilds the windows of idempotency keys at startup.
 //!
-//! Startup waits for this, since duplicates cannot be detected before. The budget does not apply.
+//! Each topic with a dedupe window, and each consumer, has a *window* of keys. Most are in its
+//! saved *pages* in `_keys`. The rest are read from its *sources* after the last complete page: the
+//! topic's records, or the consumer's appends to `_claims`.
+//!
+//! Startup waits for this, since duplicates cannot be detected before. The memory budget does not
+//! apply.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -22,7 +27,8 @@ use crate::views::recovery::PartitionReader;
 use crate::views::view::explain;
 
 impl Keys {
-    /// Opens and fills the windows of all topics and consumers. `now` is the time of the newest entry.
+    /// Opens and fills the windows of all topics and consumers in `catalog`. `now` is the time of
+    /// the log's newest commit.
     pub(crate) async fn recover(
         &self,
         log: &dyn Log,
@@ -31,8 +37,10 @@ impl Keys {
     ) -> Result<(), Error> {
         let mut recoveries = Vec::new();
         for name in catalog.deduplicated_topics() {
-            let window = self.follow(catalog, ResourceName::Topic(name.clone()));
-            let Some((window, topic)) = window.zip(catalog.topic(name)) else { continue };
+            let Some(window) = self.follow(catalog, ResourceName::Topic(name.clone())) else {
+                continue;
+            };
+            let Some(topic) = catalog.topic(name) else { continue };
             let sources = topic.local_partitions().collect();
             recoveries.push(
                 Recovery { log, window, sources, scope: topic.policy.dedupe_scope, now }.run(),
@@ -50,18 +58,23 @@ impl Keys {
     }
 }
 
+/// The recovery of one window.
 struct Recovery<'a> {
     log: &'a dyn Log,
     window: Arc<KeyWindow>,
+    /// The partitions whose records feed the window.
     sources: Vec<PartitionId>,
+    /// Determines how the keys are derived from the records of a topic.
     scope: IdempotencyScope,
     now: Timestamp,
 }
 
 impl Recovery<'_> {
+    /// Fills the window from its pages and its later sources.
     async fn run(self) -> Result<(), Error> {
         let (list, saved_until) = self.read_pages().await?;
         let mut table = KeyTable::new(list);
+
         let mut unsaved = Vec::new();
         let mut unsaved_bytes = 0;
         let mut released = HashSet::new();
@@ -72,7 +85,8 @@ impl Recovery<'_> {
                 for stored in &batches {
                     unsaved_bytes += stored.bytes() as u64;
                     for key in self.keys_of_source(stored)? {
-                        // The last entry of a key counts, so those from a release on are repeated even if they were saved.
+                        // The last stored value of a key counts. So a release, and any later claim
+                        // of that key, is applied again even if it was saved.
                         if key.is_release() {
                             released.insert(key.fingerprint);
                         }
@@ -88,20 +102,24 @@ impl Recovery<'_> {
             }
             loss = loss.or_else(|| reader.first_loss().map(explain));
         }
-        // Claims have one source, and must keep its order.
+
+        // Claims have only one source, whose order must be kept.
         if self.sources.len() > 1 {
             unsaved.sort_by_key(|key| key.time);
         }
+
         let mut state = self.window.state.lock();
-        (state.unsaved_keys, state.unsaved_bytes, state.loss) =
-            (unsaved.len(), unsaved_bytes, loss);
+        state.unsaved_keys = unsaved.len();
+        state.unsaved_bytes = unsaved_bytes;
+        state.loss = loss;
         table.insert(unsaved.into_iter());
         state.table = table;
         state.charge();
         Ok(())
     }
 
-    /// The saved keys within the window, and the time before which none is missing.
+    /// Reads the saved keys that are still within the window. Also returns the time up to which
+    /// they are complete, from which the sources must be read.
     async fn read_pages(&self) -> Result<(KeyList, Timestamp), Error> {
         let mut list = KeyList::new(self.window.window_ms());
         let since = self.now.minus_ms(list.window_ms);
@@ -120,18 +138,21 @@ impl Recovery<'_> {
             }
             Ok(())
         };
+
         let mut next = reader.next().await?;
         while let Some(batches) = next {
-            // The disk reads the next pages meanwhile.
+            // The disk reads the next pages while these are added.
             let added = async { batches.iter().try_for_each(&mut add) };
             (next, ()) = try_join(reader.next(), added).await?;
         }
+
         // The sources have the keys of lost pages, unless retention has removed them.
         let is_whole =
             reader.first_loss().is_none() && self.log.losses(self.window.pages).is_empty();
         Ok((list, if is_whole { saved_until } else { since }))
     }
 
+    /// Returns a reader for the records of a partition that were appended at `since` or later.
     async fn reader(
         &self,
         partition: PartitionId,
@@ -145,16 +166,18 @@ impl Recovery<'_> {
         Ok(PartitionReader::new(self.log, partition, from))
     }
 
+    /// Returns the idempotency keys in one batch of a source.
     fn keys_of_source(&self, stored: &StoredBatch) -> Result<Vec<StoredKey>, Error> {
         let StoredBatch { partition, envelope, batch } = stored;
         if partition.topic == TopicId::CLAIMS {
             return Ok(pages(stored)?.into_iter().flat_map(|page| page.keys).collect());
         }
-        // A transaction precedes the window, and may have been aborted.
+        // A topic with a dedupe window accepts no transactions, so this batch is from before it had
+        // one. It may have been aborted.
         if envelope.transaction.is_some() {
             return Ok(Vec::new());
         }
-        // No reader gets the records of such a batch either.
+        // No reader gets the records of an unreadable batch either.
         let Ok(records) = batch.decompressed() else { return Ok(Vec::new()) };
         let keys =
             fingerprints::from_batch(records, self.scope).keys.into_iter().map(|(delta, key)| {
@@ -166,6 +189,7 @@ impl Recovery<'_> {
     }
 }
 
+/// Decodes a batch of `_keys` or `_claims`. No key gets a later time than the batch.
 fn pages(stored: &StoredBatch) -> Result<Vec<KeyPage>, Error> {
     let StoredBatch { partition, envelope, batch } = stored;
     let unreadable = |source| Error::UnreadableState {

@@ -1,8 +1,11 @@
-//! A hash index over a [`KeyList`], at 4 bytes per key. Pure.
+//! A hash index over the idempotency keys in a [`KeyList`], at 4 bytes per key. A key is identified
+//! by its *fingerprint*, a hash of its text.
 //!
-//! Each bucket is a chain from its newest key to older ones, like the hash chains of zlib (RFC 1951, section 4).
-//! A chain ends at the first key that was dropped, so expiry never touches the index. Buckets are split and merged
-//! one at a time (Litwin, "Linear hashing", 1980), so the sequencer never pauses for a rehash.
+//! Each bucket is a *chain* from its newest key to older ones, like the hash chains of zlib (RFC
+//! 1951, section 4). A chain ends at the first key that the list has dropped, so expiry never
+//! touches the index. The number of buckets follows the number of keys. Buckets are split and
+//! merged one at a time (Litwin, "Linear hashing", 1980), so the sequencer never pauses for a
+//! rehash.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::hint::black_box;
@@ -15,16 +18,19 @@ use super::list::{Address, Entry, KeyList};
 use crate::fingerprints::Fingerprint;
 use crate::internal::StoredKey;
 
-/// The memory of a key, in bytes.
+/// The memory that one idempotency key takes in the list and the index together, in bytes.
 pub const KEY_BYTES: u64 = (size_of::<Entry>() + size_of::<Address>()) as u64;
-/// Buckets per allocation.
+/// The number of buckets in each separately allocated segment, so that growing never copies the
+/// whole index.
 const SEGMENT_BUCKETS: usize = 1 << 16;
-/// Buckets that one expiry merges: a few milliseconds of work.
+/// The maximum number of buckets that one call of [`KeyTable::expire`] merges. That is a few
+/// milliseconds of work.
 const MERGES_MAX: usize = 1 << 14;
-/// Buckets whose reads from main memory overlap.
+/// The number of buckets that are prefetched together, so that their reads from main memory
+/// overlap.
 pub(super) const PREFETCH_BUCKETS: usize = 64;
 
-/// The keys of one window, by fingerprint.
+/// The idempotency keys of one topic or consumer, with an index by fingerprint.
 #[derive(Debug)]
 pub(super) struct KeyTable {
     pub(super) list: KeyList,
@@ -32,7 +38,8 @@ pub(super) struct KeyTable {
 }
 
 impl KeyTable {
-    /// Indexes a list. That is several times faster than inserting its keys.
+    /// Builds the index for a list of keys. That is several times faster than inserting them one by
+    /// one.
     pub(super) fn new(mut list: KeyList) -> Self {
         let mut buckets = Buckets::new(list.len().max(1));
         for (address, entry) in list.entries_mut() {
@@ -41,12 +48,13 @@ impl KeyTable {
         Self { list, buckets }
     }
 
-    /// Its memory, in bytes; 0 without keys.
+    /// Returns the memory of the list and the index, in bytes. It is 0 without keys.
     pub(super) fn bytes(&self) -> u64 {
         (self.list.bytes() + (self.buckets.len - 1) * size_of::<Address>()) as u64
     }
 
-    /// The newest key with this fingerprint that is within the window, unless it was released.
+    /// Returns the newest key with this fingerprint that is within the window at `now`; `None` if
+    /// there is none, or if that one releases the key.
     pub(super) fn get(&self, fingerprint: Fingerprint, now: Timestamp) -> Option<StoredKey> {
         self.chain(self.buckets.index(fingerprint))
             .filter(|(_, entry)| entry.fingerprint == fingerprint)
@@ -60,9 +68,11 @@ impl KeyTable {
         self.prefetch_buckets(keys.map(|key| self.buckets.index(key)));
     }
 
-    /// Reads the chains level by level. Unlike the steps of a lookup, these reads do not depend on each other.
+    /// Loads the first entries of these buckets' chains into the CPU's caches, one level of all
+    /// chains at a time. Unlike the steps of a lookup, these reads do not depend on each other, so
+    /// they overlap.
     fn prefetch_buckets(&self, buckets: impl Iterator<Item = usize>) {
-        // The first segment's keys are probably cached.
+        // A table of a single segment is probably cached already.
         if self.buckets.len <= SEGMENT_BUCKETS {
             return;
         }
@@ -79,12 +89,15 @@ impl KeyTable {
         }
     }
 
+    /// Adds keys, after splitting enough buckets to have one for each key.
     pub(super) fn insert(&mut self, keys: impl ExactSizeIterator<Item = StoredKey>) {
         let wanted = self.list.len() + keys.len();
         while self.buckets.len < wanted {
             let group = self.buckets.len..wanted.min(self.buckets.len + PREFETCH_BUCKETS);
             self.prefetch_buckets(group.clone().map(parent));
-            group.for_each(|_| self.split());
+            for _ in group {
+                self.split();
+            }
         }
         for key in keys {
             let head = self.buckets.head_of(key.fingerprint);
@@ -92,16 +105,21 @@ impl KeyTable {
         }
     }
 
-    /// Frees the memory of expired keys, and a limited part of that of the index.
+    /// Frees the memory of the keys that have expired by `now`, and shrinks the index by a limited
+    /// number of buckets.
     pub(super) fn expire(&mut self, now: Timestamp) {
         self.list.expire(now);
         if self.list.len() == 0 && self.buckets.len > 1 {
             self.buckets = Buckets::new(1);
         }
         let wanted = self.list.len() + self.list.len() / 4 + 1;
-        (0..self.buckets.len.saturating_sub(wanted).min(MERGES_MAX)).for_each(|_| self.merge());
+        let excess = self.buckets.len.saturating_sub(wanted);
+        for _ in 0..excess.min(MERGES_MAX) {
+            self.merge();
+        }
     }
 
+    /// Adds a bucket, and moves the entries that now belong in it from its parent.
     fn split(&mut self) {
         let parent = parent(self.buckets.len);
         let entries = self.chain(parent).map(|(address, _)| address).collect();
@@ -109,6 +127,7 @@ impl KeyTable {
         self.relink(parent, entries);
     }
 
+    /// Removes the last bucket, and moves its entries to its parent.
     fn merge(&mut self) {
         let last = self.buckets.len - 1;
         let both = self.chain(last).chain(self.chain(parent(last)));
@@ -117,7 +136,8 @@ impl KeyTable {
         self.relink(parent(last), entries);
     }
 
-    /// Empties a bucket, and then adds entries to the buckets that they belong in now.
+    /// Empties `bucket`, and then links each of `entries` into the bucket that it belongs in now,
+    /// oldest first.
     fn relink(&mut self, bucket: usize, mut entries: SmallVec<[Address; 8]>) {
         *self.buckets.head_mut(bucket) = Address::NONE;
         entries.sort_unstable_by_key(|address| self.list.rank(*address));
@@ -127,8 +147,9 @@ impl KeyTable {
         }
     }
 
-    /// The entries of a bucket, newest first. The address of a dropped entry may have been reused, but not for an
-    /// older entry of the same bucket.
+    /// Iterates over the entries of a bucket, newest first. The address of a dropped entry may have
+    /// been reused, but not for an older entry of the same bucket, so the chain ends at any entry
+    /// that is not one.
     fn chain(&self, bucket: usize) -> impl Iterator<Item = (Address, &Entry)> {
         let mut next = self.buckets.head(bucket);
         let mut newer_rank = u32::MAX;
@@ -137,23 +158,27 @@ impl KeyTable {
             let rank = self.list.rank(address);
             let entry = self.list.get(address)?;
             let is_linked = rank < newer_rank && self.buckets.index(entry.fingerprint) == bucket;
-            (next, newer_rank) = (entry.previous, rank);
+            next = entry.previous;
+            newer_rank = rank;
             is_linked.then_some((address, entry))
         })
     }
 }
 
-/// The bucket that another, which is not the first, was split from.
+/// Returns the bucket that `bucket` was split from: its number without the highest bit. `bucket`
+/// must not be 0.
 fn parent(bucket: usize) -> usize {
     bucket - (1 << bucket.ilog2())
 }
 
-/// The newest entry of each bucket. There is at least one bucket.
+/// The heads of the chains: the address of the newest entry of each bucket. There is at least one
+/// bucket.
 #[derive(Debug)]
 struct Buckets {
     segments: Vec<Vec<Address>>,
     len: usize,
-    /// Random and odd, so that a client cannot choose keys of one bucket.
+    /// The factor that maps fingerprints to buckets. It is random and odd, so that a client cannot
+    /// choose keys that all fall into one bucket.
     multiplier: u64,
 }
 
@@ -164,11 +189,14 @@ impl Buckets {
         Self { segments, len, multiplier: RandomState::new().hash_one(0) | 1 }
     }
 
+    /// Returns the bucket of a fingerprint.
     #[inline]
     fn index(&self, fingerprint: Fingerprint) -> usize {
         let hash = (fingerprint.hash().wrapping_mul(self.multiplier) >> u32::BITS) as usize;
         let mask = self.len.next_power_of_two() - 1;
-        hash & mask >> u32::from(hash & mask >= self.len)
+        // If that bucket has not been split off yet, its parent has one bit less.
+        let is_missing = (hash & mask) >= self.len;
+        hash & (mask >> u32::from(is_missing))
     }
 
     #[inline]

@@ -1,41 +1,53 @@
-//! Finds the aborted ranges whose records compaction has removed.
+//! Finds the aborted transactions whose records compaction has removed, so that they can be
+//! forgotten.
 //!
-//! **The evidence is a read of the log**, which shows only durable results of compaction. So a restart, a
-//! failover or a backup that includes the deletion of a range has none of its records either. Caches are
-//! invalidated before that read and again before the deletion. A read that spans the deletion is repeated
-//! (`database/read.rs`).
+//! The broker keeps an *aborted range* for each aborted transaction in a partition, from its first
+//! offset to its transaction marker, so that readers can skip its records. A range may be deleted
+//! only once no read can return those records.
+//!
+//! **The evidence is a read of the log**, which shows only durable results of compaction. So a
+//! restart, a failover or a backup that includes the deletion of a range has none of its records
+//! either. Caches are invalidated before that read, and again before the deletion. A read that
+//! spans the deletion is repeated (`database/read.rs`).
 
 use logmill_log::StoredBatch;
 use logmill_model::{AbortedRange, Offset};
 
 use crate::database::Database;
 
-/// A pass checks at most this many ranges, and begins no further read after this many bytes.
+/// The maximum number of aborted ranges that one pass checks.
 const PASS_RANGES_MAX: usize = 10_000;
+/// The number of bytes after which a pass begins no further read.
 const PASS_BYTES_MAX: usize = 16 << 20;
-/// The reads of a range start small, since a range that has records usually begins with one.
+/// The size of the first read of a range, in bytes. It is small, since a range that has records
+/// usually begins with one. Each further read is twice as large.
 const READ_BYTES_MIN: usize = 1 << 10;
+/// The size of the largest read of a range, in bytes.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// Checks the aborted ranges of compacted partitions in rotation.
+/// Checks the aborted ranges of compacted partitions in rotation, a limited number in each pass.
 #[derive(Debug, Default)]
 pub struct RangeSweep {
-    /// The range at which the next pass begins, and an offset before which it has no records.
+    /// The range at which the next pass begins, and an offset before which that range is known to
+    /// have no records. `None` to begin with the first range.
     next: Option<(AbortedRange, Offset)>,
-    /// The bytes that the current pass may still read.
+    /// The number of bytes that the current pass may still read.
     bytes_left: usize,
 }
 
-/// The result of checking a range.
+/// The result of checking an aborted range for records.
 enum Checked {
+    /// The range still has, or may have, records of its transaction.
     HasRecords,
+    /// Compaction has removed all records of the transaction.
     Empty,
-    /// The pass has reached its limit. The range has no records before this offset.
+    /// The pass has reached its limit of bytes. The range has no records before this offset.
     Unfinished(Offset),
 }
 
 impl RangeSweep {
-    /// Checks the next ranges. Returns those that may be deleted, since no later read has their records.
+    /// Checks the next aborted ranges, and returns those that may be deleted, since no later read
+    /// can return their records.
     pub async fn next_pass(&mut self, db: &Database) -> Vec<AbortedRange> {
         self.pass(db, PASS_BYTES_MAX).await
     }
@@ -48,6 +60,7 @@ impl RangeSweep {
         }
         // A cache may keep removed records for as long as nothing displaces them.
         invalidate_cached(db, &ranges);
+
         let mut empty = Vec::new();
         let mut failure = None;
         let mut failed = 0_usize;
@@ -70,6 +83,7 @@ impl RangeSweep {
                 }
             }
         }
+
         if let Some(error) = failure {
             tracing::warn!(%error, failed, "failed to check aborted ranges; will retry");
         }
@@ -78,7 +92,8 @@ impl RangeSweep {
         empty.into_iter().map(|(range, _)| range).collect()
     }
 
-    /// Looks for records of a range, from an offset up to its marker.
+    /// Looks for records of an aborted transaction, from the offset `from` up to that of its
+    /// transaction marker.
     async fn check(
         &mut self,
         db: &Database,
@@ -112,18 +127,20 @@ impl RangeSweep {
     }
 }
 
-/// The ranges of compacted partitions from `first` on, each with the offset of its marker: those of a pass, and
-/// one more.
+/// Returns the aborted ranges of compacted partitions from `first` on, each with the offset of its
+/// transaction marker. Returns as many as a pass checks, and one more at which the next pass can
+/// begin.
 fn next_ranges(db: &Database, first: Option<AbortedRange>) -> Vec<(AbortedRange, Offset)> {
     let catalog = db.views.catalog();
-    // Copied, so that no commit waits.
+    // The index is copied, so that no commit waits.
     let index = db.views.transactions().index.clone();
     let later = index.aborted().skip_while(|(range, _)| Some(*range) < first);
     let compacted = later.filter(|(range, _)| catalog.is_compacted(range.partition));
     compacted.take(PASS_RANGES_MAX + 1).collect()
 }
 
-/// Invalidates the caches of each partition once, up to its last marker. The ranges are in ascending order.
+/// Invalidates the log's caches for the partitions of these ranges, each up to its last transaction
+/// marker. The ranges must be in ascending order.
 fn invalidate_cached(db: &Database, ranges: &[(AbortedRange, Offset)]) {
     for group in ranges.chunk_by(|(left, _), (right, _)| left.partition == right.partition) {
         if let Some((range, marker)) = group.iter().max_by_key(|(_, marker)| *marker) {

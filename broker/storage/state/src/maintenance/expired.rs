@@ -1,4 +1,5 @@
-//! Deletes internal records that have expired. Each view finds its own.
+//! Deletes the internal records that have become obsolete, such as the group offsets of a deleted
+//! topic. The view of each internal topic finds its own.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +11,15 @@ use crate::database::Database;
 use crate::limits::EXPIRED_MAX;
 use crate::{Append, Commit, Error};
 
-/// Deletes expired records until the engine stops.
+/// Deletes obsolete internal records every `interval`, until `stop` is canceled.
 pub async fn run(db: Arc<Database>, interval: Duration, stop: CancellationToken) {
-    // Only a commit makes a record expire.
+    // The number of applied commits at the time of the last successful pass. Only a commit can make
+    // a record obsolete.
     let mut complete_at = None;
     loop {
         let applied = Some(db.views.applied());
         let deleted = if complete_at == applied { Ok(0) } else { pass(&db).await };
-        complete_at = applied.filter(|_| deleted.is_ok());
+        complete_at = if deleted.is_ok() { applied } else { None };
         let wait = match deleted {
             Ok(deleted) if deleted >= EXPIRED_MAX => Duration::ZERO,
             Ok(_) => interval,
@@ -33,29 +35,35 @@ pub async fn run(db: Arc<Database>, interval: Duration, stop: CancellationToken)
     }
 }
 
-/// Deletes some expired records and returns how many. They never change again, so the commit needs no
-/// precondition.
+/// Deletes a limited number of obsolete internal records, and returns how many. Such records never
+/// change again, so the commits need no preconditions.
+///
+/// # Errors
+/// Any error of a commit.
 pub async fn pass(db: &Database) -> Result<usize, Error> {
     if db.quarantine.everything().is_some() {
-        // It is unknown which topics were deleted.
+        // A part of the catalog is lost, so it is unknown which topics were deleted.
         return Ok(0);
     }
     db.catalog_writer.clear_remaining_orphans().await?;
+
     let catalog = db.views.catalog();
     let start_of = |partition: PartitionId| {
         if partition.topic == TopicId::REQUESTS {
-            // It has the HTTP requests that repairs have withdrawn.
+            // This partition has discarded offsets for the HTTP requests that repairs have
+            // withdrawn. It exists as long as its deployment.
             catalog.deployment_name(DeploymentId(partition.index.into()))?;
             return Some(db.log.start_offset(partition));
         }
         let topic = catalog.topic_name(partition.topic)?;
         if catalog.forwarded_to(partition).is_some() {
-            // It is in another shard.
+            // The partition is in another shard, so its start is unknown.
             return Some(Offset::ZERO);
         }
         let exists = partition.index < catalog.topic(topic)?.partitions;
         exists.then(|| db.log.start_offset(partition))
     };
+
     let mut deleted = 0;
     for (partition, records) in db.views.expired(&start_of) {
         let append = Append::new(partition, RecordBatch::from_records(&records)?);

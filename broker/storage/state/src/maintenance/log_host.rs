@@ -1,4 +1,5 @@
-//! Provides commits, times and policies to the log's maintenance tasks.
+//! Implements [`LogHost`], through which the log's own maintenance tasks, such as compaction,
+//! commit their results and learn the time and the policies of topics.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ use crate::database::{CatalogChange, Database};
 use crate::internal::SegmentsRecord;
 use crate::{Error, Outcome};
 
-/// How much older than its hold the records are that a repair keeps from compaction, in milliseconds.
+/// The margin by which compaction spares records that are older than what an unfinished repair
+/// holds, in milliseconds.
 const HOLD_SLACK_MS: u64 = 60_000;
 
 impl LogHost for Database {
@@ -75,8 +77,9 @@ impl LogHost for Database {
         }
 
         let (csn, transactions) = self.views.transaction_index();
-        // After a loss, the index may lack a transaction of any entry.
-        let transactions_csn = self.quarantine.require_transactions().map_or(Csn::ZERO, |()| csn);
+        // After a loss, the index may lack a transaction of any commit.
+        let is_intact = self.quarantine.require_transactions().is_ok();
+        let transactions_csn = if is_intact { csn } else { Csn::ZERO };
         let state_since = retained_state(self);
         CompactionRules { state_since, topics, transactions, transactions_csn }
     }
@@ -86,7 +89,9 @@ impl LogHost for Database {
     }
 }
 
-/// What compaction must retain: the history of each deployment, and all that its cache lacks.
+/// Returns the time from which compaction must retain every change in `_state`, for each
+/// deployment. That covers its state history, and all changes that its disk cache has not flushed
+/// yet.
 fn retained_state(db: &Database) -> StateHistory {
     let catalog = db.views.catalog();
     let states = db.states.lock().clone();

@@ -1,9 +1,13 @@
-//! Removes the records that all readers of a topic have processed, if its policy has `remove_processed`. With
-//! `allow_discards`, it removes those among them that are discarded, up to the first one that is not.
+//! Removes the records that all readers of a topic have processed, if its policy has
+//! `remove_processed`. With `allow_discards`, it removes only those among them that clients have
+//! discarded, up to the first one that is not.
 //!
-//! The readers are lanes and consumer groups. Tables, replays and redrives also retain records, but do not cause a
-//! removal. **No reader is left before the new start**: a pass checks the starts again while it excludes
-//! [new holds](crate::database::StartHolds::hold_starts) and changes of the catalog, and commits them before it admits either.
+//! The *readers* are the lanes of deployments, and consumer groups. Tables, replays and redriven
+//! dead letters also keep records from being removed, but do not cause a removal.
+//!
+//! **No reader is left before the new start of a partition.** A pass computes the starts a second
+//! time while it blocks [new holds](crate::database::StartHolds::hold_starts) and changes of the
+//! catalog, and commits them before it unblocks either.
 
 use std::collections::{HashMap, HashSet};
 
@@ -16,10 +20,15 @@ use crate::database::transactions::pending_partition;
 use crate::database::{Database, Trimmer};
 use crate::limits::STARTS_MAX;
 
-/// Returns the topics that the members of each group subscribe to.
+/// A function that returns each consumer group with each topic that its members currently subscribe
+/// to.
 pub type Subscriptions = dyn Fn() -> Vec<(GroupName, TopicName)> + Send + Sync;
 
-/// Moves the start of each partition that has processed records. Commits nothing if there is none.
+/// Runs one pass: moves the start of each partition that has processed records. Commits nothing if
+/// there is none.
+///
+/// # Errors
+/// Any error of the commit.
 pub async fn pass(db: &Database, subscriptions: &Subscriptions) -> Result<Pass, Error> {
     let mut planned = Vec::from_iter(starts(db, subscriptions, &HashSet::new()));
     if planned.is_empty() {
@@ -27,8 +36,9 @@ pub async fn pass(db: &Database, subscriptions: &Subscriptions) -> Result<Pass, 
     }
     let is_partial = planned.len() > STARTS_MAX;
     planned.truncate(STARTS_MAX);
-    // This may read from disk, for which changes of the catalog must not wait.
+    // This may read from disk, so it precedes the lock, for which changes of the catalog wait.
     let mut records = db.trimmer.start_records(&planned).await;
+
     let (_exclusive, held) = db.holds.begin_removal().await;
     let allowed = starts(db, subscriptions, &held);
     records.retain(|(partition, start)| {
@@ -42,17 +52,21 @@ pub async fn pass(db: &Database, subscriptions: &Subscriptions) -> Result<Pass, 
     Ok(if is_partial { Pass::Partial } else { Pass::Complete })
 }
 
-/// The first offset of a partition that is still needed.
+/// The records of one partition that must be kept, as far as a pass has found so far.
 struct Needed {
+    /// The first offset that is still needed.
     from: Offset,
-    /// Whether anything has given up the earlier records: a reader, or a client that has discarded them.
+    /// Whether the records before `from` may be removed, because the partition has a reader, or
+    /// clients have discarded them. A partition without either keeps all records.
     is_given_up: bool,
 }
 
-/// The partitions that may lose records.
+/// The partitions whose processed records a pass may remove, each with the records that it must
+/// keep.
 struct Candidates(HashMap<PartitionId, Needed>);
 
 impl Candidates {
+    /// Notes a reader of a partition that has processed the records before `offset`.
     fn read_from(&mut self, partition: PartitionId, offset: Offset) {
         if let Some(needed) = self.0.get_mut(&partition) {
             needed.from = needed.from.min(offset);
@@ -60,12 +74,16 @@ impl Candidates {
         }
     }
 
+    /// Keeps the records of a partition from `offset` on, without causing the removal of earlier
+    /// ones.
     fn keep_from(&mut self, partition: PartitionId, offset: Offset) {
         if let Some(needed) = self.0.get_mut(&partition) {
             needed.from = needed.from.min(offset);
         }
     }
 
+    /// Accounts for the lanes that read the partitions, for modules that use them as tables, and
+    /// for redriven dead letters.
     fn add_deployments(&mut self, db: &Database, catalog: &Catalog) {
         for source in Vec::from_iter(self.0.keys().copied()) {
             let Some(topic) = catalog.topic_name(source.topic) else { continue };
@@ -79,7 +97,7 @@ impl Candidates {
                     if is_known { cursor.low_watermark() } else { Offset::ZERO },
                 );
             }
-            // A lane that is reset copies its tables again.
+            // A lane that is reset copies its tables again from their start.
             if catalog.has_user(topic, Role::Table) {
                 self.keep_from(source, Offset::ZERO);
             }
@@ -89,20 +107,23 @@ impl Candidates {
         }
     }
 
+    /// Keeps all records of the partitions that unfinished replays read.
     fn add_replays(&mut self, db: &Database) {
         let replays = db.views.replays();
         for (_, replay, _) in replays.all().filter(|(_, replay, _)| !replay.state.has_ended()) {
             let lanes = replay.order.lanes.iter();
             let inputs = lanes.flat_map(|lane| &lane.inputs).map(|input| input.source);
-            // From the start, since the decisions of a deployment expire with its sources.
+            // The whole partition is kept, since the decisions of a deployment expire with its
+            // sources.
             for source in replay.ranges.iter().map(|range| range.source).chain(inputs) {
                 self.keep_from(source, Offset::ZERO);
             }
         }
     }
 
-    /// A group reads all partitions of a topic in which it has an offset or a reader record. Its members count
-    /// too, because their record follows a change of the policy.
+    /// Accounts for consumer groups. A group reads all partitions of a topic in which it has an
+    /// offset or a reader record. The subscriptions of its current `members` count too, because the
+    /// reader record is written only after a topic's policy has changed.
     fn add_groups(
         &mut self,
         db: &Database,
@@ -113,7 +134,8 @@ impl Candidates {
             .into_iter()
             .filter_map(|(group, topic)| Some((group, catalog.topic(&topic)?.id)))
             .collect();
-        // Before the committed offsets, so that a transaction that commits in between is not missed.
+        // The pending offsets are read before the committed ones, so that a transaction that
+        // commits in between is not missed.
         for (_, transaction) in db.views.transactions().active() {
             for (group, offsets) in &transaction.groups {
                 for pending in offsets {
@@ -124,6 +146,7 @@ impl Candidates {
                 }
             }
         }
+
         let topics: HashSet<TopicId> = self.0.keys().map(|partition| partition.topic).collect();
         let groups = db.views.groups();
         for group in groups.names() {
@@ -145,8 +168,8 @@ impl Candidates {
     }
 }
 
-/// The partitions whose start can move, except those of `held` topics, and their new starts. Reads only memory, and
-/// visits each topic, lane and committed offset once.
+/// Returns the partitions whose start can move, with their new starts. Skips the `held` topics.
+/// Reads only memory, and visits each topic, lane and committed offset once.
 fn starts(
     db: &Database,
     subscriptions: &Subscriptions,
@@ -160,6 +183,7 @@ fn starts(
     {
         return HashMap::new();
     }
+
     let catalog = db.views.catalog();
     let mut candidates = Candidates(HashMap::new());
     for (name, topic) in catalog.topics_in(TopicSet::RemovingProcessed) {
@@ -167,14 +191,15 @@ fn starts(
             continue;
         }
         for partition in topic.local_partitions().filter(|id| !db.log.ends(*id).is_empty()) {
-            let (start, end) = (db.log.start_offset(partition), db.views.stable_end(partition));
-            let needed = match topic.policy.allow_discards {
+            let start = db.log.start_offset(partition);
+            let end = db.views.stable_end(partition);
+            let needed = if topic.policy.allow_discards {
                 // The newest record stays, so that its position and time remain known.
-                true => {
-                    let first = db.views.discards().of(partition).skip(start);
-                    Needed { from: first.min(Offset(end.0.saturating_sub(1))), is_given_up: true }
-                }
-                false => Needed { from: end, is_given_up: false },
+                let first_undiscarded = db.views.discards().of(partition).skip(start);
+                let newest = Offset(end.0.saturating_sub(1));
+                Needed { from: first_undiscarded.min(newest), is_given_up: true }
+            } else {
+                Needed { from: end, is_given_up: false }
             };
             if needed.from > start {
                 candidates.0.insert(partition, needed);
@@ -184,6 +209,7 @@ fn starts(
     if candidates.0.is_empty() {
         return HashMap::new();
     }
+
     candidates.add_deployments(db, &catalog);
     candidates.add_replays(db);
     candidates.add_groups(db, &catalog, subscriptions());

@@ -1,11 +1,18 @@
-//! Retention: moves the start of each partition to the first record that its topic's policy keeps.
+//! Retention: moves the *start* of each partition, its first offset, to the first record that its
+//! policy keeps.
 //!
-//! A pass checks every topic with a limit and commits the new starts as records of `_segments`. The views
-//! trim the log when these are durable. Idempotency keys that are older than their window expire the same
-//! way. A start is never computed again: a restart or a new policy continues from the committed one.
-//! **Retention removes whole batches, and never a record that is younger than the time limit or within the
-//! size limit.** It stops at the first open transaction, since no reader can get past that yet, and at the
-//! records that an unfinished repair [holds](history_holds).
+//! A *pass* derives a *rule* for every topic with a limit, and for the internal partitions that
+//! expire, such as those with idempotency keys. It commits the new starts as records of
+//! `_segments`, and the views trim the log once these are durable. A start is never computed again:
+//! a restart or a new policy continues from the committed one. Checking the age of records may read
+//! from disk, so that is done less often than checking sizes.
+//!
+//! **Retention removes whole batches, and never a record that is younger than the time limit or
+//! within the size limit.** It stops at the first open transaction, since no reader can get past
+//! that yet, and at the records that an unfinished repair [holds](history_holds).
+//!
+//! A deployment's *history* is what replays and traces need: its partitions of `_decisions` and
+//! `_repairs`, and its timers.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -31,12 +38,13 @@ use crate::limits::{
 };
 use crate::{Append, Commit, Error, Rejection};
 
-/// How many times the age of a topic's records is checked within its retention time, at most. A check may
-/// read from disk for each partition.
+/// How many times the age of a topic's records is checked within one retention time, unless that is
+/// long. A check may read from disk for each partition.
 const AGE_CHECKS: u64 = 20;
 
-/// Applies the policies until the engine stops. It also removes [processed] records, so that the starts of
-/// the two are committed in order.
+/// Runs a pass of retention every `interval`, and after each change of a policy, until `stop` is
+/// canceled. The same task also removes [processed] records, so that the starts from both are
+/// committed in order.
 pub async fn run(
     db: Arc<Database>,
     subscriptions: Arc<Subscriptions>,
@@ -45,13 +53,15 @@ pub async fn run(
 ) {
     let mut retention = Retention::default();
     let mut policies = db.catalog_writer.policies.subscribe();
-    // The commits for which the last passes were complete.
+    // The number of applied commits at the time of the last complete passes. Until it changes, only
+    // the passing of time can make records expire.
     let mut complete_at = None;
     loop {
         policies.mark_unchanged();
         db.clock.save_boot_time();
         db.keys.expire(db.entry_time());
         db.delivery_meter.update_accounts();
+
         let applied = Some(db.views.applied());
         let mut wait = interval;
         if complete_at != applied || retention.is_age_due(db.clock.confirmed_now()) {
@@ -69,48 +79,66 @@ pub async fn run(
                 complete_at = None;
             }
         }
+
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            // An error cannot happen: `services` keeps the sender alive.
+            // This cannot fail, since `db` has the sender.
             _ = policies.changed() => {}
             () = stop.cancelled() => return,
         }
     }
 }
 
-/// State that is kept between passes. A restart may lose it.
+/// The state that retention keeps between its passes. It only saves work, so a restart may lose it.
 #[derive(Debug, Default)]
 pub struct Retention {
-    /// When the age of a topic's records was last checked, and for which retention time. The key is the first
-    /// partition that the check covers.
+    /// When the age of a topic's records was last checked, and for which retention time in
+    /// milliseconds. The key is the first partition that the check covers.
     last_checked: HashMap<PartitionId, (Timestamp, u64)>,
-    /// When the decisions of all deployments were last checked, which takes one read per source.
+    /// When the histories of all deployments were last checked, which takes one read per source
+    /// partition.
     decisions_checked: Option<Timestamp>,
-    /// The end of the catalog from which the rules were last derived.
+    /// The end offset of `_catalog` when the rules were last derived.
     revision: Offset,
-    /// The time from then until the next check of an age.
+    /// The period from when the rules were last derived until the next check of an age is due.
     quiet: Range<Timestamp>,
-    /// The size limits of topics, which are the only rules to check meanwhile.
+    /// The rules with only the size limits of topics, which are all that need checking during the
+    /// `quiet` period.
     by_size: Vec<RetentionRule>,
 }
 
 impl Retention {
-    /// Moves the start of each partition that has expired records.
+    /// Runs one pass: moves the start of each partition that has expired records, and deletes the
+    /// records of repairs whose pages are removed.
+    ///
+    /// # Errors
+    /// Any error of the commit.
     pub async fn pass(&mut self, db: &Arc<Database>) -> Result<Pass, Error> {
         let catalog = db.views.catalog();
         let now = db.clock.confirmed_now();
         let is_changed = std::mem::replace(&mut self.revision, catalog.end()) != catalog.end();
-        let all = (is_changed || self.is_age_due(now)).then(|| self.rules(db, &catalog, now));
-        let starts = starts(db, &catalog, all.as_ref().unwrap_or(&self.by_size)).await;
+        let all_rules;
+        let rules = if is_changed || self.is_age_due(now) {
+            all_rules = self.rules(db, &catalog, now);
+            &all_rules
+        } else {
+            &self.by_size
+        };
+
+        let starts = starts(db, &catalog, rules).await;
         let forgotten = RecordBatch::pack(repairs_without_pages(db, &starts))?;
-        let mut commit = match starts.is_empty() {
-            true if forgotten.is_empty() => return Ok(Pass::Complete),
-            true => Commit { class: CommitClass::Housekeeping, ..Commit::default() },
-            false => db.trimmer.trim_commit(&starts).await?,
+        if starts.is_empty() && forgotten.is_empty() {
+            return Ok(Pass::Complete);
+        }
+        let mut commit = if starts.is_empty() {
+            Commit { class: CommitClass::Housekeeping, ..Commit::default() }
+        } else {
+            db.trimmer.trim_commit(&starts).await?
         };
         commit
             .appends
             .extend(forgotten.into_iter().map(|batch| Append::new(PartitionId::REPLAYS, batch)));
+
         let committed = db.committer.commit(commit).await;
         if committed.is_err() || starts.len() == STARTS_MAX {
             // Some expired records remain: check all ages again in the next pass.
@@ -128,16 +156,19 @@ impl Retention {
         !self.quiet.contains(&now)
     }
 
-    /// The rules to check in this pass.
+    /// Derives the rules to check in this pass, and schedules the next check of ages.
     fn rules(&mut self, db: &Database, catalog: &Catalog, now: Timestamp) -> Vec<RetentionRule> {
         let checked = self
             .decisions_checked
             .filter(|last| *last <= now && last.ms_until(now) < AGE_CHECK_MS_MAX);
+        let checks_histories = checked.is_none();
         self.quiet = now..checked.unwrap_or(now).plus_ms(AGE_CHECK_MS_MAX);
-        if checked.is_none() {
-            // Forgets deleted topics, and makes the checks of the others fall into the same passes.
+        if checks_histories {
+            // This forgets deleted topics, and makes the checks of the others fall into the same
+            // passes.
             self.last_checked.clear();
         }
+
         let mut rules: Vec<RetentionRule> = catalog
             .topics_in(TopicSet::Limited)
             .map(|(_, topic)| self.topic_rule(topic, now))
@@ -156,14 +187,17 @@ impl Retention {
             rules.extend(self.timers_rule(db, catalog, name, now));
             rules.extend(self.requests_rule(db, deployment, now));
         }
-        if checked.is_none() {
+
+        if checks_histories {
             self.decisions_checked = Some(now);
             for (name, topic) in catalog.topics() {
                 rules.extend(Self::corrections_rules(db, catalog, name, now));
-                let pages =
-                    PartitionId::keys_of_topic(topic.id).filter(|id| !db.log.ends(*id).is_empty());
-                let cutoff = now.minus_ms(topic.policy.dedupe_window_ms.unwrap_or(0));
-                rules.extend(pages.map(|pages| RetentionRule::by_age(pages, Some(cutoff))));
+                if let Some(pages) = PartitionId::keys_of_topic(topic.id)
+                    && !db.log.ends(pages).is_empty()
+                {
+                    let cutoff = now.minus_ms(topic.policy.dedupe_window_ms.unwrap_or(0));
+                    rules.push(RetentionRule::by_age(pages, Some(cutoff)));
+                }
             }
             let with_lanes = catalog.deployments().filter(|(_, record)| record.world.has_lanes());
             for (name, record) in with_lanes {
@@ -181,6 +215,7 @@ impl Retention {
             sources: None,
             reader: None,
         });
+
         let by_size = rules.iter().filter(|rule| rule.bytes.is_some() && rule.reader.is_none());
         self.by_size = by_size.map(|rule| RetentionRule { cutoff: None, ..rule.clone() }).collect();
         rules
@@ -188,14 +223,20 @@ impl Retention {
         rules
     }
 
+    /// Returns the rule for a user's topic. It has an age limit only if a check of the age is due.
     fn topic_rule(&mut self, topic: &TopicRecord, now: Timestamp) -> RetentionRule {
         let cutoff =
             self.cutoff(PartitionId::new(topic.id, 0), topic.policy.removed_after_ms(), now);
         RetentionRule { cutoff, ..RetentionRule::new(topic, &topic.policy, now) }
     }
 
-    /// A correction is appended after the record that it corrects. So it is kept as long as that record if it has the same
-    /// retention time. In a topic without one, it goes once a later record has, but readers get some time to see it.
+    /// Returns the rules for a topic that holds the corrections which repairs wrote for another
+    /// topic; none for any other topic.
+    ///
+    /// A correction is appended after the record that it corrects. So with the same retention time,
+    /// it is kept as long as that record. If the corrected topic has no retention time, a
+    /// correction is removed once a later record of that topic is, but not before readers have had
+    /// some time to see it.
     fn corrections_rules(
         db: &Database,
         catalog: &Catalog,
@@ -220,7 +261,8 @@ impl Retention {
         rules
     }
 
-    /// A timer is kept until it has an outcome, and as long as the rest of the deployment's history.
+    /// Returns the rule for the timers topic of a stream module, if a check is due. A timer is kept
+    /// until it has an outcome, and as long as the rest of the deployment's history.
     fn timers_rule(
         &mut self,
         db: &Database,
@@ -236,9 +278,12 @@ impl Retention {
         Some(RetentionRule { partitions: 0..timers.partitions, reader: Some(id), ..rule })
     }
 
-    /// Decisions and repairs are kept as long as the records and timers that they are about, also those in the sources
-    /// of earlier versions. A stream module's are also kept `since` the start of its state history: its
-    /// lanes copy tables before their first record.
+    /// Returns the rule for one partition of a deployment's `history`.
+    ///
+    /// Decisions and repairs are kept as long as the records and timers that they are about,
+    /// including those in the sources of earlier versions. Those of a stream module are also kept
+    /// since the start of its state history, because its lanes copy tables before their first
+    /// record.
     fn history_rule(
         db: &Database,
         catalog: &Catalog,
@@ -253,21 +298,22 @@ impl Retention {
             .into_iter()
             .filter_map(|topic| catalog.topic(topic))
             .filter(|topic| topic.id != history.topic);
-        let stream = catalog.settings(name)?.stream();
-        let since = stream.map(|_| db.state_history.retained_since(deployment.id));
-        let sources: Vec<PartitionId> = on.flat_map(|topic| topic.local_partitions()).collect();
+        let is_stream = catalog.settings(name)?.stream().is_some();
+        let since = is_stream.then(|| db.state_history.retained_since(deployment.id));
+        let partitions = on.flat_map(|topic| topic.local_partitions()).collect();
         Some(RetentionRule {
             topic: history.topic,
             partitions: history.index..history.index.saturating_add(1),
             cutoff: None,
             bytes: None,
-            sources: Some((sources, since)),
+            sources: Some(HistorySources { partitions, since }),
             reader: None,
         })
     }
 
-    /// HTTP requests are kept until they complete. The newest ones are kept for traces and replays as long as the
-    /// deployment's state history, so that a repair can show which request it retracts.
+    /// Returns the rule for a deployment's outgoing HTTP requests, if a check is due. Requests are
+    /// kept until they complete. The newest ones are also kept as long as the deployment's state
+    /// history, for traces, and so that a repair can show which request it retracts.
     fn requests_rule(
         &mut self,
         db: &Database,
@@ -287,7 +333,9 @@ impl Retention {
         })
     }
 
-    /// The time before which records have expired; `None` if it is too early for another check.
+    /// Returns the time before which records have expired, if they are kept for `keep_ms`, and
+    /// notes that their age is checked now. Returns `None` if `keep_ms` is `None`, or if it is too
+    /// early for another check. `first` is the first partition of the check, and identifies it.
     fn cutoff(
         &mut self,
         first: PartitionId,
@@ -308,22 +356,34 @@ impl Retention {
     }
 }
 
-/// The records to retain in a range of a topic's partitions.
+/// Determines which records to retain in some partitions of a topic. A record is removed if any of
+/// `cutoff`, `bytes` and `sources` allows that, unless `reader` still needs it.
 #[derive(Debug, Clone)]
 struct RetentionRule {
     topic: TopicId,
     partitions: Range<u32>,
-    /// Records that were appended at this time or later.
+    /// The age limit: records that were appended before this time may be removed.
     cutoff: Option<Timestamp>,
-    /// At least this many bytes of each partition.
+    /// The size limit: the oldest records may be removed as long as each partition keeps at least
+    /// this many bytes.
     bytes: Option<u64>,
-    /// Records at least as new as the oldest record of these partitions, or as this time.
-    sources: Option<(Vec<PartitionId>, Option<Timestamp>)>,
-    /// Records that this deployment has not settled, regardless of the other limits.
+    /// For a deployment's history: records may be removed if they are older than all its sources.
+    sources: Option<HistorySources>,
+    /// A deployment whose unsettled records are kept, regardless of the limits.
     reader: Option<DeploymentId>,
 }
 
-/// The partitions to trim and their new starts, at most as many as fit one commit.
+/// The input partitions that a deployment's history is about.
+#[derive(Debug, Clone)]
+struct HistorySources {
+    /// The history is kept from the time of the oldest record in any of these partitions.
+    partitions: Vec<PartitionId>,
+    /// If set, the history is kept from this time on in any case.
+    since: Option<Timestamp>,
+}
+
+/// Applies the rules, and returns the partitions to trim with their new starts; at most as many as
+/// fit one commit.
 async fn starts(
     db: &Database,
     catalog: &Catalog,
@@ -336,7 +396,7 @@ async fn starts(
         let Ok(oldest) = rule.oldest_source(log).await else { continue };
         for index in rule.partitions.clone() {
             let mut partition = PartitionId::new(rule.topic, index);
-            // A split leaves copies of dead letters for replays.
+            // Splitting a shard leaves local copies of remote dead letters, for replays.
             if catalog.forwarded_to(partition).is_some() && catalog.is_dead_letter_topic(rule.topic)
             {
                 partition = partition.table_copy();
@@ -359,7 +419,8 @@ async fn starts(
     starts
 }
 
-/// The first offset of a partition that a repair holds; its end if none does.
+/// Returns the first offset of a partition that an unfinished repair still needs; the partition's
+/// end if none does.
 async fn first_held(
     log: &dyn Log,
     holds: &[HeldHistory],
@@ -371,7 +432,7 @@ async fn first_held(
     }
 }
 
-/// The number of records that the topic's current policy keeps and `policy` would remove now.
+/// Counts the records that a topic's current policy keeps, but that `policy` would remove now.
 pub async fn removed_by(db: &Database, topic: &TopicRecord, policy: &TopicPolicy) -> u64 {
     let log = &*db.log;
     let now = db.clock.now();
@@ -388,17 +449,19 @@ pub async fn removed_by(db: &Database, topic: &TopicRecord, policy: &TopicPolicy
 }
 
 impl RetentionRule {
+    /// Creates the rule for all partitions of a topic under `policy`.
     fn new(topic: &TopicRecord, policy: &TopicPolicy, now: Timestamp) -> Self {
         Self {
             topic: topic.id,
             partitions: 0..topic.partitions,
             cutoff: policy.removed_after_ms().map(|ms| now.minus_ms(ms)),
-            bytes: policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest),
+            bytes: if policy.on_full == OnFull::DropOldest { policy.retention_bytes } else { None },
             sources: None,
             reader: None,
         }
     }
 
+    /// Creates a rule that has only an age limit, for one partition.
     fn by_age(partition: PartitionId, cutoff: Option<Timestamp>) -> Self {
         Self {
             topic: partition.topic,
@@ -410,7 +473,8 @@ impl RetentionRule {
         }
     }
 
-    /// The partition's new start, if it must move. `oldest` is the [oldest source](Self::oldest_source).
+    /// Returns the new start of one partition under this rule; `None` if the start stays. `oldest`
+    /// is the result of [`oldest_source`](Self::oldest_source).
     async fn start(
         &self,
         db: &Database,
@@ -439,6 +503,7 @@ impl RetentionRule {
             Some(time) => log.offset_at(partition, time).await.inspect_err(report(partition)).ok(),
             None => None,
         };
+
         let mut start = by_age.max(by_size).max(by_sources)?;
         if let Some(deployment) = self.reader {
             start = start
@@ -447,14 +512,16 @@ impl RetentionRule {
         if partition.topic == TopicId::REPAIRS {
             start = first_needed_page(db, partition, start)?;
         }
-        Some(start).filter(|start| *start > current)
+        (start > current).then_some(start)
     }
 
-    /// The time from which its sources require records; `None` if it does not depend on any.
+    /// Returns the time from which this rule's sources need the history to be kept: the append time
+    /// of their oldest record, or `since` if that is earlier. Returns `None` if the rule has no
+    /// sources.
     async fn oldest_source(&self, log: &dyn Log) -> Result<Option<Timestamp>, logmill_log::Error> {
-        let Some((sources, since)) = &self.sources else { return Ok(None) };
-        let mut oldest = since.unwrap_or(Timestamp(u64::MAX));
-        for &source in sources {
+        let Some(sources) = &self.sources else { return Ok(None) };
+        let mut oldest = sources.since.unwrap_or(Timestamp(u64::MAX));
+        for &source in &sources.partitions {
             let ends = log.ends(source);
             if !ends.is_empty() {
                 let batches = log.read(source, ends.start, 1).await.inspect_err(report(source))?;
@@ -466,22 +533,33 @@ impl RetentionRule {
     }
 }
 
-/// The first page of the repairs that have any from `from` on; `None` while a repair is unfinished.
+/// Adjusts a proposed start `from` of a deployment's partition of `_repairs`, so that each repair
+/// keeps all its pages or none. Returns the first page of the repairs that are incomplete or have
+/// pages from `from` on, or else the partition's end. Returns `None` while a repair of the
+/// deployment is running.
 fn first_needed_page(db: &Database, pages: PartitionId, from: Offset) -> Option<Offset> {
     let id = DeploymentId(pages.index.into());
-    // Before the view, which then has the repair of each earlier page.
+    // The end is read before the view, which then has the repair of each earlier page.
     let end = db.log.end_offset(pages);
     let replays = db.views.replays();
     let is_repairing = replays.all().any(|(_, replay, _)| {
         replay.deployment == id && replay.mode == ReplayMode::Repair && !replay.state.has_ended()
     });
-    let repairs = replays.repairs_of(id).map(|(_, repair)| repair);
-    let needed =
-        repairs.filter(|repair| repair.swap.end > from || repair.phase != RepairPhase::Complete);
-    (!is_repairing).then(|| needed.map(|repair| repair.first_page).fold(end, Offset::min))
+    if is_repairing {
+        return None;
+    }
+
+    let mut first_needed = end;
+    for (_, repair) in replays.repairs_of(id) {
+        if repair.swap.end > from || repair.phase != RepairPhase::Complete {
+            first_needed = first_needed.min(repair.first_page);
+        }
+    }
+    Some(first_needed)
 }
 
-/// Tombstones for the repairs whose deployment is gone, or whose pages are once partitions have these starts.
+/// Returns tombstones for the repairs whose deployment was deleted, or whose pages these new
+/// `starts` remove.
 fn repairs_without_pages(db: &Database, starts: &[(PartitionId, Offset)]) -> Vec<Record> {
     let replays = db.views.replays();
     let catalog = db.views.catalog();
@@ -493,7 +571,7 @@ fn repairs_without_pages(db: &Database, starts: &[(PartitionId, Offset)]) -> Vec
     gone.map(|(id, _)| ReplaysRecord::Repair(id, None).encode()).collect()
 }
 
-/// Logs why a partition keeps its start for now.
+/// Returns a function that logs the error because of which a partition keeps its start for now.
 fn report(partition: PartitionId) -> impl Fn(&logmill_log::Error) {
     move |error| tracing::warn!(%partition, %error, "failed to apply retention")
 }

@@ -1,4 +1,5 @@
-//! Writes snapshots of the internal topics in the background. No commit waits for one.
+//! Writes snapshots of the views of the internal topics in the background, so that the next start
+//! has less to read. No commit waits for a snapshot.
 
 use std::sync::Arc;
 
@@ -10,8 +11,8 @@ use crate::database::Database;
 use crate::limits::{SNAPSHOT_EVERY, SNAPSHOT_LOG_BYTES, SNAPSHOT_PART};
 use crate::views::snapshot::{capture, write};
 
-/// Writes a snapshot when the log has grown by `SNAPSHOT_LOG_BYTES` since the last one, or by a multiple of
-/// that one if it was large.
+/// The task that writes a snapshot whenever the log has grown by 64 MiB since the last one, or by a
+/// multiple of that snapshot's size if it was large.
 #[derive(Clone)]
 pub struct SnapshotTask {
     db: Arc<Database>,
@@ -24,8 +25,8 @@ impl SnapshotTask {
         Self { db, objects, cluster }
     }
 
-    /// Runs until `stop`. If startup read many `read_bytes` of internal topics, the first snapshot
-    /// is taken immediately, to speed up the next startup.
+    /// Writes snapshots until `stop` is canceled. `read_bytes` is how much of the internal topics
+    /// the startup had to read. If that was much, the first snapshot is taken at once.
     pub async fn run(self, read_bytes: u64, stop: CancellationToken) {
         let mut due_at = SNAPSHOT_LOG_BYTES;
         let mut is_due = read_bytes >= SNAPSHOT_LOG_BYTES;
@@ -40,10 +41,11 @@ impl SnapshotTask {
         }
     }
 
-    /// Writes a snapshot of the current state; returns its size in bytes, if it was written.
+    /// Writes a snapshot of the current state, and returns its size in bytes. Returns `None` if no
+    /// snapshot was written; an error is only logged.
     pub async fn save(&self) -> Option<u64> {
         let task = self.clone();
-        // Encoding millions of records would block other tasks.
+        // This runs on another thread, since encoding millions of records would block other tasks.
         let save =
             async move { task.db.tasks.catch_panic("snapshots", None, task.save_now()).await };
         offload(Box::pin(save)).await?.ok()?

@@ -1,17 +1,21 @@
-//! Derives the expected state of a log from its objects. A snapshot names an entry that was
-//! durable, so a log that ends earlier has lost acknowledged records.
+//! Derives what a log must contain from the other *objects* (files) that are stored next to it, so
+//! that opening the log can detect missing data.
+//!
+//! For example, a snapshot names a commit that was durable, so a log that ends earlier has lost
+//! acknowledged records.
 
 use logmill_log::{ExpectedState, Objects};
 
 use crate::module_objects::{self, digest_of};
 use crate::views::snapshot::{self, Snapshot};
 
-/// The state that the log must have, according to the objects next to it.
+/// Returns what the log must contain, according to the snapshot and the modules that are stored
+/// next to it.
 pub async fn expected_state(objects: &dyn Objects) -> ExpectedState {
     expected_state_with(objects, snapshot::load(objects).await.as_ref()).await
 }
 
-/// The same as [`expected_state`], with the snapshot already loaded.
+/// Like [`expected_state`], with the snapshot already loaded; `None` if there is no valid one.
 pub(crate) async fn expected_state_with(
     objects: &dyn Objects,
     snapshot: Option<&Snapshot>,
@@ -24,7 +28,8 @@ pub(crate) async fn expected_state_with(
     }
 }
 
-/// A snapshot or a module: only a broker with a journal leaves one.
+/// Returns the path of a stored snapshot or module, if there is any. Only a broker that had a log
+/// writes those, so their presence proves that the log must exist.
 async fn journal_proof(objects: &dyn Objects) -> Option<String> {
     for dir in [snapshot::DIRECTORY, module_objects::DIRECTORY] {
         // Errors are reported later, when the objects are needed.

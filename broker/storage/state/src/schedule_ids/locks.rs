@@ -1,6 +1,7 @@
-//! Locks on delayed records: each is delivered, canceled or replaced by one task at a time.
+//! Locks on delayed records, so that each is delivered, canceled or replaced by one task at a time.
 //!
-//! A lock is held until its commit is visible, so the next holder sees what has happened to the record.
+//! A lock is held until its commit is visible, so the next holder sees what has happened to the
+//! record.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -9,14 +10,14 @@ use logmill_model::ScheduleId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The records that are locked.
+/// The set of delayed records that are locked.
 #[derive(Debug, Default)]
 pub struct Locks {
     held: Mutex<HashSet<ScheduleId>>,
     freed: Notify,
 }
 
-/// Locks some records until it is dropped.
+/// A guard that keeps some delayed records locked until it is dropped.
 #[derive(Debug)]
 pub struct Lock {
     ids: Vec<ScheduleId>,
@@ -24,14 +25,15 @@ pub struct Lock {
 }
 
 impl Locks {
-    /// Locks those of these records that are free.
+    /// Locks those of the given records that are not locked yet, and skips the others. See
+    /// [`Lock::ids`] for the result.
     pub fn try_lock(self: &Arc<Self>, ids: impl IntoIterator<Item = ScheduleId>) -> Lock {
         let mut held = self.held.lock();
         let ids = ids.into_iter().filter(|id| held.insert(*id)).collect();
         Lock { ids, locks: Arc::clone(self) }
     }
 
-    /// Waits until a record is free, and locks it.
+    /// Waits until a record is not locked, and locks it.
     pub async fn lock(self: &Arc<Self>, id: ScheduleId) -> Lock {
         loop {
             let freed = self.freed();
@@ -43,14 +45,15 @@ impl Locks {
         }
     }
 
-    /// Resolves once any lock has been released after this call, also if that happens before it is first polled.
+    /// Returns a future that resolves once any lock is released after this call, even if that
+    /// happens before the future is first polled.
     pub fn freed(&self) -> impl Future<Output = ()> {
         self.freed.notified()
     }
 }
 
 impl Lock {
-    /// The locked records.
+    /// Returns the IDs of the records that this guard has locked.
     pub fn ids(&self) -> &[ScheduleId] {
         &self.ids
     }
