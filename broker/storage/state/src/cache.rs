@@ -1,9 +1,13 @@
-//! The cache of `_state`: module state in memory, and on disk if it is large.
+//! The cache of `_state`: the current module state, in memory, and on the local disk if it is
+//! large.
 //!
-//! A read consults, in this order, the lane's changes since the last flush, the changes that are being
-//! flushed, recently read entries, and the deployment's files. State that was never flushed has only
-//! the first of these. **The cache holds only durable changes, and is discarded on any doubt.**
-//! [`store`](crate::store) fills it from the log.
+//! A *flush* writes a deployment's changes from memory to its files. A read consults, in this
+//! order, the lane's changes since the last flush, the changes that are being flushed, recently
+//! read entries, and the files. State that was never flushed has only the first of these. A
+//! *private* state is a temporary copy that is not logged, as for a replay.
+//!
+//! **The cache holds only durable changes, and is discarded on any doubt.** [`store`](crate::store)
+//! fills it from the log.
 
 pub(crate) mod budget;
 pub(crate) mod change;
@@ -35,14 +39,15 @@ use budget::StateBudget;
 use change::StateChanges;
 use position::Stamp;
 
-/// What each key counts towards the quota in addition to its length, in bytes.
+/// The bytes that each key counts toward a module's state quota in addition to its length.
 pub const KEY_OVERHEAD_BYTES: usize = 128;
 
 pub(crate) const HITS: &str = "logmill_state_cache_hits_total";
 pub(crate) const MISSES: &str = "logmill_state_cache_misses_total";
 pub(crate) const FLUSHES: &str = "logmill_state_cache_flushes_total";
 
-/// What a key and its value count towards the quota, in bytes; 0 for a key of the index.
+/// Returns the bytes that a key and its value count toward a module's state quota. A key of the
+/// derived index by due time costs nothing.
 #[inline]
 pub fn cost(key: &[u8], value: &[u8]) -> u64 {
     if StateKey::is_derived(key) {
@@ -52,24 +57,24 @@ pub fn cost(key: &[u8], value: &[u8]) -> u64 {
     }
 }
 
-/// A range of encoded [`StateKey`]s.
+/// The lower and upper bound of a range of encoded [`StateKey`]s.
 pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// A key and its value; `None` if it is deleted.
+/// A state key and its new value; `None` deletes the key.
 pub(crate) type Change = (Bytes, Option<Bytes>);
 
-/// The lookups and pages that went to the disk.
+/// Counts the reads of module state that had to use the disk, and their total time.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DiskReads {
     pub count: u64,
     pub time: Duration,
 }
 
-/// Why state cannot be read or flushed now. Restricted tokens can read the text, so it has only the
-/// kind of failure. Details such as paths are logged.
+/// The reason why module state cannot be read or flushed now. Clients with restricted tokens can
+/// see the text, so it has only the kind of failure. Details such as paths are logged.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StateUnavailable {
-    /// The cache has no space. It is intact.
+    /// The disk has no space for a flush. The cache is intact.
     #[error("{}", Error::DiskFull)]
     DiskFull,
     /// The cache is damaged, or is being rebuilt.
@@ -82,7 +87,8 @@ impl StateUnavailable {
         Self::Other(reason.to_owned())
     }
 
-    /// Logs the failure of a task, whose message may have any detail.
+    /// Logs the failure of a background task, and returns an error without its message, which may
+    /// contain any detail.
     pub(crate) fn from_task(error: JoinError) -> Self {
         tracing::warn!(%error, "a task for module state has failed");
         Self::new("a task has failed")
@@ -98,35 +104,40 @@ impl From<StateUnavailable> for Error {
     }
 }
 
-/// What the states of one shard share.
+/// The resources that the module states of one shard share for their caches and checkpoints.
 #[derive(Debug)]
 pub(crate) struct Cache {
     pub(crate) budget: Arc<StateBudget>,
-    /// Has a subdirectory for each state that was flushed. It is created on demand.
+    /// The directory that has a subdirectory for each state that was flushed. It is created on
+    /// demand.
     pub(crate) dir: PathBuf,
-    /// The prefix of the subdirectories of private states. It differs at each start.
+    /// The prefix of the subdirectories of private states. It differs at each start, so that
+    /// leftovers can be told apart.
     pub(crate) scratch: String,
     pub(crate) log: Arc<dyn Log>,
+    /// The files next to the log, among which the checkpoints are stored.
     pub(crate) objects: Arc<dyn Objects>,
     pub(crate) cluster: ClusterId,
+    /// How full the log's disk is.
     pub(crate) space: watch::Receiver<DiskLevel>,
 }
 
 impl Cache {
-    /// Leaves the reserve of the disk to the log.
+    /// Fails if the disk is too full to produce records. The remaining space is left to the log.
     pub(crate) fn check_space(&self) -> Result<(), Error> {
         if self.space.borrow().admits(CommitClass::Produce) { Ok(()) } else { Err(Error::DiskFull) }
     }
 
-    /// Also requires space for a flush of changes that use this much memory. The disk level changes
-    /// only when the log needs another file.
+    /// Checks that the disk has space to flush changes that use `memory` bytes. This also asks the
+    /// file system, since the log's disk level changes only when the log needs another file.
     pub(crate) fn check_space_to_flush(&self, memory: u64) -> Result<(), StateUnavailable> {
         let has_space = self.check_space().is_ok() && free_bytes(&self.dir) >= memory;
         if has_space { Ok(()) } else { Err(StateUnavailable::DiskFull) }
     }
 
-    /// Identifies a position in the log; `None` if the log has no batch that ends there, or may have
-    /// lost records.
+    /// Builds the [`Stamp`] for a copy of a state that has every change before the start of
+    /// `position`, and some of those before its end. Returns `None` if the log has no batch that
+    /// ends there, or has a loss that an operator has not accepted.
     pub(crate) async fn stamp(
         &self,
         partition: PartitionId,
@@ -138,6 +149,7 @@ impl Cache {
         if high <= ends.start || high > ends.end || losses.iter().any(|loss| !loss.is_accepted) {
             return Ok(None);
         }
+
         let last = Offset(high.0 - 1);
         let batches = match self.log.read_tail(partition, last, 1) {
             Some(batches) => batches,
@@ -156,7 +168,8 @@ impl Cache {
         }))
     }
 
-    /// Whether a copy of the state with this stamp was made from this log.
+    /// Whether a copy of a state with this stamp was made from this log, and not from one that has
+    /// since been restored or repaired.
     pub(crate) async fn matches(
         &self,
         partition: PartitionId,
@@ -166,13 +179,14 @@ impl Cache {
     }
 }
 
-/// The free space of the file system of `dir`, which may not exist yet; `u64::MAX` if it is unknown.
+/// Returns the free space of the file system of `dir`, which need not exist yet, in bytes;
+/// `u64::MAX` if it is unknown.
 fn free_bytes(dir: &Path) -> u64 {
     let stat = dir.ancestors().find_map(|dir| statvfs(dir).ok());
     stat.map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// A name that begins with `prefix` and a hyphen, and was not used before.
+/// Returns a new file name: `prefix`, a hyphen, and 64 random bits.
 pub(crate) fn unique_name(prefix: impl Display) -> String {
     format!("{prefix}-{:016x}", RandomState::new().hash_one(0_u8))
 }

@@ -1,4 +1,9 @@
-//! Fingerprints of the idempotency keys of records.
+//! Computes the *fingerprints* of idempotency keys: the hashes that the broker keeps instead of the
+//! keys.
+//!
+//! A record's idempotency key is in a header, and differs from its *record key*, which selects its
+//! partition. A topic's *scope* determines whether idempotency keys must be unique in the whole
+//! topic, or only among the records with the same record key.
 
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
@@ -7,10 +12,12 @@ use logmill_model::{
 };
 use sha2::{Digest, Sha256};
 
-/// The 96 bits of a key's SHA-256 that stand for the key, which is not kept.
+/// The first 96 bits of an idempotency key's SHA-256 hash. They stand for the key, which is not
+/// kept.
 ///
-/// A new key is mistaken for one of 100 million others with a chance of 1 in 8 × 10²⁰. An attacker can find two
-/// keys with the same fingerprint, with 2⁴⁸ hashes, but harms only the second one, which is their own.
+/// A new key is mistaken for one of 100 million others with a chance of 1 in 8 × 10²⁰. An attacker
+/// can find two keys with the same fingerprint, with 2⁴⁸ hashes, but that harms only the second
+/// one, which is their own.
 #[serde_with::serde_as]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Fingerprint(#[serde_as(as = "serde_with::Bytes")] pub [u8; 12]);
@@ -20,7 +27,8 @@ impl Fingerprint {
         from_key(key).into()
     }
 
-    /// 64 of its bits. `_decisions` stores them, so they must not change.
+    /// Returns the first 64 bits of the fingerprint. `_decisions` stores them, so this function
+    /// must not change.
     #[inline]
     pub fn hash(self) -> u64 {
         u64::from_le_bytes(*self.0.first_chunk().expect("it has 12 bytes"))
@@ -34,10 +42,11 @@ impl From<u128> for Fingerprint {
     }
 }
 
-/// Adds the fingerprints of its records' idempotency keys to a batch.
+/// Computes the hash of the idempotency key of each record in a batch that has one.
 ///
-/// It depends only on the stored bytes, so recovery finds the keys that the sequencer was given. An empty
-/// key is none, and dead letters, routed or not, have none, because each must be stored.
+/// The result depends only on the stored bytes, so recovery finds the same keys that the sequencer
+/// was given. An empty key counts as none. Dead letters, routed or not, have none either, because
+/// each must be stored.
 pub fn from_batch(records: PlainBatch, scope: IdempotencyScope) -> BatchKeys {
     let keys = keys(&records).filter(|(_, key)| Idempotency::is_key(key));
     let keys =
@@ -45,7 +54,12 @@ pub fn from_batch(records: PlainBatch, scope: IdempotencyScope) -> BatchKeys {
     BatchKeys { records, keys }
 }
 
-/// Rejects a client's batch for a partition if the topic could not detect the duplicates of one of its records.
+/// Checks that a topic can detect the duplicates of every record in a client's batch for
+/// `partition`.
+///
+/// # Errors
+/// If an idempotency key is empty. In a topic that deduplicates per record key, also if a record
+/// with an idempotency key has no record key, or is not in a partition to which that key belongs.
 pub fn check(records: &PlainBatch, topic: &TopicRecord, partition: u32) -> Result<(), Error> {
     for (record, key) in keys(records) {
         let index = record.offset_delta;
@@ -66,16 +80,18 @@ pub fn check(records: &PlainBatch, topic: &TopicRecord, partition: u32) -> Resul
     Ok(())
 }
 
+/// Iterates over the records that have an idempotency key, each with that key. Skips dead letters.
 fn keys(records: &PlainBatch) -> impl Iterator<Item = (RecordRef<'_>, &[u8])> {
     records.iter().filter_map(|record| {
         let key = record.control(Idempotency::HEADER)?;
         let has_failed = record.control(DeadLetter::MARKER).is_some()
             || record.control(DeathHistory::HEADER).is_some();
-        (!has_failed).then_some((record, key))
+        if has_failed { None } else { Some((record, key)) }
     })
 }
 
-/// The fingerprint of the idempotency key of a record. A missing record key counts as the empty one.
+/// Returns the hash of a record's idempotency `key`. With the scope [`IdempotencyScope::Key`], it
+/// also depends on the record key; a missing one counts as empty.
 pub fn in_scope(scope: IdempotencyScope, record_key: Option<&[u8]>, key: &[u8]) -> u128 {
     match scope {
         IdempotencyScope::Topic => from_key(key),
@@ -83,12 +99,13 @@ pub fn in_scope(scope: IdempotencyScope, record_key: Option<&[u8]>, key: &[u8]) 
     }
 }
 
-/// Joins the fingerprint of a record key and an idempotency key. The result is 16 bytes longer than `key`.
+/// Prefixes an idempotency key with the hash of a record key, so that it is unique only within that
+/// record key. The result is 16 bytes longer than `key`.
 pub fn scoped(record_key: u128, key: &[u8]) -> Vec<u8> {
     [&record_key.to_le_bytes(), key].concat()
 }
 
-/// The first 128 bits of the key's SHA-256, which identify the key.
+/// Returns the first 128 bits of a key's SHA-256 hash.
 pub fn from_key(key: &[u8]) -> u128 {
     let digest: [u8; 32] = Sha256::digest(key).into();
     let (half, _) = digest.split_at(16);

@@ -1,4 +1,5 @@
-//! Encrypts the secrets that internal topics hold, so that neither the log nor its backups reveal them.
+//! Encrypts the secrets that internal topics hold, so that neither the log nor its backups reveal
+//! them. An encrypted secret is called *sealed*.
 //!
 //! | at | bytes | a sealed secret, version 1 |
 //! |---:|---:|---|
@@ -6,7 +7,8 @@
 //! | 1 | 12 | random nonce |
 //! | 13 | | the secret, encrypted with ChaCha20-Poly1305, and its tag of 16 bytes |
 //!
-//! The secret's purpose is authenticated too: what was sealed for one topic cannot be used for another.
+//! Each secret has a *purpose*, a text that names the resource it belongs to. The purpose is
+//! authenticated too, so a secret that was sealed for one topic cannot be used for another.
 
 use std::sync::Arc;
 
@@ -17,27 +19,27 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use sha2::{Digest as _, Sha256};
 
 const VERSION: u8 = 1;
-/// Bytes of a key's id, which is a hash.
+/// The length of a key's ID, which is a truncated hash of the key, in bytes.
 const ID_BYTES: usize = 8;
 const ID_DOMAIN: &[u8] = b"logmill secrets key";
 const DERIVATION_DOMAIN: &[u8] = b"logmill derived secrets";
 
-/// Why a secret cannot be stored or read.
+/// The reason why a secret cannot be encrypted or decrypted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SecretsKeyError {
-    /// The broker has no key.
+    /// The broker was started without a secrets key.
     #[error(
         "cannot store secret: this broker has no secrets key; start all brokers of the cluster with the same `--secrets-key FILE`"
     )]
     Missing,
-    /// It was sealed with another key.
+    /// The secret was encrypted with another key than the broker's.
     #[error(
         "cannot decrypt secret: it was encrypted with secrets key {sealed}, and this broker has {own}; start it with the `--secrets-key FILE` that belongs to this log, or set the secret again"
     )]
     Other {
-        /// The id of the key that opens it.
+        /// The ID of the key that the secret was encrypted with.
         sealed: String,
-        /// The id of the broker's key.
+        /// The ID of the broker's key.
         own: String,
     },
     /// The secret was modified, or sealed for another purpose.
@@ -48,23 +50,24 @@ pub enum SecretsKeyError {
     NoRandom,
 }
 
-/// Encrypts and decrypts secrets.
+/// The key with which a broker encrypts and decrypts the secrets in its log.
 #[derive(derive_more::Debug)]
 #[debug("SecretsKey({id})")]
 pub struct SecretsKey {
     id: String,
     key: LessSafeKey,
+    /// The key for [`derive`](Self::derive), which is itself derived from the same bytes as `key`.
     derivation: hmac::Key,
 }
 
 impl SecretsKey {
-    /// Bytes of a key.
+    /// The length of a key, in bytes.
     pub const BYTES: usize = 32;
 
-    /// The key with these bytes.
+    /// Creates a key from its bytes.
     ///
     /// # Panics
-    /// Never: each value of this length is a key.
+    /// Never: each value of this length is a valid key.
     #[must_use]
     pub fn new(bytes: &[u8; Self::BYTES]) -> Self {
         let hash = Sha256::new().chain_update(ID_DOMAIN).chain_update(bytes).finalize();
@@ -75,14 +78,15 @@ impl SecretsKey {
         Self { id, key: LessSafeKey::new(key), derivation }
     }
 
-    /// A short hash that identifies the key.
+    /// Returns a short hash, in hexadecimal, that identifies the key without revealing it.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// A secret of [`BYTES`](Self::BYTES) bytes that depends only on this key and the purpose, and so need not
-    /// be stored. It reveals neither the key nor the secrets of other purposes.
+    /// Derives a secret of [`BYTES`](Self::BYTES) bytes that depends only on this key and the
+    /// purpose, and so need not be stored. It reveals neither the key nor the secrets of other
+    /// purposes.
     #[must_use]
     pub fn derive(&self, purpose: &str) -> Secret {
         Secret::new(hmac::sign(&self.derivation, purpose.as_bytes()).as_ref().to_vec())
@@ -91,7 +95,7 @@ impl SecretsKey {
     /// Encrypts a secret for one purpose, such as `webhook/orders`.
     ///
     /// # Errors
-    /// [`SecretsKeyError::NoRandom`].
+    /// [`SecretsKeyError::NoRandom`] if no nonce can be generated.
     pub fn seal(&self, purpose: &str, secret: &Secret) -> Result<SealedSecret, SecretsKeyError> {
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).map_err(|_| SecretsKeyError::NoRandom)?;
@@ -107,7 +111,8 @@ impl SecretsKey {
     /// Decrypts a secret that was sealed for this purpose.
     ///
     /// # Errors
-    /// [`SecretsKeyError::Other`], [`SecretsKeyError::Damaged`].
+    /// [`SecretsKeyError::Other`] if it was sealed with another key; [`SecretsKeyError::Damaged`]
+    /// if it was modified, or sealed for another purpose.
     pub fn open(&self, purpose: &str, secret: &SealedSecret) -> Result<Secret, SecretsKeyError> {
         if secret.key_id != self.id {
             let sealed = secret.key_id.clone();
@@ -127,15 +132,17 @@ impl SecretsKey {
     }
 }
 
-/// Encrypts and decrypts secrets, if the broker has a key.
+/// The broker's [`SecretsKey`]; `None` if it was started without one, so that it cannot store
+/// secrets.
 #[derive(Clone)]
 pub struct Secrets(pub Option<Arc<SecretsKey>>);
 
 impl Secrets {
-    /// Encrypts a secret for storage in the log. `purpose` names the resource it belongs to.
+    /// Encrypts a secret for storage in the log. `purpose` names the resource that it belongs to.
     ///
     /// # Errors
-    /// If there is no key, or it does not fit.
+    /// [`SecretsKeyError::Missing`] if the broker has no key; otherwise as for
+    /// [`SecretsKey::seal`].
     pub fn seal(&self, purpose: &str, secret: &Secret) -> Result<SealedSecret, SecretsKeyError> {
         self.key()?.seal(purpose, secret)
     }
@@ -143,15 +150,16 @@ impl Secrets {
     /// Decrypts a secret from the log.
     ///
     /// # Errors
-    /// If there is no key, or it does not fit.
+    /// [`SecretsKeyError::Missing`] if the broker has no key; otherwise as for
+    /// [`SecretsKey::open`].
     pub fn unseal(&self, purpose: &str, secret: &SealedSecret) -> Result<Secret, SecretsKeyError> {
         self.key()?.open(purpose, secret)
     }
 
-    /// The key.
+    /// Returns the broker's secrets key.
     ///
     /// # Errors
-    /// [`SecretsKeyError::Missing`].
+    /// [`SecretsKeyError::Missing`] if it has none.
     pub fn key(&self) -> Result<&SecretsKey, SecretsKeyError> {
         self.0.as_deref().ok_or(SecretsKeyError::Missing)
     }

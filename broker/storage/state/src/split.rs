@@ -1,8 +1,12 @@
-//! Divides the logs of `N` stopped shards among a multiple of `N`.
+//! Grows a cluster by *splitting* it: divides the logs of `N` stopped shards among a multiple of
+//! `N` new shards.
 //!
-//! By the placement formula, shard `s` needs only the data of its *parent*, shard `s % N`. Nothing is merged, so IDs,
-//! offsets, times and CSNs stay valid, and no key changes its lane. **A new log depends only on the old ones**, which
-//! are only read. So an interrupted copy continues where it has stopped.
+//! Partitions are placed by their number modulo the number of shards. So the new shard `s` needs
+//! only the data of its *parent*, the old shard `s % N`. Nothing is merged, so IDs, offsets, times
+//! and commit sequence numbers (CSNs) stay valid, and no key changes its lane.
+//!
+//! **A new log depends only on the old ones**, which are only read. So an interrupted copy
+//! continues where it has stopped.
 
 mod checks;
 mod child;
@@ -20,16 +24,17 @@ use crate::views::table::DurableViews;
 
 pub use source::{Sink, Source};
 
-/// The reasons that a rejection lists.
+/// The maximum number of reasons that the rejection of a split lists.
 const REASONS_MAX: usize = 20;
 
-/// Lists the interfaces that a component imports.
+/// A function that lists the interfaces which a WebAssembly component imports, given its bytes.
 pub type ListImports = fn(&[u8]) -> Vec<String>;
 
-/// Why logs were not split or copied.
+/// The reason why logs could not be split or copied.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Each reason names its remedy.
+    /// The backup cannot be split into `shard_count` shards as it is. Each of the `reasons` names
+    /// its remedy.
     #[error("it cannot be split into {shard_count} shards:\n  {}", reasons.join("\n  "))]
     Rejected { shard_count: u16, reasons: Vec<String> },
     #[error(transparent)]
@@ -40,13 +45,17 @@ pub enum Error {
     Record(#[from] logmill_model::Error),
 }
 
-/// A split that has passed all checks. It holds the views of the old shards in memory, but no records or module state.
+/// A planned split that has passed all checks. It holds the views of the old shards in memory, but
+/// no records or module state.
 pub struct Split {
+    /// The old shards, in the order of their numbers.
     parents: Vec<Parent>,
     parent_count: u16,
+    /// The catalog after the split.
     layout: Layout,
 }
 
+/// An old shard: its log, and its recovered metadata.
 struct Parent {
     shard: ShardId,
     source: Source,
@@ -55,10 +64,12 @@ struct Parent {
 }
 
 impl Split {
-    /// Plans the split of all shards of one backup, which are in the order of their numbers.
+    /// Plans the split of a backup into `shard_count` shards. `sources` has the logs of all its
+    /// shards, in the order of their numbers.
     ///
     /// # Errors
-    /// [`Error::Rejected`]; those of reading.
+    /// [`Error::Rejected`] if the backup is damaged, or has unfinished work that a split would
+    /// break; any error of reading the logs.
     ///
     /// # Panics
     /// Unless `shard_count` is a positive multiple of the number of `sources`.
@@ -76,6 +87,7 @@ impl Split {
             }
             Error::Rejected { shard_count, reasons }
         };
+
         let mut parents = Vec::new();
         for (shard, source) in (0..).map(ShardId).zip(sources) {
             let (views, start) = Box::pin(DurableViews::recover(&*source.log, &[])).await?;
@@ -88,6 +100,7 @@ impl Split {
             let catalog = Catalog::clone(&views.catalog.snapshot());
             parents.push(Parent { shard, source, views, catalog });
         }
+
         let modules = module_facts(&parents, list_imports).await?;
         let layout = split::plan(&parents[0].catalog, shard_count, &modules).map_err(reject)?;
         let split = Self { parents, parent_count, layout };
@@ -95,20 +108,23 @@ impl Split {
         if reasons.is_empty() { Ok(split) } else { Err(reject(reasons)) }
     }
 
-    /// The topics that stay in one shard although they were allowed to spread, each with the reason.
+    /// Returns the topics that stay in one shard although they were allowed to spread, each with
+    /// the reason.
     pub fn confined(&self) -> &BTreeMap<TopicName, String> {
         &self.layout.confined
     }
 
-    /// The parent of a new shard. That shard also needs its modules, and the envelopes of its producers.
+    /// Returns the log of a new shard's parent. Besides what [`write`](Self::write) copies, the new
+    /// shard needs the parent's modules, and the envelopes of its producers' batches.
     pub fn source_of(&self, shard: ShardId) -> &Source {
         &self.parent_of(shard).source
     }
 
-    /// Writes the batches of a new shard that `sink` lacks. Its last entry follows that of its parent, with the same time.
+    /// Writes the log of a new shard to `sink`, except for the batches that it already has. The new
+    /// log's last commit follows that of its parent, and has the same time.
     ///
     /// # Errors
-    /// Those of reading and of the sink.
+    /// Any error of reading the parent, or of the sink.
     pub async fn write(&self, shard: ShardId, sink: &mut dyn Sink) -> Result<(), Error> {
         Box::pin(child::Child::new(self, shard, sink).write()).await
     }
@@ -117,18 +133,15 @@ impl Split {
         &self.parents[usize::from(shard.0 % self.parent_count)]
     }
 
-    /// The new shard of a topic's partition; None if there is no such topic.
+    /// Returns the shard that has a topic's partition after the split; `None` if there is no such
+    /// topic.
     fn shard_of(&self, partition: PartitionId) -> Option<ShardId> {
         let catalog = &self.layout.catalog;
-        Some(
-            catalog
-                .topic(catalog.topic_name(partition.topic)?)?
-                .layout
-                .shard_of(partition.number()),
-        )
+        let topic = catalog.topic(catalog.topic_name(partition.topic)?)?;
+        Some(topic.layout.shard_of(partition.number()))
     }
 
-    /// The deployments with lanes in a parent.
+    /// Iterates over the deployments that run in any of the new shards of a parent.
     fn deployments_of<'a>(&'a self, parent: &'a Parent) -> impl Iterator<Item = Lanes<'a>> {
         let with_lanes =
             self.layout.catalog.deployments().filter(|(_, record)| record.world.has_lanes());
@@ -140,17 +153,18 @@ impl Split {
     }
 }
 
-/// The lanes that a deployment has in one parent.
+/// The lanes that a deployment has in one parent, and the new shards that take them over.
 struct Lanes<'a> {
     name: &'a DeploymentName,
-    /// The deployment after the split.
+    /// The deployment's record after the split.
     record: &'a DeploymentRecord,
-    /// The shards that take them over; never empty. The first also gets what belongs to none of its sources.
+    /// The parent's new shards that run the deployment; never empty. The first also gets whatever
+    /// belongs to none of its source partitions.
     heirs: Vec<ShardId>,
 }
 
 impl Lanes<'_> {
-    /// The new shard of the lane that reads a partition, or that has once read it.
+    /// Returns the new shard of the lane that reads a partition, or that once read it.
     fn shard_of(&self, source: PartitionId) -> ShardId {
         let shard = shard_of_partition(&self.record.shards, source.index);
         if !source.topic.is_internal() && self.heirs.contains(&shard) {
@@ -161,6 +175,7 @@ impl Lanes<'_> {
     }
 }
 
+/// Collects the facts about each module that determine whether it can run in several shards.
 async fn module_facts(
     parents: &[Parent],
     list_imports: ListImports,

@@ -1,4 +1,9 @@
-//! The state of modules. `_state` is the truth; caches and checkpoints only save memory and time.
+//! The state of modules: a sorted map of keys and values for each lane.
+//!
+//! The internal topic `_state` logs every change, and is the source of truth. A *cache* on the
+//! local disk and *checkpoints* among the log's files only save memory and time. A *private* state
+//! is a temporary copy that is not logged, as for a replay. Each state also has an *index* of its
+//! entries by due time, which is derived and never logged.
 //!
 //! A [`DeploymentState`] is recovered from its cache, a checkpoint or the log, and hands out a
 //! [`LaneState`] for each lane. A [`StateTask`] writes caches and checkpoints in the background;
@@ -17,10 +22,11 @@ use logmill_model::{
 };
 
 use crate::cache::blocking;
+use crate::cache::lane::KeyPresence;
 use crate::database::Database;
 use crate::internal::{StateKey, StateRecord};
 use crate::{Append, Commit, Error};
-use recovery::Loader;
+use recovery::{Loader, OnGap, Selection};
 
 pub use crate::cache::budget::StateBudget;
 pub use crate::cache::change::{StateChange, StateChanges, StatePage, compare_keys, merge_layers};
@@ -30,20 +36,23 @@ pub use crate::cache::layer::InlineKey;
 pub use crate::cache::{DiskReads, KEY_OVERHEAD_BYTES, KeyRange, StateUnavailable, cost};
 pub use task::StateTask;
 
-/// The cost at which a commit of [`DeploymentState::write`] ends. With its last change, it fits a batch.
+/// The total [`cost`] of changes at which a commit of [`DeploymentState::write`] takes no more, in
+/// bytes. With its last change, the commit still fits one batch.
 const WRITE_BYTES: u64 = 512 << 10;
 
-/// An empty private state. If it is large, it has files until it is dropped.
+/// Creates an empty private state. If it grows large, it moves to temporary files, which are
+/// removed when it is dropped.
 pub fn scratch_state(db: &Database) -> Arc<LaneState> {
     DeploymentState::private(db.cache.get()).lane(PartitionId::CATALOG)
 }
 
-/// A private copy of a lane's state as it was before the commit `before`, which was made at `time`,
-/// and the offset in `_state` at which the changes of that commit begin.
+/// Builds a private copy of a lane's state as it was before the commit `before`, which was made at
+/// `time`. Also returns the offset in `_state` at which the changes of that commit begin.
 ///
 /// # Errors
 /// [`Error::StateCompacted`] if compaction may have removed values that the lane had then;
-/// [`Error::StateUnavailable`], [`Error::Quarantined`], [`Error::Log`].
+/// [`Error::Quarantined`] if a part of `_state` is lost; [`Error::StateUnavailable`] or
+/// [`Error::Log`] if a file cannot be read or written.
 pub async fn state_before(
     db: &Database,
     lane: LaneId,
@@ -54,7 +63,8 @@ pub async fn state_before(
     Ok((state.lane(lane.source), offset))
 }
 
-/// Like [`state_before`], for one lane of a deployment or for all. It reads the same changes either way.
+/// Like [`state_before`], but for the lane with this source partition, or for all lanes of the
+/// deployment if `lane` is `None`. Copying one lane reads as much of the log as copying all.
 pub async fn copy_before(
     db: &Database,
     deployment: DeploymentId,
@@ -69,7 +79,7 @@ pub async fn copy_before(
         state: DeploymentState::private(db.cache.get()),
         log: Arc::clone(&db.log),
         partition,
-        only: Some((lane, before)),
+        selection: Some(Selection { lane, before }),
     };
     for checkpoint in loader().checkpoints().await {
         let loader = loader();
@@ -77,9 +87,11 @@ pub async fn copy_before(
             return Ok(loader.into_state());
         }
     }
+
     let loader = loader();
-    let is_whole = loader.fold_log(time < db.state_history.retained_since(deployment)).await?;
-    // The horizon may have moved while the log was read.
+    let is_old = time < db.state_history.retained_since(deployment);
+    let is_whole = loader.fold_log(if is_old { OnGap::Stop } else { OnGap::Continue }).await?;
+    // The start of the retained history may have moved while the log was read.
     if !is_whole && time < db.state_history.retained_since(deployment) {
         let since = db.state_history.configured_since(deployment);
         return Err(Error::StateCompacted(StartPosition::Time(since)));
@@ -88,11 +100,14 @@ pub async fn copy_before(
 }
 
 impl DeploymentState {
-    /// Logs and applies changes of a lane that is not running. Keys of the index are ignored,
-    /// since they are derived. Many changes take several commits.
+    /// Commits changes to the state of a lane that is not running, and applies them. A value of
+    /// `None` deletes its key. Keys of the index are ignored, since they are derived. Many changes
+    /// take several commits.
     ///
     /// # Errors
-    /// Those of [`recover`](Self::recover) and [`Committer::commit`](crate::database::Committer::commit); some changes may be durable.
+    /// Any error of [`recover`](Self::recover) or
+    /// [`Committer::commit`](crate::database::Committer::commit). Some of the changes may be
+    /// durable then.
     pub async fn write(
         self: &Arc<Self>,
         db: &Database,
@@ -104,33 +119,40 @@ impl DeploymentState {
         changes.retain(|(key, _)| !StateKey::is_derived(key));
         let mut changes = changes.into_iter().peekable();
         while changes.peek().is_some() {
-            let (mut page, mut records, mut page_bytes) = (Vec::new(), Vec::new(), 0);
-            while let Some((key, value)) = changes.next_if(|_| page_bytes < WRITE_BYTES) {
+            let mut page = Vec::new();
+            let mut records = Vec::new();
+            let mut page_bytes = 0;
+            while page_bytes < WRITE_BYTES
+                && let Some((key, value)) = changes.next()
+            {
                 page_bytes += cost(&key, value.as_deref().unwrap_or_default());
                 records
                     .push(StateRecord { source, key: key.clone(), value: value.clone() }.encode());
                 page.push((key, value));
             }
-            let class = match page.iter().all(|(_, value)| value.is_none()) {
-                true => CommitClass::Housekeeping,
-                false => CommitClass::Produce,
-            };
+            let only_deletes = page.iter().all(|(_, value)| value.is_none());
+            let class = if only_deletes { CommitClass::Housekeeping } else { CommitClass::Produce };
+
             lane.wait_for_room().await?;
             self.recover(db).await?;
-            // Keeps a rebuild from emptying the state while it is read.
+            // The lock keeps a rebuild from emptying the state while its old values are read.
             let writer = self.writer.lock().await;
             if !self.is_ready() {
                 return Err(StateUnavailable::new("it is being rebuilt").into());
             }
             let reader = Arc::clone(&lane);
-            let (derived, bytes) = blocking(move || reader.derive(page, false)).await?;
+            let (derived, bytes) =
+                blocking(move || reader.derive(page, KeyPresence::Unknown)).await?;
             drop(writer);
+
+            // If this future is dropped, or the commit's outcome is unknown, the log may have
+            // changes that the state lacks.
             let appends = vec![Append::new(partition, RecordBatch::from_records(&records)?)];
-            let doubt = Doubt(self);
+            let guard = InvalidateOnDrop(self);
             let committed =
                 db.committer.commit(Commit { appends, class, ..Commit::default() }).await;
             if committed.as_ref().err().is_none_or(Error::has_no_side_effects) {
-                std::mem::forget(doubt);
+                std::mem::forget(guard);
             }
             let start = committed?.base_offsets[0];
             lane.apply(&derived, bytes, start..Offset(start.0 + records.len() as u64));
@@ -138,19 +160,21 @@ impl DeploymentState {
         Ok(())
     }
 
-    /// Makes the next [recovery](Self::recover) rebuild the state without its cache, because a lane has
-    /// panicked and may not have applied its last commits. These must be durable.
+    /// Invalidates the state, so that the next [recovery](Self::recover) rebuilds it without its
+    /// cache. Call this after a lane has panicked, and so may not have applied its last commits,
+    /// once those are durable.
     pub async fn discard(&self) {
-        // A recovery that is running may have missed them, and would make the state ready.
+        // A recovery that is running may have missed those commits, and would make the state ready.
         let _writer = self.writer.lock().await;
         self.invalidate(&StateUnavailable::new("a lane has panicked"));
     }
 }
 
-/// Invalidates a state when it is dropped before the outcome of a commit or a flush is known.
-struct Doubt<'a>(&'a DeploymentState);
+/// A guard that invalidates a state when it is dropped. It is forgotten instead once the outcome of
+/// a commit or a flush is known.
+struct InvalidateOnDrop<'a>(&'a DeploymentState);
 
-impl Drop for Doubt<'_> {
+impl Drop for InvalidateOnDrop<'_> {
     fn drop(&mut self) {
         self.0.invalidate(&StateUnavailable::new("the outcome of a change is unknown"));
     }

@@ -26,13 +26,14 @@ use crate::internal::{
 };
 use crate::recovery::{RecoveredState, recover};
 
-/// Waits for a future that needs no other task, with or without a runtime around it.
+/// Blocks until a future that needs no other task is complete. This works both inside and outside
+/// of an async runtime.
 pub fn wait<T: Send>(future: impl Future<Output = T> + Send) -> T {
     let run = || Builder::new_current_thread().build().expect("a runtime").block_on(future);
     std::thread::scope(|scope| scope.spawn(run).join().expect("the future does not panic"))
 }
 
-/// A batch as a log would return it from `base_offset`.
+/// Wraps a batch as a log would return it from `base_offset`.
 pub fn stored_batch(base_offset: Offset, batch: RecordBatch) -> StoredBatch {
     let envelope = Envelope {
         base_offset,
@@ -53,7 +54,7 @@ pub fn stored_batch(base_offset: Offset, batch: RecordBatch) -> StoredBatch {
     StoredBatch { partition: PartitionId::new(TopicId(32), 0), envelope, batch }
 }
 
-/// A replay of the offsets 10 to 20 of a partition.
+/// Creates the record of a replay of the offsets 10 to 20 of one partition.
 pub fn replay(state: ReplayState, mode: ReplayMode) -> ReplayRecord {
     let name: DeploymentName = "m".parse().expect("a valid name");
     let settings = DeploymentSpec::new(&name, World::Consumer);
@@ -89,7 +90,8 @@ pub fn replay(state: ReplayState, mode: ReplayMode) -> ReplayRecord {
     }
 }
 
-/// The record in `_replays` of a repair with two pages. The offset of the first is also its ID.
+/// Creates the record in `_replays` of a repair with two pages. `first` is the offset of its first
+/// page, and also its ID.
 pub fn repair(deployment: DeploymentId, first: Offset, phase: RepairPhase) -> Record {
     let (amendments, swap) = (first..first.next(), first.next()..first.next().next());
     let repair = RepairRecord {
@@ -111,7 +113,7 @@ pub fn repair(deployment: DeploymentId, first: Offset, phase: RepairPhase) -> Re
     ReplaysRecord::Repair(logmill_wire::ReplayId(first.0), Some(repair)).encode()
 }
 
-/// Where a test keeps its log: in memory, or on a disk that fails.
+/// The storage in which a test keeps its log: memory, or a simulated disk that can fail.
 pub trait Disk {
     fn store(&self) -> Box<dyn LogStore>;
 
@@ -120,7 +122,7 @@ pub trait Disk {
         self.open_log_with(Budgets::default())
     }
 
-    /// Like [`open_log`](Self::open_log), with these budgets.
+    /// Like [`open_log`](Self::open_log), with these memory budgets.
     fn open_log_with(&self, budgets: Budgets) -> Result<(OpenLog, RecoveredState), Error> {
         wait(recover(&*self.store(), budgets, Arc::new(|_| {})))
     }
@@ -133,8 +135,8 @@ impl Disk for MemoryStore {
 }
 
 impl Disk for FaultyStorage {
-    /// Without checkpoints, so that each sync belongs to a commit. If the storage stopped at a checkpoint, a
-    /// lane would retry its reads forever.
+    /// Creates a store that writes no checkpoints of its own, so that each sync belongs to a
+    /// commit. If the simulated disk stopped at a checkpoint, a lane would retry its reads forever.
     fn store(&self) -> Box<dyn LogStore> {
         let checkpoint_after = Duration::from_secs(3600);
         let settings =
@@ -150,13 +152,14 @@ pub struct MockClock(Arc<MockClockInner>);
 #[derive(Default)]
 struct MockClockInner {
     passed_ms: AtomicU64,
-    /// How far the wall clock is ahead of the correct time.
+    /// How far the wall clock is ahead of the correct time, in milliseconds.
     ahead_ms: AtomicU64,
     boot: AtomicU64,
 }
 
 impl MockClock {
-    /// More than the largest accepted jump, so that no time is before 1970.
+    /// The time at which a mock clock starts. It exceeds the largest accepted jump, so that no time
+    /// is before 1970.
     pub const BEGIN: Timestamp = Timestamp(1_000_000_000);
 
     pub fn new() -> Self {

@@ -1,4 +1,8 @@
-//! Changes of a lane's state, and how sorted layers of them combine. Pure.
+//! Sorted sets of changes to a lane's module state, packed into buffers, and the merging of such
+//! sets.
+//!
+//! The *index* is a part of the state that lists its entries by due time. It is derived from them,
+//! and so its changes are never *logged* to `_state`.
 
 use std::cmp::Ordering;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -10,6 +14,8 @@ use itertools::Itertools;
 use super::{KeyRange, cost};
 use crate::internal::{DueTime, StateKey};
 
+/// The size of the *head* of a packed change: a little-endian u32 with the length of its key,
+/// shifted left by [`FLAG_BITS`], and the two flags below.
 const HEAD_BYTES: usize = 4;
 const HAS_VALUE: u32 = 1;
 const EXISTED: u32 = 2;
@@ -17,34 +23,36 @@ const FLAG_BITS: u32 = 2;
 const CACHE_LINE_BYTES: usize = 64;
 const PREFETCH_LINES_MAX: usize = 32;
 
-/// The change of one key.
+/// The change of one key of a lane's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateChange<'a> {
-    /// An encoded [`StateKey`].
+    /// The key, as an encoded [`StateKey`].
     pub key: &'a [u8],
     /// The new value; `None` if the key is deleted.
     pub value: Option<&'a [u8]>,
-    /// Whether the key had a value before this set of changes.
+    /// Whether the key had a value before the set of changes that this one belongs to.
     pub existed: bool,
 }
 
-/// Changes of distinct keys in ascending order, packed into one buffer of less than 4 GiB.
+/// Changes of distinct keys in ascending order of the keys, packed into one buffer of less than 4
+/// GiB.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct StateChanges {
-    /// For each change: a u32 with the length of its key and its flags, the key, and the value.
+    /// The packed changes. Each consists of a u32 with the length of its key and its flags, the
+    /// key, and the value.
     bytes: Vec<u8>,
-    /// Where each change begins.
+    /// The position in `bytes` at which each change begins.
     starts: Vec<u32>,
 }
 
 impl StateChange<'_> {
-    /// The [`cost`] of the key and its new value.
+    /// Returns the [`cost`] of the key and its new value, in bytes.
     #[inline]
     pub fn cost(&self) -> u64 {
         cost(self.key, self.value.unwrap_or_default())
     }
 
-    /// The length of the key and its new value, in bytes.
+    /// Returns the length of the key plus that of its new value, in bytes.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.key.len() + self.value.map_or(0, <[u8]>::len)
@@ -63,12 +71,14 @@ impl StateChange<'_> {
 }
 
 impl StateChanges {
-    /// Collects sorted changes, each with the due time that its key had before, and adds the changes
-    /// of the index by due time.
+    /// Collects changes that are sorted by key, and adds the changes of the index by due time that
+    /// follow from them. Each change comes with the due time that its key had before, if any.
     pub fn with_index<'a>(
         changes: impl Iterator<Item = (StateChange<'a>, Option<DueTime>)>,
     ) -> Self {
         let mut own = Self::default();
+        // The changes of the index: the due time, the position of the entry's change, and whether the
+        // index key is removed rather than added.
         let mut moves = Vec::new();
         for (change, before) in changes {
             let after = StateKey::due_time(change.key, change.value);
@@ -81,20 +91,25 @@ impl StateChanges {
         if moves.is_empty() {
             return own;
         }
+
         moves.sort_unstable();
-        let (mut index, mut key) = (Self::default(), Vec::new());
+        let mut index = Self::default();
+        let mut key = Vec::new();
         for (due, position, existed) in moves {
             key.clear();
             StateKey::put_index(&mut key, due, own.at(position).key);
             index.push(StateChange { key: &key, value: (!existed).then_some(&[]), existed });
         }
+
         let later = own.split_off(own.search(index.at(0).key).unwrap_or_else(|next| next));
         own.bytes.reserve_exact(index.bytes.len() + later.bytes.len());
-        merge_layers(later.iter(), index.iter()).for_each(|change| own.push(change));
+        for change in merge_layers(later.iter(), index.iter()) {
+            own.push(change);
+        }
         own
     }
 
-    /// The number of changes.
+    /// Returns the number of changes.
     #[inline]
     pub fn len(&self) -> usize {
         self.starts.len()
@@ -106,17 +121,18 @@ impl StateChanges {
         self.starts.is_empty()
     }
 
-    /// All changes, in order.
+    /// Iterates over all changes, in the order of their keys.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = StateChange<'_>> {
         (0..self.len()).map(|position| self.at(position))
     }
 
-    /// The changes without those of the index, in order.
+    /// Iterates over the changes that are logged to `_state`, which are all but those of the index,
+    /// in the order of their keys.
     pub fn logged(&self) -> impl Iterator<Item = StateChange<'_>> {
         self.iter().filter(|change| !StateKey::is_derived(change.key))
     }
 
-    /// The changes in a range, in order.
+    /// Iterates over the changes whose keys are in a range, in order.
     pub fn range<'a>(
         &'a self,
         (start, end): KeyRange<'a>,
@@ -133,7 +149,7 @@ impl StateChanges {
         })
     }
 
-    /// Adds the change of a key that is above all others.
+    /// Appends a change. Its key must sort after all keys so far.
     #[inline]
     pub fn push(&mut self, change: StateChange<'_>) {
         debug_assert!(self.iter().next_back().is_none_or(|last| last.key < change.key));
@@ -144,18 +160,21 @@ impl StateChanges {
         self.bytes.extend_from_slice(change.value.unwrap_or_default());
     }
 
+    /// Returns the change with this index.
     #[inline]
     pub(super) fn at(&self, position: usize) -> StateChange<'_> {
         decode(&self.bytes[self.start(position)..self.start(position + 1)])
     }
 
+    /// Returns where the change with this index begins in the buffer, or the buffer's end if there
+    /// is no such change.
     #[inline]
     fn start(&self, position: usize) -> usize {
         self.starts.get(position).map_or(self.bytes.len(), |start| *start as usize)
     }
 
-    /// Loads the buffer into the processor's cache. These loads overlap, whereas each step of a
-    /// search would wait for memory.
+    /// Loads the beginning of the buffer into the CPU's cache. These loads overlap, whereas each
+    /// step of a binary search would wait for memory.
     pub(super) fn prefetch(&self) {
         let bytes = self
             .bytes
@@ -166,13 +185,15 @@ impl StateChanges {
         std::hint::black_box((bytes, self.starts.first().copied(), self.starts.last().copied()));
     }
 
-    /// The position of a key, or else of the next one.
+    /// Searches for a key. Returns the index of its change, or else `Err` with the index at which
+    /// it would be inserted.
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
         self.starts
             .binary_search_by(|start| compare_keys(decode(&self.bytes[*start as usize..]).key, key))
     }
 
-    /// Adds a later change of any key. A key that was set and deleted here leaves no trace.
+    /// Adds a later change of any key, which replaces an earlier one of that key. A key that was
+    /// both created and deleted within this set leaves no trace.
     pub(super) fn put(&mut self, mut change: StateChange<'_>) {
         let replaced = match self.search(change.key) {
             Ok(found) => {
@@ -181,6 +202,7 @@ impl StateChanges {
             }
             Err(next) => next..next,
         };
+
         let is_kept = change.value.is_some() || change.existed;
         let start = self.start(replaced.start);
         let length = if is_kept { HEAD_BYTES + change.bytes() } else { 0 };
@@ -190,6 +212,7 @@ impl StateChanges {
             (false, false) => drop(self.starts.remove(replaced.start)),
             _ => {}
         }
+
         if let Some((head, rest)) = self.bytes[start..start + length].split_first_chunk_mut() {
             *head = change.head();
             let (key, value) = rest.split_at_mut(change.key.len());
@@ -201,45 +224,48 @@ impl StateChanges {
         }
     }
 
-    /// Moves the changes after `positions`, so that there are `length` bytes in place of these.
+    /// Moves the changes after those at the indices `positions`, so that the buffer has `length`
+    /// bytes in place of those.
     fn resize(&mut self, positions: Range<usize>, length: usize) {
-        let (from, to) = (self.start(positions.end), self.start(positions.start) + length);
+        let from = self.start(positions.end);
+        let to = self.start(positions.start) + length;
         if from == to {
             return;
         }
         let before = self.bytes.len();
         let after = before + to - from;
         if after > self.bytes.capacity() {
-            // Doubling would leave a quarter of the cache unused.
+            // Doubling the capacity would leave a quarter of the cache's memory unused.
             self.bytes.reserve_exact((after - before).max(before / 4));
         }
         self.bytes.resize(before.max(after), 0);
         self.bytes.copy_within(from..before, to);
         self.bytes.truncate(after);
         let shift = narrow(to).wrapping_sub(narrow(from));
-        self.starts[positions.end..]
-            .iter_mut()
-            .for_each(|start| *start = start.wrapping_add(shift));
+        for start in &mut self.starts[positions.end..] {
+            *start = start.wrapping_add(shift);
+        }
     }
 
-    /// Takes the changes from a position on.
+    /// Removes the changes from the index `position` on, and returns them.
     pub(super) fn split_off(&mut self, position: usize) -> Self {
         let start = self.start(position);
         let starts = self.starts.drain(position..).map(|later| later - narrow(start)).collect();
         Self { bytes: self.bytes.split_off(start), starts }
     }
 
-    /// Frees the unused memory. An allocator may ignore `shrink_to_fit`.
+    /// Frees the unused capacity. This copies the buffers, since an allocator may ignore
+    /// `shrink_to_fit`.
     pub(super) fn shrink(&mut self) {
         *self = self.clone();
     }
 
-    /// The length of the buffer, in bytes.
+    /// Returns the size of the packed changes, in bytes.
     pub(super) fn packed_bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// The allocated memory, in bytes.
+    /// Returns the allocated memory, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.bytes.capacity() + self.starts.capacity() * size_of::<u32>()
     }
@@ -248,23 +274,26 @@ impl StateChanges {
 impl<'a> FromIterator<StateChange<'a>> for StateChanges {
     fn from_iter<I: IntoIterator<Item = StateChange<'a>>>(sorted: I) -> Self {
         let mut changes = Self::default();
-        sorted.into_iter().for_each(|change| changes.push(change));
+        for change in sorted {
+            changes.push(change);
+        }
         changes
     }
 }
 
-/// The first changes of a range. It is full once enough of them have values.
+/// The first changes in a range of keys, up to a limit on the number and size of their values.
+/// Deletions are included, but do not count toward the limits.
 #[derive(Debug)]
 pub struct StatePage {
-    /// The changes so far.
+    /// The changes that the page has so far.
     pub changes: StateChanges,
     values_left: usize,
     bytes_left: usize,
 }
 
 impl StatePage {
-    /// A page that ends after `max` values, or with the key and value that reach `bytes_max`. It has
-    /// room for at least one.
+    /// Creates an empty page that is full after `max` values, or after the key and value with which
+    /// it reaches `bytes_max` bytes. It always has room for one.
     pub fn new(max: usize, bytes_max: usize) -> Self {
         Self {
             changes: StateChanges::default(),
@@ -273,12 +302,12 @@ impl StatePage {
         }
     }
 
-    /// Whether it has reached a limit, so that the range may have more.
+    /// Whether the page has reached one of its limits, so that its range may have more entries.
     pub fn is_full(&self) -> bool {
         self.values_left == 0 || self.bytes_left == 0
     }
 
-    /// Adds the next changes until it is full.
+    /// Appends changes until the page is full. They must be sorted, and follow those that it has.
     pub fn fill<'a>(&mut self, changes: impl IntoIterator<Item = StateChange<'a>>) {
         let mut changes = changes.into_iter();
         while !self.is_full()
@@ -292,19 +321,20 @@ impl StatePage {
         }
     }
 
-    /// The keys that have values, and those.
+    /// Iterates over the keys and values in the page, without the deleted keys.
     pub fn entries(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.changes.iter().filter_map(|change| Some((change.key, change.value?)))
     }
 
-    /// Copies the [entries](Self::entries).
+    /// Returns copies of the page's [entries](Self::entries).
     pub fn to_pairs(&self) -> Vec<(Bytes, Bytes)> {
         let copy = Bytes::copy_from_slice;
         self.entries().map(|(key, value)| (copy(key), copy(value))).collect()
     }
 }
 
-/// Merges two layers that are sorted by key. Of a key in both, the newer change remains.
+/// Merges two sequences of changes that are sorted by key. For a key that is in both, only the
+/// change from `newer` remains.
 pub fn merge_layers<'a>(
     newer: impl Iterator<Item = StateChange<'a>>,
     older: impl Iterator<Item = StateChange<'a>>,
@@ -313,7 +343,8 @@ pub fn merge_layers<'a>(
     merged.map(|found| found.reduce(|newer, _| newer))
 }
 
-/// The order of byte slices. Most keys differ so early that a call of `memcmp` would cost more.
+/// Compares two keys in the usual lexicographic order. It first compares 8 bytes as one integer,
+/// since most keys differ so early that a call of `memcmp` would cost more.
 #[inline]
 pub fn compare_keys(left: &[u8], right: &[u8]) -> Ordering {
     match (left.first_chunk(), right.first_chunk()) {
@@ -324,7 +355,8 @@ pub fn compare_keys(left: &[u8], right: &[u8]) -> Ordering {
     }
 }
 
-/// Decodes a change whose value extends to the end of `bytes`.
+/// Decodes the packed change at the front of `bytes`. Its value is taken to extend to the end of
+/// `bytes`.
 #[inline]
 fn decode(bytes: &[u8]) -> StateChange<'_> {
     let (head, rest) = bytes.split_first_chunk().expect("a change begins with its head");

@@ -1,13 +1,16 @@
-//! The files of one state: a fjall database with one keyspace.
+//! The files of one deployment's cached state: a database of fjall, an LSM tree, with one keyspace.
 //!
-//! A key is the lane's source (topic u64, partition u32, big-endian) and the key in the lane's state.
-//! Each flush is one sorted ingestion, which is atomic and bypasses fjall's journal. It ends with the
-//! header. Each state has a database of its own, because fjall stops a whole database after an error.
+//! A key consists of the lane's source partition (topic u64, partition u32, big-endian) and the key
+//! in the lane's state. Each *flush* of changes from memory is one sorted ingestion, which is
+//! atomic and bypasses fjall's journal. It ends with the *header*, which has the state's position
+//! in the log. Each state has a database of its own, because fjall stops a whole database after an
+//! error.
 //!
-//! A write that runs out of space leaves the database intact, but its partial tables stay until it is
-//! opened again. If that write is a background compaction, fjall also stops its worker and drops the
-//! error. In both cases the database is reopened without a worker, which would only fill the disk again.
-//! Once there is space, a flush compacts it in the foreground, where damage shows as an error.
+//! A write that runs out of space leaves the database intact, but its partial tables stay until it
+//! is opened again. If that write is a background compaction, fjall also stops its worker thread
+//! and drops the error. In both cases the database is reopened without a worker, which would only
+//! fill the disk again. Once there is space, a flush compacts it in the foreground, where damage
+//! shows as an error.
 
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,33 +34,35 @@ use super::{Cache, KeyRange, StateUnavailable, free_bytes, unique_name};
 use crate::internal::StateKey;
 
 const KEYSPACE: &str = "state";
-/// The key of the header, which is above all others.
+/// The key of the header. It sorts after all other keys.
 const HEADER: &[u8] = &[u8::MAX; 13];
-/// fjall panics on longer keys. Those of a state are much shorter.
+/// The length at which keys are rejected or cut, since fjall panics on longer ones. The keys of a
+/// state are much shorter.
 const KEY_BYTES_MAX: usize = 65_000;
 const OPEN_FILES_MAX: usize = 64;
-/// With this many tables on the first level, a flush waits for a compaction. An ingestion has no
-/// backpressure of its own.
+/// The number of uncompacted tables on the LSM tree's first level at which a flush first waits for
+/// a compaction. An ingestion has no backpressure of its own.
 const NEW_TABLES_MAX: usize = 64;
 
-/// The files of a state. Dropping it waits for its thread. Only one thread at a time may write.
+/// The files of one deployment's state. Only one thread at a time may write to them. Dropping this
+/// waits for the compaction thread.
 pub(crate) struct Disk {
     path: PathBuf,
     budget: Arc<StateBudget>,
-    /// Whether the files are removed when it is dropped.
+    /// Whether the files are removed when this value is dropped.
     is_temporary: bool,
-    /// An error if reopening has failed.
+    /// The open database, or the error if reopening it has failed.
     files: RwLock<Result<Files, StateUnavailable>>,
 }
 
-/// An open database.
+/// An open fjall database, and its only keyspace.
 struct Files {
     keyspace: Keyspace,
     database: Database,
     compaction: Compaction,
 }
 
-/// Whether a database has a worker that compacts it.
+/// Whether a database has a worker thread that compacts it in the background.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Compaction {
     Running,
@@ -65,26 +70,37 @@ enum Compaction {
 }
 
 impl Files {
-    /// Opens a database that must exist. fjall removes the files of unfinished writes.
+    /// Opens an existing database, after verifying its lists of tables. fjall removes the files of
+    /// unfinished writes.
     fn open(path: &Path, budget: &StateBudget, compaction: Compaction) -> fjall::Result<Self> {
         verify_manifests(path)?;
-        Self::open_at(path, budget, compaction, false)
+        let database = Self::open_database(path, budget, compaction)?;
+        if !database.keyspace_exists(KEYSPACE) {
+            return Err(fjall::Error::KeyspaceDeleted);
+        }
+        Self::with_keyspace(database, compaction)
     }
 
-    fn open_at(
+    /// Creates an empty database.
+    fn create(path: &Path, budget: &StateBudget) -> fjall::Result<Self> {
+        let compaction = Compaction::Running;
+        Self::with_keyspace(Self::open_database(path, budget, compaction)?, compaction)
+    }
+
+    fn open_database(
         path: &Path,
         budget: &StateBudget,
         compaction: Compaction,
-        is_new: bool,
-    ) -> fjall::Result<Self> {
+    ) -> fjall::Result<Database> {
         let workers = usize::from(compaction == Compaction::Running);
         let builder = Database::builder(path).worker_threads_unchecked(workers);
         let mut config = builder.max_cached_files(Some(OPEN_FILES_MAX)).into_config();
         config.cache = Arc::clone(&budget.blocks.cache);
-        let database = Database::open(config)?;
-        if !is_new && !database.keyspace_exists(KEYSPACE) {
-            return Err(fjall::Error::KeyspaceDeleted);
-        }
+        Database::open(config)
+    }
+
+    /// Opens the keyspace of a database, or creates it.
+    fn with_keyspace(database: Database, compaction: Compaction) -> fjall::Result<Self> {
         // Partitioned indexes and filters are in the block cache, and so within the budget.
         let keyspace = database.keyspace(KEYSPACE, || {
             KeyspaceCreateOptions::default()
@@ -101,7 +117,8 @@ impl Files {
 }
 
 impl Disk {
-    /// Creates a database. Its directory gets a new name, since an old one may not be closed yet.
+    /// Creates an empty database in a new subdirectory of `dir`. Its name begins with `prefix`, and
+    /// is unique, since an older database of the same state may not be closed yet.
     pub(super) fn create(
         dir: &Path,
         budget: &Arc<StateBudget>,
@@ -109,12 +126,13 @@ impl Disk {
         is_temporary: bool,
     ) -> Result<Self, StateUnavailable> {
         let path = dir.join(unique_name(prefix));
-        let files = guarded(|| Files::open_at(&path, budget, Compaction::Running, true));
+        let files = guarded(|| Files::create(&path, budget));
         let files = RwLock::new(Ok(files.inspect_err(|_| remove_database(&path))?));
         Ok(Self { path, budget: Arc::clone(budget), is_temporary, files })
     }
 
-    /// Opens the database with this prefix, if there is one, and returns its header.
+    /// Opens the database whose directory has this prefix, and returns it with its header. Returns
+    /// `None` if there is no such database.
     pub(crate) fn open(
         cache: &Cache,
         prefix: &str,
@@ -132,7 +150,8 @@ impl Disk {
         })
     }
 
-    /// Reads wait meanwhile.
+    /// Closes the database and opens it again, with or without background compaction. Reads wait
+    /// meanwhile.
     fn reopen(&self, compaction: Compaction) -> Result<(), StateUnavailable> {
         let mut files = self.files.write();
         let old = std::mem::replace(&mut *files, Err(StateUnavailable::new("it was closed")));
@@ -143,6 +162,7 @@ impl Disk {
         files.as_ref().map(|_| ()).map_err(Clone::clone)
     }
 
+    /// Runs an operation on the open database, and converts its errors and panics.
     fn access<T>(
         &self,
         operation: impl FnOnce(&Files) -> fjall::Result<T>,
@@ -152,7 +172,8 @@ impl Disk {
         guarded(|| operation(files))
     }
 
-    /// Gives back the space that a write has taken if it was not enough.
+    /// Runs a write. If the disk fills up, reopens the database, which frees the space of the
+    /// partial files.
     fn write(
         &self,
         operation: impl FnOnce(&Keyspace) -> fjall::Result<()>,
@@ -166,15 +187,15 @@ impl Disk {
 
     /// Whether a background compaction, or reopening the database, has failed.
     pub(super) fn needs_repair(&self) -> bool {
-        // The journal is empty, so this only checks whether the database is poisoned.
-        !self
-            .files
-            .read()
-            .as_ref()
-            .is_ok_and(|files| files.database.persist(PersistMode::Buffer).is_ok())
+        match &*self.files.read() {
+            // The journal is empty, so this only checks whether the database is poisoned.
+            Ok(files) => files.database.persist(PersistMode::Buffer).is_err(),
+            Err(_) => true,
+        }
     }
 
-    /// Reopens the database if it needs that.
+    /// Reopens the database without background compaction, if it [needs a
+    /// repair](Self::needs_repair).
     pub(super) fn repair(&self) -> Result<(), StateUnavailable> {
         if !self.needs_repair() {
             return Ok(());
@@ -183,7 +204,9 @@ impl Disk {
         self.reopen(Compaction::Paused)
     }
 
-    /// Compacts all tables if the worker is paused or too slow, and their copy fits into `free_bytes`.
+    /// Compacts all tables in the foreground if background compaction is paused or too slow, and
+    /// then resumes it. Does nothing if a copy of the tables would not fit into `free_bytes`, but
+    /// fails then if too many tables await compaction.
     fn compact(&self, free_bytes: u64) -> Result<(), StateUnavailable> {
         let (is_paused, is_required, bytes) = self.access(|files| {
             let is_required = files.keyspace.l0_table_count() >= NEW_TABLES_MAX;
@@ -203,13 +226,14 @@ impl Disk {
         source: PartitionId,
         key: &[u8],
     ) -> Result<Option<Bytes>, StateUnavailable> {
-        // A copy, since the value keeps its whole block in memory.
+        // The value is copied, since it would keep its whole block in memory.
         self.access(|files| {
             Ok(files.keyspace.get(key_of(source, key))?.as_deref().map(Bytes::copy_from_slice))
         })
     }
 
-    /// A page of a range that is not inverted, with `newer` changes merged in.
+    /// Fills `page` with the first entries of a lane in `range`, whose start must not be after its
+    /// end. The sorted changes `newer` override the stored entries.
     pub(super) fn page(
         &self,
         source: PartitionId,
@@ -228,6 +252,7 @@ impl Disk {
             }
             bound => bound.map(|key| key_of(source, key)),
         };
+
         self.access(|files| {
             let mut newer = newer.iter().peekable();
             for stored in files.keyspace.range::<Vec<u8>, _>((start, end)) {
@@ -245,8 +270,8 @@ impl Disk {
         })
     }
 
-    /// Writes the changes of lanes, which are in order, and the header: all or nothing. After
-    /// [`StateUnavailable::DiskFull`], it can be repeated.
+    /// Atomically writes the changes of these lanes, which must be sorted by source partition, and
+    /// the header. After [`StateUnavailable::DiskFull`], the call can be repeated.
     pub(super) fn ingest(
         &self,
         lanes: &[(PartitionId, Arc<Layer>)],
@@ -281,13 +306,15 @@ impl Drop for Disk {
     }
 }
 
-/// A key that is cut still compares to all stored keys as before.
+/// Builds the database key for a key of a lane's state. An overlong key, which can only be the
+/// bound of a range or a lookup, is cut; it still compares to all stored keys as before.
 fn key_of(source: PartitionId, key: &[u8]) -> Vec<u8> {
     let key = &key[..key.len().min(KEY_BYTES_MAX)];
     [&source.topic.0.to_be_bytes()[..], &source.index.to_be_bytes()[..], key].concat()
 }
 
-/// Runs an operation of fjall, which panics on some damage. Logs an error, and returns only its kind.
+/// Runs an operation of fjall, and catches the panics with which fjall reacts to some damage. Logs
+/// an error, and returns only its kind, without paths.
 fn guarded<T>(operation: impl FnOnce() -> fjall::Result<T>) -> Result<T, StateUnavailable> {
     let inconsistent = || StateUnavailable::new("its cache has failed: its files are inconsistent");
     let result = catch_unwind(AssertUnwindSafe(operation)).map_err(|_| inconsistent())?;
@@ -309,8 +336,9 @@ fn guarded<T>(operation: impl FnOnce() -> fjall::Result<T>) -> Result<T, StateUn
     })
 }
 
-/// Verifies the files that list the tables and their order. fjall stores their checksums, but does
-/// not check them, and a table in the wrong place would bring old values back.
+/// Verifies the checksums of the files that list the database's tables and their order. fjall
+/// stores those checksums but does not check them, and a table in the wrong place would bring old
+/// values back.
 fn verify_manifests(path: &Path) -> io::Result<()> {
     let damaged = || io::Error::new(io::ErrorKind::InvalidData, "a list of tables is damaged");
     // Without its journal, which is empty, fjall would number new tables as the oldest.
@@ -327,7 +355,7 @@ fn verify_manifests(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The databases in `dir` whose prefix is selected.
+/// Returns the paths of the databases in `dir` whose prefix `is_selected`.
 pub(crate) fn find(dir: &Path, is_selected: impl Fn(&str) -> bool) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -344,11 +372,15 @@ pub(crate) fn find(dir: &Path, is_selected: impl Fn(&str) -> bool) -> io::Result
     Ok(found)
 }
 
-/// Removes the databases in `dir` whose prefix is selected. Failures are logged: one that stays is
-/// verified before any use.
+/// Removes the databases in `dir` whose prefix `is_selected`. Failures are only logged: a database
+/// that remains is verified before any use.
 pub(crate) fn remove(dir: &Path, is_selected: impl Fn(&str) -> bool) {
     match find(dir, is_selected) {
-        Ok(found) => found.iter().for_each(|path| remove_database(path)),
+        Ok(found) => {
+            for path in found {
+                remove_database(&path);
+            }
+        }
         Err(error) => {
             tracing::warn!(%error, dir = %dir.display(), "failed to list cached module state")
         }

@@ -1,4 +1,5 @@
-//! The entries that were recently read from disk, for all lanes of the process.
+//! A cache of the entries of module state that were recently read from disk. All lanes of the
+//! process share it.
 
 use bytes::Bytes;
 use quick_cache::Weighter;
@@ -6,12 +7,15 @@ use quick_cache::sync::Cache;
 
 use super::layer::InlineKey;
 
-/// The memory of an entry besides its key and value: its part of the cache, and its allocations.
+/// The memory of a cached entry besides its key and value, in bytes: its part of the cache's table,
+/// and its allocations.
 const ENTRY_BYTES: u64 = 176;
 
-/// Values by the ID of a lane's layers and their key. A value of `None` means that the key is absent.
+/// The recently read values, by the ID of a lane's layers and their key. A cached value of `None`
+/// means that the key is known to be absent.
 pub(super) struct Hot(Cache<(u64, InlineKey), Option<Bytes>, Memory>);
 
+/// Weighs a cached entry by its memory.
 #[derive(Clone)]
 struct Memory;
 
@@ -27,6 +31,8 @@ impl Hot {
         Self(Cache::with_weighter(entries_max, bytes, Memory))
     }
 
+    /// Returns the cached result of reading a key, which may be that it has no value; `None` if no
+    /// result is cached.
     pub(super) fn get(&self, lane: u64, key: &[u8]) -> Option<Option<Bytes>> {
         self.0.get(&(lane, key.into()))
     }

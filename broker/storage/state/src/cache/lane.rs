@@ -1,4 +1,8 @@
-//! The durable state of one lane, as the lane and its readers use it.
+//! The durable module state of one lane, as the lane and other readers use it.
+//!
+//! The state consists of *layers*: changes in memory, and files on disk once those were *flushed*.
+//! It also has an *index* of its entries by due time, which is derived from them and never logged.
+//! A *private* state is a temporary copy that is not logged, as for a replay.
 
 use std::ops::Bound::{Excluded, Included};
 use std::ops::Range;
@@ -21,31 +25,42 @@ use super::layers::Layers;
 use super::{Change, DiskReads, HITS, KeyRange, MISSES, StateChanges, StateUnavailable, cost};
 use crate::internal::StateKey;
 
-/// How long a reader waits for a lane to apply a durable commit.
+/// How long a reader waits for a lane to apply a commit that is already durable.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(3);
-/// The changes that a private state takes between two checks of its memory.
+/// The number of changes that a private state applies between two checks of its memory.
 const RESTORED_MAX: usize = 256;
 
-/// Why a key is read.
+/// The reason why a key is read, which determines how the read uses the caches.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
+    /// An ordinary read. A value from disk is kept among the recently read entries.
     Read,
     /// The value is about to change, so it is not kept among the recently read entries.
     Update,
-    /// An update of a state that is not ready.
+    /// Like `Update`, and also allowed while the state is not ready.
     Recovery,
 }
 
-/// What the handles of a lane share.
+/// What is known about whether the keys of some changes already have values.
+#[derive(Clone, Copy)]
+pub(crate) enum KeyPresence {
+    /// None of the keys has a value, so none needs to be looked up.
+    Absent,
+    /// Any key may have a value.
+    Unknown,
+}
+
+/// The data of one lane, which all its [`LaneState`] handles share.
 pub(super) struct Lane {
     pub(super) source: PartitionId,
-    /// Never locked while the disk is used.
+    /// The lane's entries. This lock is never held while the disk is used.
     pub(super) layers: RwLock<Layers>,
-    /// The size after the last commit. Unlike that of `layers`, it stays valid during a rebuild.
+    /// The total cost of the lane's entries after its last commit, in bytes. Unlike the size in
+    /// `layers`, it stays valid during a rebuild.
     pub(super) bytes: AtomicU64,
-    /// The revision of the lane's cursor that the state belongs to.
+    /// The revision of the lane's cursor up to which its commits are applied.
     pub(super) revision: watch::Sender<u64>,
-    /// False once the lane is removed.
+    /// Whether the deployment's state lists this lane. It is false once the lane is removed.
     pub(super) is_listed: AtomicBool,
 }
 
@@ -65,8 +80,9 @@ impl Lane {
     }
 }
 
-/// The durable state of one lane: a sorted map of encoded [`StateKey`](crate::internal::StateKey)s. Only the lane changes it.
-/// Reads block, and may use the disk.
+/// A handle to the durable module state of one lane: a sorted map with encoded
+/// [`StateKey`](crate::internal::StateKey)s as keys. Only the lane itself changes it. Reads block
+/// the thread, and may use the disk.
 #[derive(derive_more::Debug)]
 #[debug("LaneState({})", lane.source)]
 pub struct LaneState {
@@ -75,15 +91,16 @@ pub struct LaneState {
 }
 
 impl LaneState {
-    /// The [revision](Self::set_revision) of a state whose lane has no commit in flight and starts none.
+    /// The [revision](Self::set_revision) that stands for a lane which has no commit in flight and
+    /// starts none, so that no reader has to wait.
     pub const AT_REST: u64 = u64::MAX;
 
-    /// An empty private state that never uses the disk.
+    /// Creates an empty private state that never uses the disk.
     pub fn in_memory() -> Arc<Self> {
         DeploymentState::private(None).lane(PartitionId::CATALOG)
     }
 
-    /// The value of a key.
+    /// Returns a copy of the value of a key. If that needs the disk, adds the read to `reads`.
     ///
     /// # Errors
     /// If the cache is damaged, or is being rebuilt.
@@ -95,10 +112,11 @@ impl LaneState {
         self.read(key, reads, |value| value.map(Bytes::copy_from_slice))
     }
 
-    /// Lends the value of a key to `take`, which must not use this state.
+    /// Like [`get`](Self::get), but passes the value to `take` instead of copying it. `take` must
+    /// not use this state.
     ///
     /// # Errors
-    /// As [`get`](Self::get).
+    /// As for [`get`](Self::get).
     pub fn read<T>(
         &self,
         key: &[u8],
@@ -121,16 +139,18 @@ impl LaneState {
         self.lookup(key, reads, Purpose::Update, take)
     }
 
-    /// Whether the state is recovered and intact.
+    /// Whether the deployment's state is recovered and intact, so that it can be read.
     pub fn is_ready(&self) -> bool {
         self.owner.is_ready()
     }
 
-    /// Whether a read may use the disk.
+    /// Whether a part of the state is on disk, so that a read may be slow.
     pub fn has_files(&self) -> bool {
         self.lane.layers.read().disk.is_some()
     }
 
+    /// Looks a key up in the layers in memory, then among the recently read entries, and then on
+    /// disk. Passes its value to `take`.
     fn lookup<T>(
         &self,
         key: &[u8],
@@ -147,16 +167,24 @@ impl LaneState {
         let (Some(disk), Some(cache)) = (&layers.disk, self.owner.cache()) else {
             return Ok(take(changed.flatten()));
         };
+
         let hot = &cache.budget.hot;
-        let recent = changed.is_none().then(|| hot.get(layers.id, key)).flatten();
-        if let Some(value) = changed.or_else(|| recent.as_ref().map(Option::as_deref)) {
+        if let Some(value) = changed {
             counter!(HITS).increment(1);
             return Ok(take(value));
         }
-        let (disk, version, writes) = (Arc::clone(disk), layers.version(), layers.writes);
+        if let Some(value) = hot.get(layers.id, key) {
+            counter!(HITS).increment(1);
+            return Ok(take(value.as_deref()));
+        }
+
+        let disk = Arc::clone(disk);
+        let version = layers.version();
+        let writes = layers.writes;
         drop(layers);
         let value = self.read_disk(&disk, reads, || disk.get(self.lane.source, key))?;
         let taken = take(value.as_deref());
+        // The value may be cached only if no commit or flush has happened during the read.
         let layers = self.lane.layers.read();
         if purpose == Purpose::Read && layers.version() == version && layers.writes == writes {
             hot.insert(layers.id, key, value);
@@ -164,11 +192,12 @@ impl LaneState {
         Ok(taken)
     }
 
-    /// The first entries of a range, in order: at most `max`, and none after the one whose key and
-    /// value reach `bytes_max`. The result is empty only if the range is.
+    /// Returns the first entries of a range, in order: at most `max`, and none after the one with
+    /// which their keys and values reach `bytes_max`. The result is empty only if the range has no
+    /// entries.
     ///
     /// # Errors
-    /// As [`get`](Self::get).
+    /// As for [`get`](Self::get).
     pub fn scan(
         &self,
         range: KeyRange<'_>,
@@ -198,6 +227,7 @@ impl LaneState {
         if is_empty {
             return Ok(StatePage::new(max, bytes_max));
         }
+
         loop {
             let layers = self.lane.layers.read();
             if !self.owner.is_ready() {
@@ -212,13 +242,15 @@ impl LaneState {
                 disk.page(self.lane.source, range, &newer.changes, StatePage::new(max, bytes_max))
             };
             let page = self.read_disk(&disk, reads, read)?;
-            // After a flush, the disk may have had later commits than the changes in memory.
+            // If a flush has happened meanwhile, the disk may have had later commits than `newer`,
+            // and the read is repeated.
             if self.lane.layers.read().version() == version {
                 return Ok(page);
             }
         }
     }
 
+    /// Runs a read from disk, and counts it. Invalidates the state if it fails.
     fn read_disk<T>(
         &self,
         disk: &Arc<Disk>,
@@ -233,20 +265,22 @@ impl LaneState {
         result.inspect_err(|error| self.owner.report_failed_read(disk, error))
     }
 
-    /// The sum of the [`cost`](super::cost) of all entries.
+    /// Returns the size of the state as it counts toward the quota: the sum of the
+    /// [`cost`](super::cost) of all entries, in bytes.
     pub fn bytes(&self) -> u64 {
         self.lane.bytes.load(Acquire)
     }
 
-    /// Applies a durable commit, after which the state has the size `bytes`. `logged` are its offsets in
-    /// `_state`; empty for a private state. Never waits for the disk.
+    /// Applies the changes of a durable commit, after which the state has the size `bytes`.
+    /// `logged` has the commit's offsets in `_state`, and is empty for a private state. Never waits
+    /// for the disk.
     pub fn apply(&self, changes: &StateChanges, bytes: u64, logged: Range<Offset>) {
         if !changes.is_empty() || !logged.is_empty() {
             self.owner.apply(&self.lane, changes, bytes, logged);
         }
     }
 
-    /// Waits while too many changes await their flush.
+    /// Waits while too many changes are in memory and await their flush.
     ///
     /// # Errors
     /// If they cannot be flushed, as on a full disk.
@@ -254,16 +288,17 @@ impl LaneState {
         self.owner.wait_for_room().await
     }
 
-    /// Declares that the state has the changes up to this revision of the lane's cursor.
+    /// Notes that the state has all changes up to this revision of the lane's cursor, and wakes the
+    /// readers that wait for it.
     pub fn set_revision(&self, revision: u64) {
         self.lane.revision.send_replace(revision);
     }
 
-    /// Waits until the changes up to this revision of the cursor are applied, so that a reader who
-    /// has seen an output of a record also sees the state that the record has set.
+    /// Waits until the changes up to this revision of the lane's cursor are applied, so that a
+    /// reader who has seen an output of a record also sees the state that the record has set.
     ///
     /// # Errors
-    /// As [`get`](Self::get), and if the lane takes too long.
+    /// As for [`get`](Self::get), and if the lane takes more than 3 seconds.
     pub async fn wait_for_revision(&self, revision: u64) -> Result<(), StateUnavailable> {
         let mut applied = self.lane.revision.subscribe();
         let wait = applied.wait_for(|applied| *applied >= revision);
@@ -273,49 +308,57 @@ impl LaneState {
         if self.owner.is_ready() { Ok(()) } else { Err(self.owner.unavailable()) }
     }
 
-    /// Applies logged changes to a private state, and derives its index and size. Blocks.
+    /// Applies changes from the log to a private state, and derives its index and size. A value of
+    /// `None` deletes its key. Blocks the thread.
     ///
     /// # Errors
-    /// If its files cannot be read or written.
+    /// If the state's files cannot be read or written.
     pub fn restore(
         &self,
         changes: impl IntoIterator<Item = (Bytes, Option<Bytes>)>,
     ) -> Result<(), StateUnavailable> {
         let mut changes = changes.into_iter().peekable();
         while changes.peek().is_some() {
-            self.fold(changes.by_ref().take(RESTORED_MAX).collect(), false)?;
+            self.fold(changes.by_ref().take(RESTORED_MAX).collect(), KeyPresence::Unknown)?;
             self.owner.spill()?;
         }
         Ok(())
     }
 
-    /// As [`restore`](Self::restore), for changes that include those of the index and leave the size `bytes`.
+    /// Like [`restore`](Self::restore), for changes that already include those of the index, and
+    /// leave the state with the size `bytes`.
     ///
     /// # Errors
-    ///
-    /// If its files cannot be written.
+    /// If the state's files cannot be written.
     pub fn absorb(&self, changes: &StateChanges, bytes: u64) -> Result<(), StateUnavailable> {
         self.owner.put(&self.lane, changes, bytes);
         self.owner.spill()
     }
 
-    /// Applies logged changes during recovery. `are_new` promises that none of the keys exists. Blocks.
-    pub(crate) fn fold(&self, changes: Vec<Change>, are_new: bool) -> Result<(), StateUnavailable> {
-        let (changes, bytes) = self.derive(changes, are_new)?;
+    /// Applies changes from the log during recovery, and derives the index and the size. Blocks the
+    /// thread.
+    pub(crate) fn fold(
+        &self,
+        changes: Vec<Change>,
+        presence: KeyPresence,
+    ) -> Result<(), StateUnavailable> {
+        let (changes, bytes) = self.derive(changes, presence)?;
         self.owner.put(&self.lane, &changes, bytes);
         Ok(())
     }
 
-    /// Adds the changes of the index to logged changes, and returns the size after them. Blocks.
+    /// Sorts changes from the log, and adds the changes of the index that follow from them. Also
+    /// returns the size that the state will have after them. Applies nothing. Blocks the thread.
     pub(crate) fn derive(
         &self,
         mut logged: Vec<Change>,
-        are_new: bool,
+        presence: KeyPresence,
     ) -> Result<(StateChanges, u64), StateUnavailable> {
-        // The last change of each key remains.
+        // Only the last change of each key remains, since the sort is stable.
         logged.reverse();
         logged.sort_by(|left, right| compare_keys(&left.0, &right.0));
         logged.dedup_by(|left, right| left.0 == right.0);
+
         let mut bytes = self.lane.layers.read().bytes;
         let changes = logged.iter().map(|(key, value)| {
             let mut replace = |old: Option<&[u8]>| {
@@ -324,9 +367,11 @@ impl LaneState {
                 bytes = (bytes + size(change.value)).saturating_sub(size(old));
                 (change, StateKey::due_time(key, old))
             };
-            match are_new {
-                true => Ok(replace(None)),
-                false => self.lookup(key, &mut DiskReads::default(), Purpose::Recovery, replace),
+            match presence {
+                KeyPresence::Absent => Ok(replace(None)),
+                KeyPresence::Unknown => {
+                    self.lookup(key, &mut DiskReads::default(), Purpose::Recovery, replace)
+                }
             }
         });
         let changes =

@@ -1,5 +1,8 @@
-//! The changes of many commits, as a sorted map that needs about 20 bytes per key besides the key
-//! and its value. Pure.
+//! A compact sorted map with the changes that many commits have made to a lane's state. It needs
+//! about 20 bytes per key besides the key and its value.
+//!
+//! The changes are packed into *leaves* of up to 2 KiB, which a B-tree indexes by a lower bound of
+//! their keys.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -11,27 +14,28 @@ use smallvec::SmallVec;
 use super::KeyRange;
 use super::change::{StateChange, StateChanges, compare_keys};
 
-/// A larger leaf is split, unless it has only one key.
+/// The size above which a leaf is split, in bytes, unless it has only one key.
 const LEAF_BYTES_MAX: usize = 2048;
-/// The memory of a leaf's place in the map.
+/// The memory that each leaf takes in the B-tree, besides its key and its contents, in bytes.
 const LEAF_OVERHEAD_BYTES: usize = 160;
 
-/// A key that is stored inside its map if it is short. In a large map, following a pointer for each
-/// comparison costs more than the rest of a lookup.
+/// A byte string that needs no allocation if it has at most 40 bytes, for use as the key of a map.
+/// In a large map, following a pointer for each comparison costs more than the rest of a lookup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, derive_more::Deref)]
 #[deref(forward)]
 pub struct InlineKey(SmallVec<[u8; 40]>);
 
+/// The newest change of each key among many commits, sorted by key.
 #[derive(Default)]
 pub(super) struct Layer {
-    /// Each is stored under a key that is at most its first, and above those of the leaf before it.
-    /// None is empty.
+    /// The leaves, none of which is empty. Each is stored under a key that is at most its first
+    /// key, and above all keys of the previous leaf.
     leaves: BTreeMap<InlineKey, StateChanges>,
     memory: usize,
 }
 
 impl Layer {
-    /// In bytes.
+    /// Returns the memory that the layer uses, in bytes.
     pub(super) fn memory(&self) -> u64 {
         self.memory as u64
     }
@@ -42,6 +46,7 @@ impl Layer {
         Some(leaf.at(leaf.search(key).ok()?))
     }
 
+    /// Returns the only leaf that may have a key, with its lower bound.
     fn leaf(&self, key: &[u8]) -> Option<(&InlineKey, &StateChanges)> {
         self.leaves.range(..=InlineKey::from(key)).next_back()
     }
@@ -50,7 +55,7 @@ impl Layer {
         self.leaves.values().flat_map(StateChanges::iter)
     }
 
-    /// The changes in a range that is not inverted.
+    /// Iterates over the changes in a range, in order. The range's start must not be after its end.
     pub(super) fn range<'a>(
         &'a self,
         range: KeyRange<'a>,
@@ -68,7 +73,8 @@ impl Layer {
         leaves.flat_map(move |(_, leaf)| leaf.range(range))
     }
 
-    /// Adds later changes, which are sorted. A key that was set and deleted here leaves no trace.
+    /// Adds later changes, which must be sorted by key. A key that was both created and deleted
+    /// within this layer leaves no trace.
     pub(super) fn apply<'a>(&mut self, changes: impl Iterator<Item = StateChange<'a>>) {
         let mut changes = changes.peekable();
         while let Some(change) = changes.next() {
@@ -83,6 +89,7 @@ impl Layer {
             self.memory -= memory(low, leaf);
             leaf.prefetch();
             leaf.put(change);
+            // The following changes that fall into the same leaf need no further lookup.
             while is_balanced(leaf)
                 && let Some(next) = changes
                     .next_if(|next| compare_keys(next.key, leaf.at(leaf.len() - 1).key).is_le())
@@ -99,7 +106,8 @@ impl Layer {
         }
     }
 
-    /// Adds as many leaves as the changes need.
+    /// Adds a leaf under the lower bound `low`. Splits it as often as necessary, and drops it if it
+    /// is empty.
     fn insert(&mut self, low: InlineKey, mut leaf: StateChanges) {
         if is_balanced(&leaf) {
             self.memory += memory(&low, &leaf);
@@ -113,6 +121,7 @@ impl Layer {
     }
 }
 
+/// Whether a leaf can stay as it is, because it is neither empty nor too large.
 fn is_balanced(leaf: &StateChanges) -> bool {
     leaf.len() == 1 || (1..=LEAF_BYTES_MAX).contains(&leaf.packed_bytes())
 }

@@ -1,4 +1,5 @@
-//! The changes of one lane that are not on disk, and how they are merged with older entries.
+//! The *layers* of one lane's state: its changes since the last flush, the changes that a *flush*
+//! is writing to disk, and its files. A newer layer overrides the older ones.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -9,19 +10,23 @@ use super::change::{StateChange, StateChanges, StatePage, merge_layers};
 use super::disk::Disk;
 use super::layer::Layer;
 
-/// The state of a lane, newest first.
+/// The layers of one lane's state.
 pub(super) struct Layers {
-    /// Identifies the lane's hot entries. A lane that is rebuilt gets a new one.
+    /// Identifies the lane in the cache of recently read entries. A lane that is rebuilt gets a new
+    /// ID, which invalidates its entries there.
     pub(super) id: u64,
-    /// Counts the beginnings and ends of flushes.
+    /// Grows whenever a flush begins or ends.
     pub(super) epoch: u64,
-    /// `existed` tells whether the layers below have a value.
+    /// The changes since the last flush began. In each, `existed` says whether the older layers
+    /// have a value for its key.
     pub(super) changed: Layer,
-    /// Counts the commits that were applied.
+    /// The number of commits that were applied.
     pub(super) writes: u64,
+    /// The changes that a flush is writing, until it has finished.
     pub(super) flushing: Option<Arc<Layer>>,
+    /// The files of the deployment; `None` until its first flush.
     pub(super) disk: Option<Arc<Disk>>,
-    /// The cost of all entries.
+    /// The total cost of the lane's entries, as they count toward its quota, in bytes.
     pub(super) bytes: u64,
 }
 
@@ -33,12 +38,14 @@ impl Layers {
         Self { id, epoch: 0, changed, writes: 0, flushing: None, disk, bytes: 0 }
     }
 
-    /// Changes whenever the meaning of the disk's contents may have.
+    /// Returns a value that changes whenever the files may have got other contents for this lane. A
+    /// read from disk is consistent with the layers in memory if this is the same before and after
+    /// it.
     pub(super) fn version(&self) -> (u64, u64) {
         (self.id, self.epoch)
     }
 
-    /// The change of a key that is not on disk.
+    /// Returns the newest change of a key that is not on disk yet, if any.
     pub(super) fn get(&self, key: &[u8]) -> Option<StateChange<'_>> {
         self.changed.get(key).or_else(|| self.flushing.as_ref()?.get(key))
     }
@@ -53,7 +60,8 @@ impl Layers {
         );
     }
 
-    /// The first changes in a range that are not on disk.
+    /// Returns the first changes in a range that are not on disk yet, up to `max` values or
+    /// `bytes_max` bytes.
     pub(super) fn page(&self, range: KeyRange<'_>, max: usize, bytes_max: usize) -> StatePage {
         let mut page = StatePage::new(max, bytes_max);
         let changed = self.changed.range(range);

@@ -1,27 +1,32 @@
-//! Positions in a partition of `_state`, and their stored form.
+//! The position of a copy of module state in its partition of `_state`, and the stored form of that
+//! position.
 //!
-//! Lanes apply their commits in any order, and a checkpoint is read while they run. So a copy of the
-//! state has every change before an offset `low`, and some of those before an offset `high`. Folding
-//! the log from `low` makes it exact, because a record holds a whole value.
+//! Lanes apply their commits in any order, and a checkpoint is read while they run. So a copy of
+//! the state has every change before an offset `low`, and some of those before an offset `high`.
+//! Applying the log from `low` on makes it exact, because each record holds a whole value.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use logmill_model::{Csn, Offset, PartitionId, Timestamp, TopicId};
 
-/// The version of the layout of caches and checkpoints. Those of another version are rebuilt.
+/// The version of the layout of caches and checkpoints. Any with another version are ignored, and
+/// rebuilt.
 const VERSION: u64 = 1;
 
-/// The offsets whose changes are applied.
+/// The set of offsets of `_state` whose changes a state has applied.
 #[derive(Debug, Default)]
 pub(crate) struct Applied {
+    /// Every offset before this one is applied.
     pub(crate) low: Offset,
+    /// No offset from this one on is applied.
     pub(crate) high: Offset,
-    /// The ends of the applied ranges after `low`, by their starts. They do not touch.
+    /// The end of each applied range after `low`, by its start. No two ranges are adjacent.
     ahead: BTreeMap<Offset, Offset>,
 }
 
 impl Applied {
+    /// Adds a range of offsets, and merges it with the adjacent ones.
     pub(crate) fn add(&mut self, offsets: Range<Offset>) {
         let Range { start, end } = offsets;
         self.high = self.high.max(end);
@@ -42,22 +47,27 @@ impl From<Stamp> for Applied {
     }
 }
 
-/// The position of a copy of the state, and the identity of the batch that ends at `high`. A restored
-/// log reuses offsets and commit numbers, but not with the same time and contents.
+/// The position of a stored copy of the state, with the identity of the log's batch that ends at
+/// `high`. The identity shows whether the copy was made from this log: a restored log reuses
+/// offsets and commit numbers, but not with the same time and contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stamp {
+    /// The copy has every change before this offset.
     pub(crate) low: Offset,
+    /// The copy has no change from this offset on.
     pub(crate) high: Offset,
+    /// The commit number of the batch that ends at `high`.
     pub(crate) csn: Csn,
+    /// The append time of the batch that ends at `high`.
     pub(crate) time: Timestamp,
-    /// The checksum of the batch and the cluster's ID.
+    /// The checksum of the batch that ends at `high`, extended by the cluster's ID.
     pub(crate) crc: u64,
-    /// The number of offsets whose loss was accepted. A copy from before a loss may have changes
-    /// whose cursor is lost.
+    /// The number of offsets in the partition whose loss an operator has accepted. A copy from
+    /// before such a loss may have changes whose cursor is lost.
     pub(crate) lost: u64,
 }
 
-/// Encodes a stamp and further numbers as big-endian u64s, after the version and before a CRC-32C.
+/// Encodes the version, a stamp and further numbers as big-endian u64s, followed by a CRC-32C.
 pub(crate) fn seal(stamp: Stamp, rest: impl IntoIterator<Item = u64>) -> Vec<u8> {
     let Stamp { low, high, csn, time, crc, lost } = stamp;
     let words = [VERSION, low.0, high.0, csn.0, time.0, crc, lost].into_iter().chain(rest);
@@ -67,7 +77,8 @@ pub(crate) fn seal(stamp: Stamp, rest: impl IntoIterator<Item = u64>) -> Vec<u8>
     bytes
 }
 
-/// Reverses [`seal`]; `None` if the bytes are damaged or of another version.
+/// Decodes the result of [`seal`] to the stamp and the further numbers. Returns `None` if the bytes
+/// are damaged, or of another version.
 pub(crate) fn unseal(bytes: &[u8]) -> Option<(Stamp, Vec<u64>)> {
     let (bytes, crc) = bytes.split_last_chunk::<4>()?;
     if crc32c::crc32c(bytes) != u32::from_be_bytes(*crc) {
@@ -77,17 +88,26 @@ pub(crate) fn unseal(bytes: &[u8]) -> Option<(Stamp, Vec<u64>)> {
         bytes.as_chunks::<8>().0.iter().copied().map(u64::from_be_bytes).collect();
     let (head, rest) = words.split_first_chunk::<7>()?;
     let [version, low, high, csn, time, crc, lost] = *head;
-    let (low, high) = (Offset(low), Offset(high));
-    let stamp = Stamp { low, high, csn: Csn(csn), time: Timestamp(time), crc, lost };
-    (version == VERSION).then(|| (stamp, rest.to_vec()))
+    if version != VERSION {
+        return None;
+    }
+    let stamp = Stamp {
+        low: Offset(low),
+        high: Offset(high),
+        csn: Csn(csn),
+        time: Timestamp(time),
+        crc,
+        lost,
+    };
+    Some((stamp, rest.to_vec()))
 }
 
-/// A lane's source as numbers for [`seal`].
+/// Converts a lane's source partition to two numbers for [`seal`]: its topic ID and its index.
 pub(crate) fn words_of(source: PartitionId) -> [u64; 2] {
     [source.topic.0, u64::from(source.index)]
 }
 
-/// Reverses [`words_of`].
+/// Converts the numbers from [`words_of`] back to a source partition.
 pub(crate) fn source_of(topic: u64, index: u64) -> PartitionId {
     PartitionId::new(TopicId(topic), index as u32)
 }

@@ -1,4 +1,8 @@
-//! Finds the unfinished work that a split would lose or tear apart.
+//! Finds the unfinished work in a backup that splitting it into more shards would lose or tear
+//! apart.
+//!
+//! A *parent* is one of the old shards. Each check adds a reason to reject the split, with the
+//! remedy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +16,8 @@ use super::{Error, Lanes, Parent, Split};
 use crate::commit::deferred;
 use crate::internal::{RecordPosition, TopicRecord};
 
-/// Why the split is impossible, with what to do before another backup.
+/// Returns the reasons why the split is impossible, each with what to do before creating another
+/// backup. The list is empty if the split can proceed.
 pub(super) async fn obstacles(split: &Split) -> Result<Vec<String>, Error> {
     let mut reasons = BTreeSet::new();
     for parent in &split.parents {
@@ -42,6 +47,7 @@ pub(super) async fn obstacles(split: &Split) -> Result<Vec<String>, Error> {
     Ok(Vec::from_iter(reasons))
 }
 
+/// The checks of one parent, and the reasons that they have found so far.
 struct Checks<'a> {
     split: &'a Split,
     parent: &'a Parent,
@@ -53,25 +59,20 @@ impl Checks<'_> {
         self.reasons.insert(format!("{what}; {remedy}, and create another backup"));
     }
 
-    /// The partitions of a topic that the parent stores.
+    /// Returns the partitions of a topic that the parent itself stores.
     fn partitions(&self, topic: &TopicRecord) -> Vec<PartitionId> {
         topic.partition_ids().filter(|id| self.parent.catalog.forwarded_to(*id).is_none()).collect()
     }
 
+    /// Checks that all records which the parent has queued for other shards have arrived there.
     fn forwarding(&mut self) {
         let Self { split, parent, .. } = *self;
         for (name, topic) in parent.catalog.distributed() {
             for (source, to) in topic.queues() {
                 let lane =
                     LaneId { deployment: DeploymentId::forwarder(parent.shard, topic.id), source };
-                let received = split
-                    .parent_of(to)
-                    .views
-                    .cursors
-                    .read()
-                    .by_lane
-                    .get(&lane)
-                    .map(|cursor| cursor.record.next);
+                let receiver = &split.parent_of(to).views.cursors;
+                let received = receiver.read().by_lane.get(&lane).map(|cursor| cursor.record.next);
                 let queued = parent.source.log.ends(source);
                 if !queued.is_empty() && received < Some(queued.end) {
                     self.reject(
@@ -83,6 +84,7 @@ impl Checks<'_> {
         }
     }
 
+    /// Checks that no copies are still to be written for a commit that they did not fit.
     async fn deferred_copies(&mut self) -> Result<(), Error> {
         let Parent { source, catalog, .. } = self.parent;
         let end_of =
@@ -97,6 +99,7 @@ impl Checks<'_> {
         Ok(())
     }
 
+    /// Checks that no replay is running, and no Kafka transaction is open.
     fn replays_and_transactions(&mut self) {
         let views = &self.parent.views;
         for (id, replay, _) in views.replays.snapshot().all() {
@@ -118,6 +121,8 @@ impl Checks<'_> {
         }
     }
 
+    /// Checks that a deployment is not being changed, and that its pending HTTP requests and
+    /// redriven dead letters would stay with their lanes.
     fn cursors(&mut self, lanes: &Lanes<'_>) {
         let Self { split, parent, .. } = *self;
         let Lanes { name, record, .. } = *lanes;
@@ -135,23 +140,25 @@ impl Checks<'_> {
                 "let that finish",
             );
         }
+
         for (LaneId { source, .. }, cursor) in parent.views.cursors.snapshot().lanes_of(record.id) {
-            // Those of one key would no longer be sent in order. Only the parent's shard knows which are withdrawn.
-            if source.topic.is_internal()
-                && lanes.heirs != [parent.shard]
-                && cursor.lag(cursor.record.next.distance_to(parent.source.log.end_offset(source)))
-                    > 0
-            {
+            // The HTTP requests of one key would no longer be sent in order, and only the parent's
+            // shard knows which of them are withdrawn.
+            let is_requests_lane = source.topic.is_internal();
+            let unread = cursor.record.next.distance_to(parent.source.log.end_offset(source));
+            if is_requests_lane && lanes.heirs != [parent.shard] && cursor.lag(unread) > 0 {
                 self.reject(
                     &format!("deployment {name} has pending HTTP requests"),
                     "wait until they are sent",
                 );
             }
-            if cursor.dead_letters().any(|letter| {
+
+            let is_in_other_shard = |letter: RecordPosition| {
                 split
                     .shard_of(letter.partition)
                     .is_some_and(|shard| shard != lanes.shard_of(source))
-            }) {
+            };
+            if cursor.dead_letters().any(is_in_other_shard) {
                 self.reject(
                     &format!("deployment {name} has redriven dead letters without an outcome"),
                     "wait until it has handled them",
@@ -160,7 +167,8 @@ impl Checks<'_> {
         }
     }
 
-    /// A redrive needs a dead letter and its lane in one shard.
+    /// Checks that each open dead letter in a topic would be in the same shard as its lane, which a
+    /// redrive requires. `writers` are the deployments that use the topic for their dead letters.
     async fn dead_letters(
         &mut self,
         topic: &TopicRecord,
@@ -180,15 +188,16 @@ impl Checks<'_> {
                         && let Some(lanes) =
                             writers.iter().find(|lanes| lanes.name.as_str() == deployment)
                     {
-                        let has_lane = match source.topic == HttpOutput::TOPIC {
-                            // A repair must find it in the shard of the record that has made the request.
-                            true => lanes.heirs == [shard],
-                            false => {
-                                lanes.shard_of(PartitionId::new(topic.id, source.partition))
-                                    == shard
-                            }
+                        let has_lane = if source.topic == HttpOutput::TOPIC {
+                            // A repair must find a failed HTTP request in the shard of the record
+                            // that has made it.
+                            lanes.heirs == [shard]
+                        } else {
+                            lanes.shard_of(PartitionId::new(topic.id, source.partition)) == shard
                         };
-                        separated.extend((!has_lane).then_some(deployment));
+                        if !has_lane {
+                            separated.insert(deployment);
+                        }
                     }
                     Ok(())
                 })
@@ -203,7 +212,9 @@ impl Checks<'_> {
         Ok(())
     }
 
-    /// Claims on the record key accept any partitioner in one shard, but only murmur2 in several.
+    /// Checks that a topic's recent records are partitioned by murmur2, if a consumer uses their
+    /// keys as idempotency keys. In one shard, that works with any partitioner, but in several only
+    /// with murmur2.
     async fn claimed_keys(&mut self, name: &TopicName, topic: &TopicRecord) -> Result<(), Error> {
         let Parent { source, catalog, .. } = self.parent;
         let consumers = catalog.readers_of(name).filter_map(|(_, settings)| settings.consumer());
@@ -233,7 +244,9 @@ impl Checks<'_> {
         Ok(())
     }
 
-    /// A shard recovers a window from its partitions, which lack the earlier records of a key that has changed its partition.
+    /// Checks that no key of a topic has changed its partition within the dedupe window in such a
+    /// way that its records would end up in different shards. A shard recovers its window only from
+    /// its own partitions, and so would miss the earlier records.
     async fn dedupe_window(&mut self, name: &TopicName, topic: &TopicRecord) -> Result<(), Error> {
         let Some(window_ms) = topic.policy.dedupe_window_ms else { return Ok(()) };
         let Self { split, parent, .. } = *self;

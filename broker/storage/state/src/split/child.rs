@@ -1,4 +1,5 @@
-//! Writes the log of one new shard.
+//! Writes the log of one new shard, or *child*, from that of its *parent*: the old shard that it is
+//! split from.
 //!
 //! | Of its parent's | it gets |
 //! |---|---|
@@ -28,18 +29,24 @@ use crate::internal::{
 use crate::views::cursors::{Cursors, LaneCursor};
 use crate::views::view::View as _;
 
+/// Writes the log of one new shard, and collects the metadata for its last commit.
 pub(super) struct Child<'a> {
     split: &'a Split,
     parent: &'a Parent,
     shard: ShardId,
     sink: &'a mut dyn Sink,
+    /// The definitions that the new shard needs.
     catalog: Catalog,
+    /// The cursors of the lanes that the new shard has taken over so far.
     cursors: Cursors,
-    /// Where retention has moved the starts of the parent's partitions.
+    /// The stored start offset of each of the parent's partitions from which retention has removed
+    /// records.
     starts: BTreeMap<PartitionId, StartRecord>,
+    /// The records for the new shard's `_segments`.
     segments: Vec<SegmentsRecord>,
-    /// The partitions of its lanes' tables, and those with dead letters that a replay of its lanes reads.
-    read: BTreeSet<PartitionId>,
+    /// The partitions that the new shard's lanes read besides their sources: their tables, and the
+    /// dead letters that a replay of them needs. It gets local copies of those that it does not own.
+    also_read: BTreeSet<PartitionId>,
 }
 
 impl<'a> Child<'a> {
@@ -48,20 +55,21 @@ impl<'a> Child<'a> {
         let origin =
             SplitRecord { csn: parent.source.recovered.last_csn, parents: split.parent_count };
         let segments = vec![SegmentsRecord::Split(Some(origin))];
-        let (cursors, starts, read) = Default::default();
         Self {
             split,
             parent,
             shard,
             sink,
             catalog: catalog_of(split, shard),
-            cursors,
-            starts,
+            cursors: Cursors::default(),
+            starts: BTreeMap::new(),
             segments,
-            read,
+            also_read: BTreeSet::new(),
         }
     }
 
+    /// Writes the whole log: the data of the shard's lanes, its partitions of topics, and then the
+    /// internal topics.
     pub(super) async fn write(mut self) -> Result<(), Error> {
         let Self { split, parent, shard, .. } = self;
         parent
@@ -75,19 +83,22 @@ impl<'a> Child<'a> {
                 Ok(())
             })
             .await?;
+
         for lanes in Vec::from_iter(split.deployments_of(parent)) {
             if lanes.heirs.contains(&shard) {
                 self.take_over(&lanes).await?;
             }
         }
+
         for id in Vec::from_iter(self.catalog.topics().flat_map(|(_, topic)| topic.partition_ids()))
         {
             if self.is_local(id) {
                 self.copy(id).await?;
-            } else if self.read.contains(&id) {
+            } else if self.also_read.contains(&id) {
                 self.copy_remote(id).await?;
             }
         }
+
         let local =
             self.catalog.topics().filter(|(_, topic)| topic.local_partitions().next().is_some());
         for pages in
@@ -95,15 +106,16 @@ impl<'a> Child<'a> {
         {
             self.copy(pages).await?;
         }
+
         self.restart_receive_cursors();
         for &id in PartitionId::INTERNAL {
             match id {
                 PartitionId::CATALOG => self.replace(id, self.catalog.newest().collect()).await?,
                 PartitionId::CURSORS => self.replace(id, self.cursors.newest().collect()).await?,
                 PartitionId::TRANSACTIONS => self.replace(id, self.transactions()).await?,
-                // Last, since each copy may add a start.
+                // It is written last, since each copy may add a start offset.
                 PartitionId::SEGMENTS => {}
-                // Its plans are finished.
+                // The checks have ensured that all its plans are finished.
                 PartitionId::COPIES => {}
                 PartitionId::PRODUCERS | PartitionId::TOKENS | PartitionId::DEAD_LETTERS => {
                     self.copy(id).await?
@@ -121,7 +133,8 @@ impl<'a> Child<'a> {
         self.split.shard_of(partition) == Some(self.shard)
     }
 
-    /// Takes this shard's lanes of a deployment, with their state and history.
+    /// Copies the cursors, module state and history of the lanes that the new shard takes over from
+    /// one deployment.
     async fn take_over(&mut self, lanes: &Lanes<'_>) -> Result<(), Error> {
         let id = lanes.record.id;
         let mut cursors = self.cursors_of(lanes);
@@ -141,6 +154,7 @@ impl<'a> Child<'a> {
             Ok(is_own)
         })
         .await?;
+
         self.copy_part(PartitionId::state_of(id), Vec::new(), |record| {
             Ok(lanes.shard_of(StateRecord::decode(record.key, None)?.source) == shard)
         })
@@ -156,6 +170,7 @@ impl<'a> Child<'a> {
         {
             self.copy(partition).await?;
         }
+
         let tables =
             self.catalog.settings(lanes.name).into_iter().flat_map(|settings| settings.tables());
         read.extend(
@@ -163,16 +178,18 @@ impl<'a> Child<'a> {
                 .filter_map(|name| self.catalog.topic(name))
                 .flat_map(|table| table.partition_ids()),
         );
-        self.read.extend(read);
+        self.also_read.extend(read);
         self.cursors.by_lane.extend(cursors);
         Ok(())
     }
 
+    /// Returns the cursors that the new shard gets for one deployment.
     fn cursors_of(&self, lanes: &Lanes<'_>) -> BTreeMap<LaneId, LaneCursor> {
         let id = lanes.record.id;
         let inputs =
             self.catalog.settings(lanes.name).into_iter().flat_map(|settings| settings.inputs());
-        // The parent has none for the partitions that a dead-letter topic has gained.
+        // Each lane starts with a new cursor, since the parent has none for the partitions that a
+        // dead-letter topic has gained.
         let mut cursors: BTreeMap<_, _> = self
             .catalog
             .lanes(id, inputs)
@@ -181,7 +198,8 @@ impl<'a> Child<'a> {
             .collect();
         for (lane, mut cursor) in self.parent.views.cursors.snapshot().lanes_of(id) {
             if lanes.shard_of(lane.source) != self.shard {
-                // Each shard sends the HTTP requests of its own lanes.
+                // Each shard sends the HTTP requests of its own lanes, and so gets that cursor, but
+                // only one keeps its counts.
                 if !lane.source.topic.is_internal() {
                     continue;
                 }
@@ -200,7 +218,9 @@ impl<'a> Child<'a> {
         cursors
     }
 
-    /// Keeps the receive cursors of forwarding queues only for their delays, which order timers among the records of a backlog.
+    /// Copies the receive cursors for the new shard's partitions, and resets them to offset 0,
+    /// where all forwarding queues begin again. They are kept only for their delays, which order
+    /// timers among the records of a backlog.
     fn restart_receive_cursors(&mut self) {
         for (lane, cursor) in &self.parent.views.cursors.snapshot().by_lane {
             if lane.deployment.is_forwarder() && self.is_local(lane.source) {
@@ -210,7 +230,7 @@ impl<'a> Child<'a> {
         }
     }
 
-    /// The repairs of the deployments that it runs.
+    /// Returns the records of the committed repairs of the deployments that the new shard runs.
     fn repairs(&self) -> Vec<Record> {
         let replays = self.parent.views.replays.snapshot();
         let own = self
@@ -223,6 +243,7 @@ impl<'a> Child<'a> {
             .collect()
     }
 
+    /// Returns the records of `__transaction_state` that concern the new shard.
     fn transactions(&self) -> Vec<Record> {
         let mut records = Vec::from_iter(self.parent.views.transactions.snapshot().newest());
         records.retain(|record| match TransactionsRecord::decode(record.key.as_deref(), None) {
@@ -233,19 +254,22 @@ impl<'a> Child<'a> {
         records
     }
 
-    /// Gives a partition the start of one of the parent, and returns it.
+    /// Gives the new shard's partition `to` the start offset of the parent's partition `from`, and
+    /// returns that offset.
     fn keep_start(&mut self, from: PartitionId, to: PartitionId) -> Offset {
         let Some(start) = self.starts.get(&from) else { return Offset::ZERO };
         self.segments.push(SegmentsRecord::Start(to, Some(*start)));
         start.offset
     }
 
+    /// Copies a whole partition, with its start offset.
     async fn copy(&mut self, partition: PartitionId) -> Result<(), Error> {
         self.keep_start(partition, partition);
         self.parent.source.copy(partition, self.sink).await
     }
 
-    /// Writes the [local copy](PartitionId::table_copy) of another shard's partition, which has only committed records.
+    /// Writes the [local copy](PartitionId::table_copy) of a partition that another shard gets. The
+    /// copy has only committed records, and no producers or transactions.
     async fn copy_remote(&mut self, original: PartitionId) -> Result<(), Error> {
         let Parent { source, views, catalog, .. } = self.parent;
         let copy = original.table_copy();
@@ -259,15 +283,20 @@ impl<'a> Child<'a> {
                     *batch = RecordBatch::empty(envelope.last_delta);
                     *envelope = envelope.for_batch(batch);
                 }
-                (*partition, envelope.producer, envelope.transaction) = (copy, None, None);
+                *partition = copy;
+                envelope.producer = None;
+                envelope.transaction = None;
             }
             self.sink.append(batches).await?;
         }
         Ok(())
     }
 
-    /// Copies the records that `is_own` selects. Readers take a gap for lost history, so it closes those that it would
-    /// leave, and moves `positions` in the partition accordingly.
+    /// Copies the records of a partition for which `is_own` is true. Does nothing if `partition` is
+    /// `None`.
+    ///
+    /// Readers would take a gap between batches for lost history. So where a whole batch is left
+    /// out, the later ones get lower offsets, and the offsets in `positions` are adjusted to match.
     async fn copy_part(
         &mut self,
         partition: Option<PartitionId>,
@@ -276,7 +305,9 @@ impl<'a> Child<'a> {
     ) -> Result<(), Error> {
         let Some(partition) = partition else { return Ok(()) };
         let start = self.keep_start(partition, partition);
-        let (mut next, mut omitted) = (Offset::ZERO, 0);
+        let mut next = Offset::ZERO;
+        // How many offsets the batches that were left out so far have spanned.
+        let mut omitted = 0;
         while let Some(batches) = self.parent.source.read(partition, &mut next).await? {
             let mut kept = Vec::new();
             for StoredBatch { mut envelope, mut batch, .. } in batches {
@@ -285,7 +316,9 @@ impl<'a> Child<'a> {
                 let mut others = Vec::new();
                 for record in &records {
                     let delta = record.offset_delta;
-                    others.extend((!is_own(record)?).then_some(delta));
+                    if !is_own(record)? {
+                        others.push(delta);
+                    }
                 }
                 if !others.is_empty() {
                     batch = records
@@ -305,6 +338,7 @@ impl<'a> Child<'a> {
             }
             append_new(self.sink, kept).await?;
         }
+
         let end = self.sink.end(partition).max(start);
         for position in positions {
             *position = end.min(*position);
@@ -312,7 +346,8 @@ impl<'a> Child<'a> {
         Ok(())
     }
 
-    /// Writes records in place of the parent's. They continue its offsets, from which IDs and revisions derive.
+    /// Writes `records` as the only contents of an internal partition. They continue after the
+    /// parent's end offset, since IDs and revisions are derived from offsets.
     async fn replace(&mut self, partition: PartitionId, records: Vec<Record>) -> Result<(), Error> {
         let source = &self.parent.source;
         let mut base_offset = source.log.end_offset(partition);
@@ -345,15 +380,18 @@ impl<'a> Child<'a> {
     }
 }
 
-/// The definitions that a shard would copy from the controller, with its share of the parent's counts.
+/// Builds the catalog of a new shard: the definitions that it would copy from the controller shard,
+/// with its share of the parent's counts of processed records.
 fn catalog_of(split: &Split, shard: ShardId) -> Catalog {
-    let (all, parent) = (&split.layout.catalog, split.parent_of(shard));
+    let all = &split.layout.catalog;
+    let parent = split.parent_of(shard);
     // The delayed records of a parent may be for any of its topics.
     let kept = if shard == parent.shard { &parent.catalog } else { &Catalog::default() };
     let needed =
         all.needed_in(shard, kept, &all.records().map(|record| record.resource()).collect());
     let inherited =
         BTreeMap::from_iter(split.deployments_of(parent).map(|lanes| (lanes.name, lanes)));
+
     let mut catalog = Catalog::default();
     for mut record in all.records().filter(|record| needed.contains(&record.resource())) {
         match &mut record {
@@ -364,11 +402,11 @@ fn catalog_of(split: &Split, shard: ShardId) -> Catalog {
             }
             CatalogRecord::Version(name, number, Some(version)) => {
                 let is_first = inherited.get(&*name).is_some_and(|lanes| lanes.heirs[0] == shard);
-                version.records = parent
-                    .catalog
-                    .version(name, *number)
-                    .filter(|_| is_first)
-                    .map_or(0, |old| old.records);
+                // Only one of the new shards keeps the count.
+                version.records = match parent.catalog.version(name, *number) {
+                    Some(old) if is_first => old.records,
+                    _ => 0,
+                };
             }
             _ => {}
         }
@@ -377,7 +415,9 @@ fn catalog_of(split: &Split, shard: ShardId) -> Catalog {
     catalog
 }
 
-/// A shard's share of the records that earlier versions have settled. It never exceeds the counts of its lanes.
+/// Returns a new shard's share of the parent's count of the records that earlier versions of a
+/// deployment have settled. The share never exceeds the counts in the cursors of the shard's own
+/// lanes.
 fn records_before(parent: &Parent, lanes: &Lanes<'_>, shard: ShardId) -> u64 {
     let total = parent.catalog.deployment(lanes.name).map_or(0, |old| old.records_before);
     let cursors = parent.views.cursors.snapshot().lanes_of(lanes.record.id);

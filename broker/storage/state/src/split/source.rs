@@ -1,4 +1,5 @@
-//! Reads and copies a log that no broker serves, a few megabytes at a time.
+//! Reads and copies a log that no broker is serving, a few megabytes at a time, to split or restore
+//! it.
 
 use std::sync::Arc;
 
@@ -12,16 +13,19 @@ use super::Error;
 
 const READ_BYTES: usize = 8 << 20;
 
-/// A log that is being filled, one partition after another. After a crash, each partition must have a prefix of its batches.
+/// A log that is being filled with copied batches, one partition after another. After a crash, each
+/// of its partitions must have a prefix of the batches that were appended to it.
 pub trait Sink: Send + Sync {
-    /// The offset after the batches that it has of a partition.
+    /// Returns the offset after the last batch that the log has in a partition.
     fn end(&self, partition: PartitionId) -> Offset;
 
-    /// Appends at least one batch to one partition, with its offsets, time and CSN.
+    /// Appends one or more batches to a single partition. They keep their offsets, times and commit
+    /// sequence numbers.
     fn append(&mut self, batches: Vec<StoredBatch>) -> LogFuture<'_, ()>;
 }
 
-/// Appends the batches that an interrupted copy has not written.
+/// Appends those of `batches` that `sink` does not have yet. It has some if an earlier copy was
+/// interrupted.
 pub(super) async fn append_new(
     sink: &mut dyn Sink,
     mut batches: Vec<StoredBatch>,
@@ -33,12 +37,12 @@ pub(super) async fn append_new(
     Ok(())
 }
 
-/// An open log to which nothing is appended.
+/// A log that is open only for reading, with the files next to it.
 pub struct Source {
     pub log: Arc<dyn Log>,
     pub objects: Arc<dyn Objects>,
     pub recovered: Recovered,
-    /// Dropping it stops the log.
+    /// The log's writer, which is kept only because dropping it stops the log.
     _writer: Mutex<Box<dyn LogWriter>>,
 }
 
@@ -46,17 +50,17 @@ impl Source {
     /// Opens a log. Its recovery may change files, so pass a copy of a backup.
     ///
     /// # Errors
-    /// Those of [`LogStore::open`].
+    /// Any error of [`LogStore::open`].
     pub async fn open(store: &dyn LogStore) -> Result<Self, Error> {
         let OpenLog { log, writer, recovered, .. } =
             store.open(ExpectedState::default(), Arc::new(|_| {})).await?;
         Ok(Self { log, objects: store.objects(), recovered, _writer: Mutex::new(writer) })
     }
 
-    /// Copies the batches of a partition that `sink` lacks.
+    /// Copies the batches of a partition that `sink` does not have yet.
     ///
     /// # Errors
-    /// A loss that was not accepted; those of the sink.
+    /// If the partition has damage whose loss was not accepted; any error of the sink.
     pub async fn copy(&self, partition: PartitionId, sink: &mut dyn Sink) -> Result<(), Error> {
         let mut next = sink.end(partition);
         while let Some(batches) = self.read(partition, &mut next).await? {
@@ -65,10 +69,11 @@ impl Source {
         Ok(())
     }
 
-    /// Visits the records of a partition, from the batch with the offset `from` on.
+    /// Calls `visit` with the offset and contents of each record of a partition, starting with the
+    /// batch that contains `from`.
     ///
     /// # Errors
-    /// A loss that was not accepted; those of `visit`.
+    /// If the partition has damage whose loss was not accepted; any error of `visit`.
     pub async fn scan(
         &self,
         partition: PartitionId,
@@ -85,7 +90,8 @@ impl Source {
         Ok(())
     }
 
-    /// The first batches from `next` on, which it moves past them; None at the end.
+    /// Reads the next batches from the offset `next` on, and advances `next` past them. Skips
+    /// accepted losses. Returns `None` at the end of the partition.
     pub(super) async fn read(
         &self,
         partition: PartitionId,

@@ -1,8 +1,12 @@
-//! Checkpoints: copies of a deployment's state among the objects of the log.
+//! *Checkpoints*: complete copies of a deployment's module state, stored among the *objects*
+//! (files) next to the log. Recovery and replays start from one instead of reading all of `_state`.
 //!
-//! `checkpoints/DEPLOYMENT-ID.N` are chunks of sorted entries: topic u64, partition u32, the lengths of
-//! key and value u32, key, value. `checkpoints/DEPLOYMENT-ID.manifest` is written last. It has the
-//! stamp, and for each chunk its CRC-32C and its first and last lane. The index is not included.
+//! The objects `checkpoints/DEPLOYMENT-ID.N` are *chunks* of sorted entries: topic u64, partition
+//! u32, the lengths of key and value as u32, key, value. The *manifest*,
+//! `checkpoints/DEPLOYMENT-ID.manifest`, is written last. It has the checkpoint's [`Stamp`], which
+//! is its position in the log, and for each chunk its CRC-32C and its first and last lane. A lane
+//! is identified by its source partition. The index by due time is not included, since it is
+//! derived.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;
@@ -25,39 +29,48 @@ pub(super) const FAILURES: &str = "logmill_state_checkpoint_failures_total";
 
 pub(super) const DIRECTORY: &str = "checkpoints";
 const MANIFEST: &str = "manifest";
-/// The size at which a chunk ends.
+/// The size at which a chunk takes no more entries, in bytes.
 const CHUNK_BYTES: usize = if cfg!(test) { 256 } else { 4 << 20 };
-/// The entries that are read at once, while the lane waits.
+/// The maximum number of entries that are read from a lane's state at once. The lane waits during
+/// each read.
 const PAGE_ENTRIES: usize = 1024;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// The manifest of a checkpoint that matches the log.
+/// The manifest of a stored checkpoint that has been checked against the log.
 #[derive(Debug)]
 pub(super) struct Checkpoint {
+    /// The common prefix of the names of the checkpoint's objects.
     name: String,
+    /// The deployment's partition of `_state`.
     partition: PartitionId,
     pub(super) stamp: Stamp,
     chunks: Vec<Chunk>,
 }
 
+/// The manifest's description of one chunk.
 #[derive(Debug, Clone, Copy)]
 struct Chunk {
     crc: u64,
+    /// The lane of the chunk's first entry.
     first: PartitionId,
+    /// The lane of the chunk's last entry.
     last: PartitionId,
 }
 
+/// Returns the path of one object of the checkpoint `name`. `part` is a chunk's number, or the
+/// suffix of the manifest.
 fn path(name: &str, part: impl Display) -> String {
     format!("{DIRECTORY}/{name}.{part}")
 }
 
-/// Logs and counts a failure.
+/// Logs and counts a failure to read, write or remove a checkpoint. `what` begins the log message.
 pub(super) fn report(partition: PartitionId, what: &str, error: &dyn Display) {
     tracing::warn!(%partition, %error, "{what} of module state; loading it may be slower");
     counter!(FAILURES).increment(1);
 }
 
-/// Writes a checkpoint while the lanes run. After a failure, [`prune`] removes its chunks.
+/// Writes a checkpoint of a deployment's state while its lanes keep running. `partition` is its
+/// partition of `_state`. After a failure, [`prune`] removes the chunks that were written.
 pub(super) async fn write(
     cache: &Cache,
     state: &Arc<DeploymentState>,
@@ -67,6 +80,7 @@ pub(super) async fn write(
     let name = unique_name(partition.index);
     let mut manifest = Vec::<u64>::new();
     let mut chunk = Vec::<u8>::new();
+    // The first and the last lane in `chunk`; `None` while it is empty.
     let mut lanes = None::<(PartitionId, PartitionId)>;
     let mut chunks = 0_u32..;
     let mut put = |chunk: Vec<u8>, (first, last): (PartitionId, PartitionId)| {
@@ -74,6 +88,7 @@ pub(super) async fn write(
         manifest.extend(words_of(first).into_iter().chain(words_of(last)));
         cache.objects.put(&path(&name, chunks.next().unwrap_or_default()), chunk.into())
     };
+
     for (source, lane) in state.all() {
         let mut after = None::<Bytes>;
         loop {
@@ -87,14 +102,20 @@ pub(super) async fn write(
             let page = page.await?;
             let Some((last, _)) = page.entries().last() else { break };
             after = Some(Bytes::copy_from_slice(last));
-            page.entries().for_each(|(key, value)| encode(&mut chunk, source, key, value));
-            lanes = Some((lanes.map_or(source, |(first, _)| first), source));
-            if let Some(lanes) = lanes.take_if(|_| chunk.len() >= CHUNK_BYTES) {
+            for (key, value) in page.entries() {
+                encode(&mut chunk, source, key, value);
+            }
+            let first = lanes.map_or(source, |(first, _)| first);
+            if chunk.len() >= CHUNK_BYTES {
                 cache.check_space()?;
-                put(std::mem::take(&mut chunk), lanes).await?;
+                put(std::mem::take(&mut chunk), (first, source)).await?;
+                lanes = None;
+            } else {
+                lanes = Some((first, source));
             }
         }
     }
+
     let end = state.ready_position().ok_or_else(|| StateUnavailable::new("it is being rebuilt"))?;
     let Some(stamp) = cache.stamp(partition, begin.low..end).await? else {
         // The log's last batch was compacted or lost. Later changes lead to another attempt.
@@ -110,6 +131,7 @@ pub(super) async fn write(
     Ok(())
 }
 
+/// Appends one entry to a chunk.
 fn encode(chunk: &mut Vec<u8>, source: PartitionId, key: &[u8], value: &[u8]) {
     chunk.put_u64(source.topic.0);
     chunk.put_u32(source.index);
@@ -119,12 +141,14 @@ fn encode(chunk: &mut Vec<u8>, source: PartitionId, key: &[u8], value: &[u8]) {
     chunk.extend_from_slice(value);
 }
 
+/// Decodes the entries of a chunk. Returns `None` if it is truncated.
 fn decode(mut chunk: &[u8]) -> Option<Vec<StateRecord>> {
     let mut records = Vec::new();
     while !chunk.is_empty() {
         let source =
             PartitionId::new(TopicId(chunk.try_get_u64().ok()?), chunk.try_get_u32().ok()?);
-        let (key_bytes, value_bytes) = (chunk.try_get_u32().ok()?, chunk.try_get_u32().ok()?);
+        let key_bytes = chunk.try_get_u32().ok()?;
+        let value_bytes = chunk.try_get_u32().ok()?;
         let key = Bytes::copy_from_slice(chunk.split_off(..key_bytes as usize)?);
         let value = Bytes::copy_from_slice(chunk.split_off(..value_bytes as usize)?);
         records.push(StateRecord { source, key, value: Some(value) });
@@ -133,15 +157,17 @@ fn decode(mut chunk: &[u8]) -> Option<Vec<StateRecord>> {
 }
 
 impl Checkpoint {
-    /// The numbers of the chunks that may have entries of a lane; of all chunks for `None`.
+    /// Returns the numbers of the chunks that may have entries of a lane, or of all chunks if
+    /// `lane` is `None`.
     pub(super) fn chunks_of(&self, lane: Option<PartitionId>) -> Vec<usize> {
         let has_lane =
             |chunk: &Chunk| lane.is_none_or(|lane| chunk.first <= lane && lane <= chunk.last);
         (0..self.chunks.len()).filter(|number| has_lane(&self.chunks[*number])).collect()
     }
 
-    /// The entries of a chunk; `None` if the checkpoint was pruned, and after a failure, which is
-    /// reported. A corrupt checkpoint is withdrawn.
+    /// Reads the entries of one chunk. Returns `None` if the checkpoint was pruned meanwhile, or
+    /// after a failure, which is logged. A checkpoint with a damaged chunk is withdrawn, so that it
+    /// is not tried again.
     pub(super) async fn read(&self, cache: &Cache, number: usize) -> Option<Vec<StateRecord>> {
         let chunk = path(&self.name, number);
         let bytes = cache.objects.get(&chunk).await;
@@ -156,10 +182,11 @@ impl Checkpoint {
     }
 }
 
-/// Reports a corrupt object, and removes the manifest of its checkpoint.
+/// Reports that `object` of a checkpoint is damaged or missing, and removes the checkpoint's
+/// manifest.
 async fn withdraw(cache: &Cache, partition: PartitionId, name: &str, object: &str) {
     let manifest = path(name, MANIFEST);
-    // [`prune`] removes the manifest first, and may do so while a checkpoint is read.
+    // `prune` removes the manifest first, and may do so while a checkpoint is read.
     if let Ok(None) = cache.objects.get(&manifest).await {
         return;
     }
@@ -169,7 +196,7 @@ async fn withdraw(cache: &Cache, partition: PartitionId, name: &str, object: &st
     }
 }
 
-/// The names of the objects of all checkpoints, by their partitions of `_state`.
+/// Lists the names of the objects of all checkpoints, by their deployments' partitions of `_state`.
 pub(super) async fn list(cache: &Cache) -> Result<HashMap<PartitionId, Vec<String>>, Error> {
     let with_partition = |object: String| {
         let index = object.split_once('-')?.0.parse().ok()?;
@@ -179,7 +206,8 @@ pub(super) async fn list(cache: &Cache) -> Result<HashMap<PartitionId, Vec<Strin
     Ok(objects.into_iter().filter_map(with_partition).into_group_map())
 }
 
-/// The checkpoints among the objects of a partition that match the log, oldest first.
+/// Reads the manifests among the `objects` of one partition of `_state`, and returns the
+/// checkpoints that match the log, oldest first.
 pub(super) async fn usable(
     cache: &Cache,
     partition: PartitionId,
@@ -208,8 +236,11 @@ pub(super) async fn usable(
     Ok(found)
 }
 
-/// Removes the objects of a partition that are not needed. It keeps the newest checkpoint, and the
-/// first of each day from `since` on; without `since`, none. No checkpoint may be in progress.
+/// Removes the checkpoints among the `objects` of one partition of `_state` that are no longer
+/// needed. No checkpoint may be in progress.
+///
+/// Keeps the newest checkpoint, and the first of each day from `since` on. If `since` is `None`,
+/// keeps none.
 pub(super) async fn prune(
     cache: &Cache,
     partition: PartitionId,
@@ -228,7 +259,8 @@ pub(super) async fn prune(
         }
     }
     objects.retain(|object| object.split_once('.').is_none_or(|(name, _)| !kept.contains(name)));
-    // Manifests first, so that an interruption leaves no checkpoint without its chunks.
+    // The manifests are removed first, so that an interruption leaves no checkpoint without its
+    // chunks.
     objects.sort_by_key(|object| !object.ends_with(MANIFEST));
     for object in objects {
         cache.objects.delete(&format!("{DIRECTORY}/{object}")).await?;

@@ -1,4 +1,8 @@
-//! Flushes module state, writes its checkpoints, and removes what deleted deployments leave behind.
+//! The background task for the module state of a shard.
+//!
+//! The task *flushes* changes from memory to local files, writes *checkpoints* of large states to
+//! the object store, and *sweeps*: it removes the files and checkpoints that are no longer needed,
+//! such as those of deleted deployments.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,7 +17,7 @@ use metrics::{counter, gauge};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::Doubt;
+use super::InvalidateOnDrop;
 use super::checkpoint::{self, FAILURES, WRITTEN};
 use super::recovery::REBUILDS;
 use crate::Error;
@@ -22,15 +26,19 @@ use crate::cache::deployment::DeploymentState;
 use crate::cache::{Cache, FLUSHES, HITS, MISSES, blocking, disk, unique_name};
 use crate::database::Database;
 
+/// How often the task checks whether a flush, a checkpoint or a sweep is due.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// How long the task waits after a failed checkpoint or sweep before it tries again.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
-/// How often checkpoints that have left the history are removed.
+/// How often the task sweeps, to remove checkpoints that are older than the retained state history.
+/// Deleting a deployment triggers a sweep at once.
 const SWEEP_EVERY: Duration = Duration::from_secs(3600);
 
-/// The consumers of a shard, by their partitions of `_state`.
+/// The consumer deployments of a shard, keyed by the partition of `_state` that stores their module
+/// state.
 type Consumers = BTreeMap<PartitionId, (DeploymentName, DeploymentId)>;
 
-/// The background work for the module state of a shard.
+/// The background task that flushes and checkpoints the module state of a shard.
 #[derive(Clone)]
 pub struct StateTask {
     db: Arc<Database>,
@@ -38,8 +46,10 @@ pub struct StateTask {
 }
 
 impl StateTask {
-    /// Lets the states of `db` keep their caches in `dir`, and their checkpoints in `objects`. Call it
-    /// before any is recovered, and then [`run`](Self::run).
+    /// Creates the task, and configures the module states of `db` to keep their cache files in
+    /// `dir` and their checkpoints in `objects`.
+    ///
+    /// Call this function before any state is recovered, and then call [`run`](Self::run).
     pub fn new(
         db: Arc<Database>,
         objects: Arc<dyn Objects>,
@@ -47,21 +57,26 @@ impl StateTask {
         dir: PathBuf,
         budget: Arc<StateBudget>,
     ) -> Self {
-        let (log, space) = (Arc::clone(&db.log), db.committer.watch_disk_level());
+        let log = Arc::clone(&db.log);
+        let space = db.committer.watch_disk_level();
         let scratch = unique_name("scratch");
         let cache = Cache { budget, dir, scratch, log, objects, cluster, space };
         let cache = Arc::clone(db.cache.get_or_init(|| Arc::new(cache)));
         Self { db, cache }
     }
 
-    /// Runs until `stop`.
+    /// Flushes, checkpoints and sweeps until `stop` is canceled. A flush in progress is completed
+    /// first.
     pub async fn run(self, stop: CancellationToken) {
-        // Supervised separately, so that a panic of one does not drop a flush.
+        // The two loops are supervised separately, so that a panic of the second cannot interrupt a
+        // flush.
         let flushing = self.db.tasks.supervise("state flushes", &stop, || self.flush_until(&stop));
         let maintaining = self.db.tasks.supervise("state checkpoints", &stop, || self.maintain());
         tokio::join!(flushing, stop.run_until_cancelled(Box::pin(maintaining)));
     }
 
+    /// Runs the due flushes every [`CHECK_EVERY`], and whenever the memory budget asks for a flush,
+    /// until `stop` is canceled.
     async fn flush_until(&self, stop: &CancellationToken) {
         let mut wanted = self.cache.budget.wanted.subscribe();
         while stop.run_until_cancelled(timeout(CHECK_EVERY, wanted.changed())).await.is_some() {
@@ -69,7 +84,9 @@ impl StateTask {
         }
     }
 
-    /// Brings all files up to date and closes them. Call it after the lanes and [`run`](Self::run) have stopped.
+    /// Flushes every state that has files, and closes the files. Failures are logged.
+    ///
+    /// Call this method after the lanes and [`run`](Self::run) have stopped.
     pub async fn close(&self) {
         for (partition, state) in self.states() {
             if state.progress().has_tail {
@@ -85,6 +102,8 @@ impl StateTask {
         self.db.states.lock().iter().map(|(id, state)| (*id, Arc::clone(state))).collect()
     }
 
+    /// Flushes the states that need a flush, starting with the one whose changes use the most
+    /// memory.
     pub(super) async fn flush_due(&self) {
         let mut states = self.states();
         states.retain(|(_, state)| state.needs_flush());
@@ -97,6 +116,7 @@ impl StateTask {
         }
     }
 
+    /// Updates the metrics, writes the due checkpoints and sweeps, in an endless loop.
     async fn maintain(&self) {
         let mut known = Consumers::new();
         let mut revision = None;
@@ -105,10 +125,12 @@ impl StateTask {
         let mut checkpoint_at = Instant::now();
         loop {
             sleep(CHECK_EVERY).await;
-            // The catalog may lack deployments.
+            // The catalog of a quarantined shard may lack deployments, whose state a sweep would
+            // then remove.
             if self.db.quarantine.everything().is_some() {
                 continue;
             }
+
             let current = Some((self.db.views.catalog().end(), self.db.states.lock().len()));
             if std::mem::replace(&mut revision, current) != current {
                 let consumers = self.consumers();
@@ -124,6 +146,7 @@ impl StateTask {
                 }
                 known = consumers;
             }
+
             self.record_metrics(&known, &mut sizes);
             if Instant::now() >= checkpoint_at && !self.write_checkpoints().await {
                 checkpoint_at = Instant::now() + RETRY_AFTER;
@@ -138,7 +161,9 @@ impl StateTask {
         }
     }
 
-    /// Whether a state partition belongs to a deployment of any kind, since a deploy also loads the empty state of a binding.
+    /// Returns whether a partition of `_state` belongs to an existing deployment.
+    ///
+    /// Deployments of every kind count, since deploying a binding also loads its (empty) state.
     fn is_deployed(&self, partition: PartitionId) -> bool {
         self.db.views.catalog().deployment_name(DeploymentId(partition.index.into())).is_some()
     }
@@ -147,14 +172,17 @@ impl StateTask {
         let catalog = self.db.views.catalog();
         let mut consumers = Consumers::new();
         for (name, record) in catalog.deployments_in(DeploymentSet::Modules) {
-            let partition =
-                PartitionId::state_of(record.id).filter(|_| record.world == World::Consumer);
-            consumers.extend(partition.map(|partition| (partition, (name.clone(), record.id))));
+            if record.world == World::Consumer
+                && let Some(partition) = PartitionId::state_of(record.id)
+            {
+                consumers.insert(partition, (name.clone(), record.id));
+            }
         }
         consumers
     }
 
     fn record_metrics(&self, consumers: &Consumers, sizes: &mut Sizes) {
+        // Registers the counters, so that they are exported before their first increment.
         for name in [HITS, MISSES, FLUSHES, REBUILDS, WRITTEN, FAILURES] {
             counter!(name).increment(0);
         }
@@ -165,32 +193,41 @@ impl StateTask {
         }
     }
 
-    /// Writes the checkpoints that are due; returns false if one has failed.
+    /// Writes the checkpoints that are due, and returns `false` if any of them failed.
+    ///
+    /// A checkpoint is due once the changes since the previous one exceed the configured threshold
+    /// and are at least as large as the state itself.
     pub(super) async fn write_checkpoints(&self) -> bool {
-        let mut is_done = true;
+        let mut all_succeeded = true;
         for (partition, state) in self.states() {
             let changed = state.progress().since_checkpoint;
             let is_due = changed > self.cache.budget.checkpoint_bytes && changed >= size(&state);
             if !is_due || !state.is_ready() || self.cache.check_space().is_err() {
                 continue;
             }
+
             let written = checkpoint::write(&self.cache, &state, partition).await;
             let pruned = self.prune(Some(partition)).await;
             if let Err(error) = written.and(pruned) {
                 checkpoint::report(partition, "failed to write a checkpoint", &error);
-                is_done = false;
+                all_succeeded = false;
             }
         }
-        is_done
+        all_succeeded
     }
 
-    /// Removes the checkpoints that are not needed, of one partition or of all.
+    /// Removes the checkpoints that are no longer needed: of the partition `only`, or of all
+    /// partitions if `only` is `None`.
     async fn prune(&self, only: Option<PartitionId>) -> Result<(), Error> {
         let mut objects = checkpoint::list(&self.cache).await?;
-        // Those of a new owner would not match this log.
-        if let Some(confirmed) = self.db.log.confirm().filter(|_| !objects.is_empty()) {
+        // If another broker has taken over the shard, its checkpoints do not match this log and
+        // would be removed as unusable. So confirm the ownership after listing them.
+        if let Some(confirmed) = self.db.log.confirm()
+            && !objects.is_empty()
+        {
             confirmed.await?;
         }
+
         let consumers = self.consumers();
         objects.retain(|partition, _| only.is_none_or(|only| only == *partition));
         for (partition, objects) in objects {
@@ -201,7 +238,8 @@ impl StateTask {
         Ok(())
     }
 
-    /// Removes the caches of deleted deployments and of earlier replays, and unneeded checkpoints.
+    /// Removes the cached state of deleted deployments, the files that replays of earlier runs left
+    /// behind, and the checkpoints that are no longer needed.
     pub(super) async fn sweep(&self) -> Result<(), Error> {
         for (partition, state) in self.states() {
             if !self.is_deployed(partition) {
@@ -209,9 +247,11 @@ impl StateTask {
                 state.retire().await?;
             }
         }
+
         let task = self.clone();
         blocking(move || {
-            // The catalog is read after a directory was found, so that it has its deployment.
+            // The catalog is read after each directory is found, so that it includes a deployment
+            // that has just created its directory.
             let is_used = |prefix: &str| {
                 prefix == task.cache.scratch
                     || task.consumers().keys().any(|used| used.index.to_string() == prefix)
@@ -224,16 +264,18 @@ impl StateTask {
     }
 }
 
-/// Flushes a state, unless it is being recovered, which flushes by itself.
+/// Writes the changes of a module state to its files, and logs a failure. Skips a state that is
+/// retired or is being recovered; recovery does its own flushing.
 async fn flush(partition: PartitionId, state: &Arc<DeploymentState>) {
     let Ok(_writer) = state.writer.try_lock() else { return };
     if !state.is_ready() || state.is_retired() {
         return;
     }
+
     // After a panic, the next flush would overwrite the changes that this one has taken.
-    let doubt = Doubt(state);
+    let guard = InvalidateOnDrop(state);
     let flushed = state.flush().await;
-    std::mem::forget(doubt);
+    std::mem::forget(guard);
     match flushed {
         // Lanes report a full disk when they have to wait.
         Ok(()) | Err(Error::DiskFull) => {}
@@ -241,11 +283,16 @@ async fn flush(partition: PartitionId, state: &Arc<DeploymentState>) {
     }
 }
 
+/// Returns the size of a deployment's module state in bytes, summed over its lanes.
 fn size(state: &Arc<DeploymentState>) -> u64 {
     state.all().iter().map(|(_, lane)| lane.bytes()).sum()
 }
 
-/// This shard's part of the reported size of each state. A broker may own several shards of a deployment.
+/// This shard's contribution to the gauge `logmill_deployment_state_bytes`, in bytes per
+/// deployment.
+///
+/// A broker may own several shards of a deployment, so each shard adjusts the gauge by the change
+/// in its own size, and subtracts its contribution when this value is dropped.
 #[derive(Default)]
 struct Sizes(BTreeMap<DeploymentName, u64>);
 

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::DIRECTORY;
 use super::*;
+use crate::cache::deployment::OnReset;
 use crate::clock::Clock;
 use crate::database::Started;
 use crate::internal::{CatalogRecord, DeploymentRecord, StoredEntry};
@@ -461,7 +462,7 @@ async fn a_flush_without_space_keeps_the_cache_and_is_repeated() {
     lane.wait_for_room().await.unwrap();
     // Only the cache can replace these records.
     broker.db.log.trim(STATE, Offset(240));
-    broker.state.reset(false).await.unwrap();
+    broker.state.reset(OnReset::KeepFiles).await.unwrap();
     broker.state.recover(&broker.db).await.unwrap();
     site.check(&broker);
 }
