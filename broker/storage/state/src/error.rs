@@ -303,7 +303,7 @@ impl Error {
         matches!(self, Self::Rejected(Rejection::EndMoved { .. })) && !self.is_conflict()
     }
 
-    /// Whether it is certain that the failed request has changed nothing.
+    /// Returns whether the failed request is certain to have changed nothing.
     #[must_use]
     pub fn has_no_side_effects(&self) -> bool {
         !matches!(

@@ -34,7 +34,7 @@ pub use table::KEY_BYTES;
 /// The windows of idempotency keys of all topics and consumers in a shard.
 #[derive(Debug, Default)]
 pub struct Keys {
-    /// Each owner's window, by the owner's partition of `_keys`.
+    /// The window of each topic or consumer, keyed by its partition of `_keys`.
     windows: RwLock<HashMap<PartitionId, Arc<KeyWindow>>>,
     budgets: Budgets,
 }

@@ -93,7 +93,8 @@ pub fn replay(state: ReplayState, mode: ReplayMode) -> ReplayRecord {
 /// Creates the record in `_replays` of a repair with two pages. `first` is the offset of its first
 /// page, and also its ID.
 pub fn repair(deployment: DeploymentId, first: Offset, phase: RepairPhase) -> Record {
-    let (amendments, swap) = (first..first.next(), first.next()..first.next().next());
+    let amendments = first..first.next();
+    let swap = amendments.end..amendments.end.next();
     let repair = RepairRecord {
         deployment,
         ranges: Vec::new(),

@@ -127,7 +127,7 @@ pub(crate) struct Progress {
     pub(crate) has_tail: bool,
 }
 
-/// What happens to the files of a state when it is [reset](DeploymentState::reset).
+/// Whether the cache files of a state survive a [reset](DeploymentState::reset).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnReset {
     KeepFiles,

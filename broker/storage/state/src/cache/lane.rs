@@ -41,7 +41,7 @@ enum Purpose {
     Recovery,
 }
 
-/// What is known about whether the keys of some changes already have values.
+/// The caller's knowledge of whether the keys that it changes already have values.
 #[derive(Clone, Copy)]
 pub(crate) enum KeyPresence {
     /// None of the keys has a value, so none needs to be looked up.

@@ -99,7 +99,8 @@ impl Layer {
             if is_balanced(leaf) {
                 self.memory += memory(low, leaf);
             } else {
-                let (low, leaf) = (low.clone(), std::mem::take(leaf));
+                let low = low.clone();
+                let leaf = std::mem::take(leaf);
                 self.leaves.remove(&low);
                 self.insert(low, leaf);
             }

@@ -46,7 +46,8 @@ pub struct TopicSignals {
     /// The watermark of each writing lane that is idle. The channel is also notified whenever any
     /// writer may have a new output watermark.
     pub writers: watch::Sender<BTreeMap<LaneId, IdleWatermark>>,
-    /// Each reading lane that waits, with the event time that the writers' watermarks have to pass.
+    /// The reading lanes that are waiting, each with the event time that the writers' watermarks
+    /// have to pass.
     pub awaited: watch::Sender<BTreeSet<(Timestamp, LaneId)>>,
 }
 

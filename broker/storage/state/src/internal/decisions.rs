@@ -274,7 +274,7 @@ pub struct RecordedAttempt<'a> {
     pub clocks: Option<Clocks>,
     /// The results of the claims that the module has made in this attempt.
     pub claims: &'a [RecordedClaim],
-    /// What the attempt has done with HTTP calls; `None` if the record had no call history.
+    /// The attempt's activity on HTTP calls; `None` if the record had no call history.
     pub calls: Option<&'a AttemptCalls>,
 }
 
@@ -692,7 +692,7 @@ pub struct AttemptOutcome {
     pub hash: Option<u32>,
     /// Whether the record was handled as a redriven dead letter.
     pub is_redriven: bool,
-    /// What the attempt has done with HTTP calls; `None` if the record had no call history.
+    /// The attempt's activity on HTTP calls; `None` if the record had no call history.
     pub calls: Option<AttemptCalls>,
 }
 

@@ -45,9 +45,9 @@ pub struct ReplayRecord {
     pub deployment: DeploymentId,
     /// The name of the deployment that is replayed.
     pub name: DeploymentName,
-    /// What the replay does with its outputs, such as discarding them or applying them as a repair.
+    /// The use of the replay's outputs, such as discarding them or applying them as a repair.
     pub mode: ReplayMode,
-    /// What the replay's outcomes are compared with.
+    /// The baseline that the replay's outcomes are compared with.
     pub compare: ReplayBaseline,
     /// The maximum number of records to replay per second; `None` for no limit.
     pub rate: Option<u64>,
@@ -70,7 +70,7 @@ pub struct ReplayRecord {
     pub removed: Vec<ReplayRemoval>,
     /// The recorded history of the lanes that the replay follows.
     pub order: RecordedOrder,
-    /// What was known about the deployment's output topics when the replay was started.
+    /// The deployment's output topics, as far as they were known when the replay was started.
     pub outputs: ReplayOutputs,
     /// How the replay treats late records, HTTP calls, and the corrections of upstream modules.
     pub options: ReplayOptions,

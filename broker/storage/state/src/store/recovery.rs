@@ -86,7 +86,8 @@ pub(super) struct Selection {
     pub(super) before: Csn,
 }
 
-/// What folding the log does if records are missing, as after compaction.
+/// The reaction to records that are missing from `_state`, as after compaction, while a state is
+/// rebuilt from the log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OnGap {
     /// Give up, because a missing tombstone would leave a wrong state.

@@ -85,9 +85,9 @@ pub struct AppendPoint {
 /// An effect that an internal record has on the log's partitions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogChange {
-    /// These partitions were created.
+    /// The record has created the listed partitions.
     Created(Vec<PartitionId>),
-    /// These partitions were deleted.
+    /// The record has deleted the listed partitions.
     Deleted(Vec<PartitionId>),
     /// The partition now starts at this offset, and its earlier records are removed.
     StartsAt(PartitionId, Offset),
