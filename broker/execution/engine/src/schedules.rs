@@ -21,6 +21,7 @@ use logmill_model::{PartitionId, ScheduleId, Timestamp, TopicId, TopicName};
 use logmill_runtime::rules::wait::is_permanent;
 use logmill_state::database::Database;
 use logmill_state::internal::{RepairPhase, ScheduleLocation};
+use logmill_state::views::Views;
 use tokio_util::sync::CancellationToken;
 
 use crate::limits::{
@@ -106,7 +107,7 @@ impl Deliverer {
         for entry in self.due_entries(db, now) {
             in_flight.push(Box::pin(entry.produce(topics, now)));
         }
-        self.wait(db, now)
+        self.wait(&db.views, now)
     }
 
     fn is_skipped(&self, id: ScheduleId, now: Timestamp) -> bool {
@@ -115,7 +116,7 @@ impl Deliverer {
 
     /// The next records of each topic that are due, locked.
     fn due_groups(&mut self, db: &Database, now: Timestamp) -> Vec<(TopicId, Vec<Group>)> {
-        let held = topics_held_by_repairs(db);
+        let held = topics_held_by_repairs(&db.views);
         let view = db.views.schedules();
         // Read after the view, so a topic that is missing here was deleted.
         let catalog = db.views.catalog();
@@ -206,8 +207,8 @@ impl Deliverer {
     }
 
     /// The time until the next record is due, capped because the wall clock may be adjusted.
-    fn wait(&mut self, db: &Database, now: Timestamp) -> Duration {
-        let view = db.views.schedules();
+    fn wait(&mut self, views: &Views, now: Timestamp) -> Duration {
+        let view = views.schedules();
         self.skipped.retain(|_, until| now < *until);
         if view.is_empty() {
             self.topics.clear();
@@ -227,8 +228,8 @@ impl Deliverer {
 }
 
 /// The topics whose delayed records must wait, because a committed repair has yet to cancel some of them.
-fn topics_held_by_repairs(db: &Database) -> HashSet<TopicName> {
-    let replays = db.views.replays();
+fn topics_held_by_repairs(views: &Views) -> HashSet<TopicName> {
+    let replays = views.replays();
     let unfinished = replays.repairs().filter(|(_, repair)| repair.phase != RepairPhase::Complete);
     unfinished.flat_map(|(_, repair)| repair.topics_with_delays.iter().cloned()).collect()
 }

@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use logmill_model::{Offset, PartitionId};
-use logmill_state::database::Database;
+use logmill_state::database::{Database, Reader};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 
@@ -102,11 +102,11 @@ impl CorrectionIndexes {
 
     /// Evicts the indexes that include corrections which retention has removed, or whose topic was
     /// deleted.
-    pub fn forget_removed(&self, db: &Database) {
-        let catalog = db.views.catalog();
+    pub fn forget_removed(&self, reader: &Reader) {
+        let catalog = reader.views.catalog();
         self.recent.lock().retain(|(Coverage { corrections, start, .. }, _)| {
             catalog.topic_name(corrections.topic).is_some()
-                && db.log.start_offset(*corrections) == *start
+                && reader.log.start_offset(*corrections) == *start
         });
     }
 }

@@ -257,7 +257,7 @@ impl Supervisor {
 
         let launcher = Launcher::new(self, &deployment, &record, &version);
         let Some(digest) = version.digest else {
-            let label = metric_label(&self.db, &deployment.name);
+            let label = metric_label(&self.db.views, &deployment.name);
             deployment.expression_failures.follow(label, version.settings.selection().expression);
             deployment.set_module_status(bindings::without_module(&version.settings));
             if self.db.quarantine.everything().is_none()

@@ -25,7 +25,7 @@ impl Reports {
             let Some(version) = catalog.version(name, number) else { continue };
             let active = number == deployment.active_version;
             // The stored count of the active version lacks the records since its activation.
-            let recent = if active { settled_by_version(&self.db, deployment) } else { 0 };
+            let recent = if active { settled_by_version(&self.db.views, deployment) } else { 0 };
             versions.push(VersionDescription {
                 version: number,
                 digest: version.digest,

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use logmill_model::{CommitClass, GroupName, PartitionId, RecordBatch};
 use logmill_runtime::supervisor::Supervisor;
-use logmill_state::database::Database;
 use logmill_state::internal::{GenerationRecord, GroupsRecord, MemberRecord};
+use logmill_state::views::Views;
 use logmill_state::{Append, Commit};
 
 use super::{Classic, Group, Groups, Members, Native};
@@ -132,7 +132,7 @@ impl Groups {
         };
 
         saved.is_interrupted = true;
-        let records = changes(&self.db, name, snapshot);
+        let records = changes(&self.db.views, name, snapshot);
         for batch in RecordBatch::pack(records.iter().map(GroupsRecord::encode))? {
             // Groups must go on while the disk is full, since processing records may free it.
             let is_small = batch.bytes().len() <= RESERVE_BYTES_MAX;
@@ -148,8 +148,8 @@ impl Groups {
 
 /// Returns the records that turn a group's stored membership into `next`. The generation is kept
 /// for as long as the group has members or offsets.
-fn changes(db: &Database, name: &GroupName, mut next: Snapshot) -> Vec<GroupsRecord> {
-    let groups = db.views.groups();
+fn changes(views: &Views, name: &GroupName, mut next: Snapshot) -> Vec<GroupsRecord> {
+    let groups = views.groups();
     let stored = Snapshot {
         generation: groups.generations.get(name).cloned(),
         members: groups.members.get(name).cloned().unwrap_or_default(),

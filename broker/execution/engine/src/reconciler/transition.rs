@@ -10,8 +10,9 @@ use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::{
     CommitClass, DeploymentName, DeploymentSpec, DesiredState, LaneId, PartitionId, TopicName,
 };
-use logmill_state::database::{CatalogChange, Database};
+use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, SegmentsRecord, VersionRecord};
+use logmill_state::views::Views;
 use logmill_wire::StartOffset;
 
 use crate::Error;
@@ -188,7 +189,7 @@ impl Transition<'_> {
         let db = &self.reconciler.db;
         if let Some(active) = self.own.active_version(name) {
             let ended = VersionRecord {
-                records: active.records + settled_by_version(db, record),
+                records: active.records + settled_by_version(&db.views, record),
                 ..VersionRecord::clone(active)
             };
             self.change.catalog.push(CatalogRecord::Version(
@@ -210,8 +211,8 @@ impl Transition<'_> {
 
 /// Returns the number of records that a deployment has settled in this shard since its current
 /// version was activated.
-pub(crate) fn settled_by_version(db: &Database, record: &DeploymentRecord) -> u64 {
+pub(crate) fn settled_by_version(views: &Views, record: &DeploymentRecord) -> u64 {
     let settled: u64 =
-        db.views.lanes_of(record.id).iter().map(|(_, cursor)| cursor.record.counts.settled()).sum();
+        views.lanes_of(record.id).iter().map(|(_, cursor)| cursor.record.counts.settled()).sum();
     settled.saturating_sub(record.records_before)
 }

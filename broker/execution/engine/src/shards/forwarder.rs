@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
+use logmill_log::Log;
 use logmill_model::{Offset, PartitionId, ShardId, TopicId, TopicName};
 use logmill_runtime::lanes::stream::upstream::{
     is_followed, slower, slowest_local_writer, timed_outputs,
@@ -138,7 +139,7 @@ fn routes(db: &Database, known: Option<&BTreeSet<Route>>) -> BTreeSet<Route> {
         let mut by_shard = BTreeMap::new();
         for name in set {
             let Some(topic) = catalog.topic(name) else { continue };
-            let is_followed = is_ordered && is_followed(db, name);
+            let is_followed = is_ordered && is_followed(&db.views, name);
             for (queue, to) in topic.queues() {
                 let route = by_shard.entry(to).or_insert_with(|| Route {
                     to,
@@ -165,9 +166,9 @@ fn routes(db: &Database, known: Option<&BTreeSet<Route>>) -> BTreeSet<Route> {
 
 /// Returns the first offset of a forwarding queue that is not known to have arrived in the other
 /// shard.
-fn next(db: &Database, acknowledged: &Acknowledged, queue: PartitionId) -> Offset {
+fn next(log: &dyn Log, acknowledged: &Acknowledged, queue: PartitionId) -> Offset {
     let acknowledged = acknowledged.borrow().get(&queue).copied().unwrap_or_default();
-    acknowledged.max(db.log.start_offset(queue))
+    acknowledged.max(log.start_offset(queue))
 }
 
 impl Shards {
@@ -221,7 +222,7 @@ impl Shards {
 
     /// Returns the first offset of a forwarding queue that the other shard has not acknowledged.
     fn next(&self, queue: PartitionId) -> Offset {
-        next(&self.db, &self.acknowledged, queue)
+        next(&*self.db.log, &self.acknowledged, queue)
     }
 
     /// Returns the number of records in a forwarding queue that the other shard has not
@@ -341,7 +342,7 @@ impl Forwarder {
         self.route
             .queues
             .iter()
-            .map(|queue| (*queue, next(&self.db, &self.acknowledged, *queue)))
+            .map(|queue| (*queue, next(&*self.db.log, &self.acknowledged, *queue)))
             .collect()
     }
 
@@ -519,7 +520,7 @@ impl Forwarder {
 
         let forwarded = received
             .iter()
-            .map(|(queue, end)| next(db, &self.acknowledged, *queue).distance_to(*end));
+            .map(|(queue, end)| next(&*db.log, &self.acknowledged, *queue).distance_to(*end));
         metrics::counter!("logmill_forwarded_records_total").increment(forwarded.sum());
         self.acknowledged.send_modify(|all| all.extend(received));
         Ok(())

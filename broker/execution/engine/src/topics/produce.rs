@@ -323,7 +323,7 @@ impl Topics {
         };
         let has_keys = draft.commit.appends.iter().any(|append| append.keys.is_some());
         let (db, topic, order) = (Arc::clone(&self.db), topic.clone(), draft.order.clone());
-        let route = move || Route::all(&db, &topic, &request, &order, &routers, has_keys);
+        let route = move || Route::all(&db.reader, &topic, &request, &order, &routers, has_keys);
         let mut routed = self.supervisor.workers.front_pool.run(Some(payer), route).await??;
         draft.delayed = std::mem::take(&mut routed.delayed_sources);
         routed.delayed_topics().try_for_each(|topic| self.db.delivery_meter.check_room(topic))?;

@@ -72,7 +72,7 @@ impl CorrectedReader {
             Some(snapshot) => snapshot,
             None => take_snapshot(db, topic, partition, from).await?,
         };
-        indexes.forget_removed(db);
+        indexes.forget_removed(&db.reader);
         let corrections_end = snapshot.corrections_end.min(db.corrections.end_offset(partition));
         let index = indexes.get(db, partition, corrections_end).await?;
         if let Some((time, why)) = index.last_unplaceable

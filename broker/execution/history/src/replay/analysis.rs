@@ -35,7 +35,7 @@ use logmill_model::{
     CallResponse, Clocks, Correction, Csn, DeadLetter, EventTime, FailureReason, Offset,
     PartitionId, StreamSpec, Timestamp,
 };
-use logmill_state::database::Database;
+use logmill_state::database::Reader;
 use logmill_state::internal::{
     RecordPosition, RecordedAttempt, ReplayInput, ReplayLane, ReplayRange,
 };
@@ -414,10 +414,10 @@ impl Analysis {
     }
 
     /// Whether a dead letter was redriven, edited or purged since the analysis began.
-    pub(super) fn has_dead_letter_changes(&self, db: &Database) -> bool {
-        let current = db.views.dead_letters();
+    pub(super) fn has_dead_letter_changes(&self, reader: &Reader) -> bool {
+        let current = reader.views.dead_letters();
         self.dead_letter_partitions.keys().any(|&partition| {
-            let start = db.log.start_offset(partition);
+            let start = reader.log.start_offset(partition);
             let end = Offset(u64::MAX);
             current.count_not_open(partition, start, end)
                 != self.initial_statuses.count_not_open(partition, start, end)
@@ -640,7 +640,7 @@ impl LaneAnalysis {
             decisions_offset,
             start_ts,
             state_before: (start.csn, start_ts),
-            had_state: has_state(&job.db, job.record.deployment, job.settings()),
+            had_state: has_state(&*job.db.log, job.record.deployment, job.settings()),
             place: self.place,
             clocks: self.initial_clocks.map(|initial| initial.clocks),
             previous_commit: Csn::ZERO,

@@ -18,6 +18,7 @@ use logmill_model::{
 use logmill_state::database::Database;
 use logmill_state::database::peers::PeerRequest;
 use logmill_state::internal::RecordWrite;
+use logmill_state::views::Views;
 use parking_lot::Mutex;
 
 use super::history::HistoryReader;
@@ -197,7 +198,12 @@ pub(super) struct CausePlacement<'a> {
 
 impl Placement for CausePlacement<'_> {
     fn partition_of(&self, write: &RecordWrite) -> u32 {
-        partition_of(&self.job.db, &write.topic, write.record.key.as_deref(), self.partition_seed)
+        partition_of(
+            &self.job.db.views,
+            &write.topic,
+            write.record.key.as_deref(),
+            self.partition_seed,
+        )
     }
 
     fn first_offset(&mut self, topic: &TopicName, partition: u32) -> Result<Offset> {
@@ -242,8 +248,8 @@ impl Placement for CausePlacement<'_> {
 
 /// Returns the partition of a topic to which a lane writes a record with this key. `seed` chooses
 /// the partition for a record without a key. Returns 0 if the topic does not exist.
-pub(super) fn partition_of(db: &Database, topic: &TopicName, key: Option<&[u8]>, seed: u64) -> u32 {
-    let catalog = db.views.catalog();
+pub(super) fn partition_of(views: &Views, topic: &TopicName, key: Option<&[u8]>, seed: u64) -> u32 {
+    let catalog = views.catalog();
     let Some(topic) = catalog.topic(topic) else { return 0 };
     let keyless = || u32::try_from(seed % u64::from(topic.partitions.max(1))).unwrap_or_default();
     topic.partition_for(key).unwrap_or_else(keyless)

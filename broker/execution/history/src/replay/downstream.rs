@@ -16,8 +16,8 @@ use logmill_catalog::{Catalog, Principal, Role};
 use logmill_model::{
     DeploymentName, DeploymentSpec, GroupName, ResourceKind, Right, TopicId, TopicName, World,
 };
-use logmill_state::database::Database;
 use logmill_state::internal::{RecordWrite, ReplayOutputs};
+use logmill_state::views::Views;
 use logmill_wire::{Downstream, ReaderKind};
 use serde::{Deserialize, Serialize};
 
@@ -136,7 +136,7 @@ pub(super) fn compacted_outputs(
 /// `settings`, or of any stored version of the deployment `name`. Omits the names that the
 /// principal may not see. Only the controller shard knows the groups.
 pub(super) fn find(
-    db: &Database,
+    views: &Views,
     catalog: &Catalog,
     principal: &Principal,
     name: &DeploymentName,
@@ -148,7 +148,7 @@ pub(super) fn find(
     }
 
     let mut found = BTreeSet::new();
-    for mut reader in readers_of_all(db, catalog, topics) {
+    for mut reader in readers_of_all(views, catalog, topics) {
         // A repair adds no output to a topic that only other versions write.
         reader.acts &= settings.outputs().any(|topic| *topic == reader.topic);
         reader.name.take_if(|name| !may_see(principal, reader.kind, name));
@@ -163,11 +163,11 @@ pub(super) fn find(
 ///
 /// A rejection if an output has gained a kind of reader, or if its compaction was turned on or off.
 pub(super) fn check_unchanged(
-    db: &Database,
+    views: &Views,
     settings: &DeploymentSpec,
     assumed: &ReplayOutputs,
 ) -> Result<()> {
-    let catalog = db.views.catalog();
+    let catalog = views.catalog();
     if let Some(topic) =
         compacted_outputs(&catalog, settings).symmetric_difference(&assumed.compacted).next()
     {
@@ -176,7 +176,8 @@ pub(super) fn check_unchanged(
         )));
     }
 
-    for Downstream { topic, kind, acts, .. } in readers_of_all(db, &catalog, settings.outputs()) {
+    for Downstream { topic, kind, acts, .. } in readers_of_all(views, &catalog, settings.outputs())
+    {
         let is_alike =
             |known: &Downstream| known.topic == topic && known.kind == kind && known.acts >= acts;
         if !assumed.downstream.iter().any(is_alike) {
@@ -190,11 +191,11 @@ pub(super) fn check_unchanged(
 
 /// Finds the readers of these topics, and whether each of them acts.
 fn readers_of_all<'a>(
-    db: &Database,
+    views: &Views,
     catalog: &Catalog,
     topics: impl IntoIterator<Item = &'a TopicName>,
 ) -> Vec<Downstream> {
-    let groups = db.views.groups();
+    let groups = views.groups();
     let mut subscriptions = Vec::new();
     for group in groups.names() {
         subscriptions.extend(groups.topics(group).map(|topic| (topic, group.clone())));

@@ -18,8 +18,8 @@ use logmill_model::{
     TopicName, Unplaceable,
 };
 use logmill_runtime::requests::origin::RequestSource;
-use logmill_state::database::Database;
 use logmill_state::internal::{RecordPosition, RecordWrite, ReplayRecord, SwapStep};
+use logmill_state::views::Views;
 use logmill_wasm::Failure;
 use logmill_wire::{Decision, RepairSummary, SkipReason, SkippedRecords, StillFailing};
 use parking_lot::Mutex;
@@ -361,7 +361,7 @@ impl Findings {
     /// of `cause`. An added record is then withheld, and any other keeps its recorded outcome.
     pub(super) fn add_not_inserted(
         &mut self,
-        db: &Database,
+        views: &Views,
         record: RecordPosition,
         is_addition: bool,
         cause: &str,
@@ -372,7 +372,7 @@ impl Findings {
         } else {
             self.summary.remaining.unmoved_records += 1;
         }
-        let topic = db.views.catalog().display_topic(record.partition.topic);
+        let topic = views.catalog().display_topic(record.partition.topic);
         let example = format!("{topic}/{}@{}", record.partition.index, record.offset);
         self.summary.add_not_inserted(StillFailing {
             cause: cause.to_owned(),
@@ -401,13 +401,13 @@ impl Findings {
     }
 
     /// Ends a round, and returns the lane's summary. The caller adds the differences of state.
-    pub(super) fn summarize(&mut self, db: &Database) -> Result<RepairSummary> {
+    pub(super) fn summarize(&mut self, views: &Views) -> Result<RepairSummary> {
         let mut summary = self.summary.clone();
-        summary.skipped = self.skipped.to_list(&db.views.catalog());
+        summary.skipped = self.skipped.to_list(&views.catalog());
         for position in self.unsettled.values(&[]) {
             let RecordPosition { partition, offset } = position?;
             let cursor =
-                db.views.cursor(LaneId { deployment: self.replay.deployment, source: partition });
+                views.cursor(LaneId { deployment: self.replay.deployment, source: partition });
             if cursor.is_some_and(|cursor| cursor.parked_records.get(offset).is_some()) {
                 summary.remaining.awaiting_retry += 1;
             }

@@ -335,7 +335,7 @@ impl<'a> LaneReplay<'a> {
             outcome: 0,
         };
         let ReplayRecord { deployment, version, .. } = &*self.job.record;
-        let has_state = has_state(&self.job.db, *deployment, &version.version.settings);
+        let has_state = has_state(&*self.job.db.log, *deployment, &version.version.settings);
 
         for amendment in analysis.amendments.values(&[AmendmentKey::INSERTED]) {
             let mut amendment = amendment?;
@@ -488,7 +488,12 @@ impl<'a> LaneReplay<'a> {
                 let is_addition = attempt.insertion.is_some();
                 // A record that fails in the same way at its recorded attempt would fail anywhere.
                 if is_addition || outcome.cause_of_failure().as_ref() != Some(cause) {
-                    findings.add_not_inserted(&self.job.db, attempt.position, is_addition, cause);
+                    findings.add_not_inserted(
+                        &self.job.db.views,
+                        attempt.position,
+                        is_addition,
+                        cause,
+                    );
                 }
                 findings.add_unanswered(unanswered_host.as_deref());
                 return Ok(());

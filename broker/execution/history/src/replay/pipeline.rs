@@ -264,7 +264,7 @@ fn warning(
     let settings = catalog.settings(name)?;
 
     let state_since = db.state_history.configured_since(id);
-    if super::plan::has_state(db, id, settings) && since < state_since {
+    if super::plan::has_state(&*db.log, id, settings) && since < state_since {
         let kept = format_duration(state_since.ms_until(now));
         return Some(format!(
             "it keeps {kept} of state history, so it cannot get older corrections"

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use logmill_catalog::{Catalog, Principal};
+use logmill_log::Log;
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, LaneId, Offset, PartitionId, Right,
     StartPosition, StreamSpec, Timestamp, TopicName,
@@ -20,6 +21,7 @@ use logmill_state::database::{Database, Reader};
 use logmill_state::internal::{
     RecordedOrder, RepairRecord, ReplayInput, ReplayLane, ReplayRange, RestartPoint,
 };
+use logmill_state::views::Views;
 use logmill_wire::{ReplayId, ReplayRequest};
 
 use super::restart::read_points;
@@ -266,7 +268,7 @@ pub(super) async fn move_starts(
 ) -> Result<Option<ReplayId>> {
     let mut moved_by = None;
     // The latest repair that covers a start has the right state there.
-    for (id, repair) in repairs_of(db, deployment).into_iter().rev() {
+    for (id, repair) in repairs_of(&db.views, deployment).into_iter().rev() {
         let points = read_points(db, &repair).await?;
         for lane in order.lanes.iter_mut().filter(|lane| lane.restart.is_none()) {
             let is_in_lane = |range: &ReplayRange| match settings.stream() {
@@ -311,7 +313,7 @@ pub(super) async fn move_starts(
 
             for range in repaired {
                 let retained_from = db.log.start_offset(range.source);
-                if range.from < retained_from && has_state(db, deployment, settings) {
+                if range.from < retained_from && has_state(&*db.log, deployment, settings) {
                     let why = format!(
                         "this start is within repair {id}, and retention has removed the records after its nearest restart point"
                     );
@@ -327,8 +329,8 @@ pub(super) async fn move_starts(
 }
 
 /// Returns the committed repairs of a deployment, oldest first.
-fn repairs_of(db: &Database, deployment: DeploymentId) -> Vec<(ReplayId, RepairRecord)> {
-    db.views.replays().repairs_of(deployment).map(|(id, repair)| (id, repair.clone())).collect()
+fn repairs_of(views: &Views, deployment: DeploymentId) -> Vec<(ReplayId, RepairRecord)> {
+    views.replays().repairs_of(deployment).map(|(id, repair)| (id, repair.clone())).collect()
 }
 
 /// Returns the period in which a repair has found the recorded state of a lane to be wrong: from
@@ -411,7 +413,7 @@ pub(super) async fn first_start_from(
     deployment: DeploymentId,
     mut time: Timestamp,
 ) -> Timestamp {
-    for (_, repair) in repairs_of(db, deployment) {
+    for (_, repair) in repairs_of(&db.views, deployment) {
         // If the restart points cannot be read, the suggestion is only later than necessary.
         let points = read_points(db, &repair).await.unwrap_or_default();
         let mut earliest = time;
@@ -454,13 +456,13 @@ pub(super) fn end_with_state_error() -> Error {
 
 /// Whether a deployment is a stream module, or has ever set state.
 pub(super) fn has_state(
-    db: &Database,
+    log: &dyn Log,
     deployment: DeploymentId,
     settings: &DeploymentSpec,
 ) -> bool {
     settings.stream().is_some()
         || PartitionId::state_of(deployment)
-            .is_some_and(|partition| db.log.end_offset(partition) > Offset::ZERO)
+            .is_some_and(|partition| log.end_offset(partition) > Offset::ZERO)
 }
 
 #[cfg(test)]

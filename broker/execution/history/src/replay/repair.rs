@@ -292,7 +292,7 @@ impl Assumptions {
     fn read(job: &Job) -> Result<Self> {
         let Job { db, record, .. } = job;
         check_version_is_active(job)?;
-        downstream::check_unchanged(db, &record.version.version.settings, &record.outputs)?;
+        downstream::check_unchanged(&db.views, &record.version.version.settings, &record.outputs)?;
 
         let mut inputs = Vec::new();
         for (lane, cursor) in db.views.lanes_of(record.deployment) {
@@ -302,7 +302,7 @@ impl Assumptions {
             }
             inputs.push((lane.source, cursor.record.generation));
         }
-        let has_state = has_state(db, record.deployment, job.settings());
+        let has_state = has_state(&*db.log, record.deployment, job.settings());
         Ok(Self { inputs, has_state })
     }
 }
@@ -406,7 +406,7 @@ impl<'a> Repair<'a> {
     fn next_round(&mut self, round: Round) -> Result<()> {
         let redrives_before = self.analysis.redrives;
         self.analyze_new_commits()?;
-        if self.analysis.has_dead_letter_changes(&self.job.db)
+        if self.analysis.has_dead_letter_changes(&self.job.db.reader)
             || self.analysis.redrives > redrives_before
         {
             return Err(Error::Outdated);

@@ -120,7 +120,7 @@ impl Resolver<'_> {
             None => StartPosition::Latest,
             // The state of that time is no longer known, but it was empty at the beginning.
             Some(start)
-                if has_state(db, deployment, &version.settings) && !is_in_history(&start) =>
+                if has_state(&*db.log, deployment, &version.settings) && !is_in_history(&start) =>
             {
                 StartPosition::Earliest
             }
@@ -138,7 +138,7 @@ impl Resolver<'_> {
         let is_repair = request.mode == ReplayMode::Repair;
         if is_repair && let Some(active) = catalog.settings(name) {
             check_repair_options(request)?;
-            if request.to.is_some() && has_state(db, deployment.id, active) {
+            if request.to.is_some() && has_state(&*db.log, deployment.id, active) {
                 return Err(end_with_state_error());
             }
         }
@@ -225,7 +225,7 @@ impl Resolver<'_> {
             for lane in &mut order.lanes {
                 lane.begins_at = Some(begins_at);
             }
-            if order.is_open_ended && !has_state(db, deployment, settings) {
+            if order.is_open_ended && !has_state(&*db.log, deployment, settings) {
                 self.include_backlogs(deployment, &mut order.lanes, begins_at);
             }
         }
@@ -320,7 +320,7 @@ impl Resolver<'_> {
         let Self { db, catalog, principal, request, .. } = *self;
         let downstream = match request.part_of {
             Some(_) => request.downstream.clone(),
-            None => downstream::find(db, catalog, principal, &request.name, settings),
+            None => downstream::find(&db.views, catalog, principal, &request.name, settings),
         };
         let compacted = downstream::compacted_outputs(catalog, settings);
         let may_be_missed = request.accept.contains(&RepairImpact::MissedOutputs);

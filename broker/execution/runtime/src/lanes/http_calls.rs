@@ -14,6 +14,7 @@ use logmill_state::database::Database;
 use logmill_state::delivery::LaneDelivery as _;
 use logmill_state::internal::{CallHistory, RecordPosition};
 use logmill_state::store::DiskReads;
+use logmill_state::views::Views;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
@@ -69,7 +70,9 @@ impl HttpCallsLoader {
         for inputs in &self.lanes {
             let lane = inputs[0];
             let state = store.lane(lane);
-            for record in inputs.iter().flat_map(|input| records_with_calls(db, store, *input)) {
+            for record in
+                inputs.iter().flat_map(|input| records_with_calls(&db.views, store, *input))
+            {
                 // The lane reports a missing history when its record is due.
                 let Some(stored) =
                     state.get(&CallHistory::key(record), &mut DiskReads::default())?
@@ -93,12 +96,12 @@ impl HttpCallsLoader {
 
 /// Returns the parked records of a partition that have made HTTP calls.
 fn records_with_calls(
-    db: &Database,
+    views: &Views,
     store: &DeploymentStore,
     partition: PartitionId,
 ) -> Vec<RecordPosition> {
     let lane = LaneId { deployment: store.deployment(), source: partition };
-    let Some(cursor) = db.views.cursor(lane) else { return Vec::new() };
+    let Some(cursor) = views.cursor(lane) else { return Vec::new() };
     let records = cursor.parked_records.with_calls();
     records.map(|(offset, _)| RecordPosition { partition, offset }).collect()
 }

@@ -16,6 +16,7 @@ use logmill_state::commit::{CommitHandle, CommitPart};
 use logmill_state::database::Database;
 use logmill_state::delivery::DeliveryChanges;
 use logmill_state::internal::DecisionsRecord;
+use logmill_state::views::Views;
 use logmill_state::{Append, Commit, Committed, Outcome, Rejection};
 use logmill_wire::Decision;
 use metrics::{counter, histogram};
@@ -123,7 +124,7 @@ impl<T> CommitPipeline<T> {
             rules,
             lane,
             deployment: deployment.clone(),
-            label: metric_label(db, deployment),
+            label: metric_label(&db.views, deployment),
             in_flight: VecDeque::new(),
             backlog_since: None,
         }
@@ -356,8 +357,8 @@ pub(super) fn append_cursors(
 
 /// Returns the label of a deployment in metrics: its name, or a label that all temporary queues
 /// share.
-pub(crate) fn metric_label(db: &Database, name: &DeploymentName) -> String {
-    let catalog = db.views.catalog();
+pub(crate) fn metric_label(views: &Views, name: &DeploymentName) -> String {
+    let catalog = views.catalog();
     let active = catalog.active_version(name);
     if active.is_some_and(|version| version.settings.queue_lifetime().is_temporary()) {
         FailureCounter::TEMPORARY.to_owned()

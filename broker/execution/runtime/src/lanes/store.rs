@@ -27,6 +27,7 @@ use logmill_state::database::Database;
 use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_state::store::{LaneState, StateChanges};
+use logmill_state::views::Views;
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::{Claim, Failure, StateLimitExceeded};
 use logmill_wire::Decision;
@@ -169,7 +170,7 @@ impl LaneStore {
         let state = StateBuffer::resume(Arc::clone(&self.state), self.ahead.clone(), table, due);
         let mut store = RunStore::new(state, claims);
         store.used = std::mem::take(&mut self.used);
-        store.set_layout(&self.db, self.id.source);
+        store.set_layout(&self.db.views, self.id.source);
         store
     }
 
@@ -200,8 +201,8 @@ impl LaneStore {
 impl<C: CallClaims> Buffered<C> {
     /// Notes how the topic of `source` is partitioned and whether it is spread over shards, so that
     /// claims which this shard cannot decide alone are rejected.
-    pub fn set_layout(&mut self, db: &Database, source: PartitionId) {
-        let catalog = db.views.catalog();
+    pub fn set_layout(&mut self, views: &Views, source: PartitionId) {
+        let catalog = views.catalog();
         let topic = catalog.topic_name(source.topic).and_then(|name| catalog.topic(name));
         self.is_spread = topic.is_some_and(|topic| topic.is_spread());
         self.catalog = Some(catalog);

@@ -10,10 +10,11 @@
 //! either. Caches are invalidated before that read, and again before the deletion. A read that
 //! spans the deletion is repeated (`database/read.rs`).
 
-use logmill_log::StoredBatch;
+use logmill_log::{Log, StoredBatch};
 use logmill_model::{AbortedRange, Offset};
 
 use crate::database::Database;
+use crate::views::Views;
 
 /// The maximum number of aborted ranges that one pass checks.
 const PASS_RANGES_MAX: usize = 10_000;
@@ -54,12 +55,12 @@ impl RangeSweep {
 
     async fn pass(&mut self, db: &Database, bytes_max: usize) -> Vec<AbortedRange> {
         let resumed = self.next.take();
-        let mut ranges = next_ranges(db, resumed.map(|(range, _)| range));
+        let mut ranges = next_ranges(&db.views, resumed.map(|(range, _)| range));
         if ranges.len() > PASS_RANGES_MAX {
             self.next = ranges.pop().map(|(range, _)| (range, range.first));
         }
         // A cache may keep removed records for as long as nothing displaces them.
-        invalidate_cached(db, &ranges);
+        invalidate_cached(&*db.log, &ranges);
 
         let mut empty = Vec::new();
         let mut failure = None;
@@ -88,7 +89,7 @@ impl RangeSweep {
             tracing::warn!(%error, failed, "failed to check aborted ranges; will retry");
         }
         // Another reader may have cached records that compaction has removed during this pass.
-        invalidate_cached(db, &empty);
+        invalidate_cached(&*db.log, &empty);
         empty.into_iter().map(|(range, _)| range).collect()
     }
 
@@ -130,10 +131,10 @@ impl RangeSweep {
 /// Returns the aborted ranges of compacted partitions from `first` on, each with the offset of its
 /// transaction marker. Returns as many as a pass checks, and one more at which the next pass can
 /// begin.
-fn next_ranges(db: &Database, first: Option<AbortedRange>) -> Vec<(AbortedRange, Offset)> {
-    let catalog = db.views.catalog();
+fn next_ranges(views: &Views, first: Option<AbortedRange>) -> Vec<(AbortedRange, Offset)> {
+    let catalog = views.catalog();
     // The index is copied, so that no commit waits.
-    let index = db.views.transactions().index.clone();
+    let index = views.transactions().index.clone();
     let later = index.aborted().skip_while(|(range, _)| Some(*range) < first);
     let compacted = later.filter(|(range, _)| catalog.is_compacted(range.partition));
     compacted.take(PASS_RANGES_MAX + 1).collect()
@@ -141,10 +142,10 @@ fn next_ranges(db: &Database, first: Option<AbortedRange>) -> Vec<(AbortedRange,
 
 /// Invalidates the log's caches for the partitions of these ranges, each up to its last transaction
 /// marker. The ranges must be in ascending order.
-fn invalidate_cached(db: &Database, ranges: &[(AbortedRange, Offset)]) {
+fn invalidate_cached(log: &dyn Log, ranges: &[(AbortedRange, Offset)]) {
     for group in ranges.chunk_by(|(left, _), (right, _)| left.partition == right.partition) {
         if let Some((range, marker)) = group.iter().max_by_key(|(_, marker)| *marker) {
-            db.log.invalidate_cached(range.partition, *marker);
+            log.invalidate_cached(range.partition, *marker);
         }
     }
 }

@@ -17,8 +17,9 @@ use logmill_model::{GroupName, LaneId, Offset, PartitionId, ShardId, TopicId, To
 use super::Pass;
 use crate::Error;
 use crate::database::transactions::pending_partition;
-use crate::database::{Database, Trimmer};
+use crate::database::{Database, Reader, Trimmer};
 use crate::limits::STARTS_MAX;
+use crate::views::Views;
 
 /// A function that returns each consumer group with each topic that its members currently subscribe
 /// to.
@@ -108,8 +109,8 @@ impl Candidates {
     }
 
     /// Keeps all records of the partitions that unfinished replays read.
-    fn add_replays(&mut self, db: &Database) {
-        let replays = db.views.replays();
+    fn add_replays(&mut self, views: &Views) {
+        let replays = views.replays();
         for (_, replay, _) in replays.all().filter(|(_, replay, _)| !replay.state.has_ended()) {
             let lanes = replay.order.lanes.iter();
             let inputs = lanes.flat_map(|lane| &lane.inputs).map(|input| input.source);
@@ -126,7 +127,7 @@ impl Candidates {
     /// reader record is written only after a topic's policy has changed.
     fn add_groups(
         &mut self,
-        db: &Database,
+        reader: &Reader,
         catalog: &Catalog,
         members: Vec<(GroupName, TopicName)>,
     ) {
@@ -136,7 +137,7 @@ impl Candidates {
             .collect();
         // The pending offsets are read before the committed ones, so that a transaction that
         // commits in between is not missed.
-        for (_, transaction) in db.views.transactions().active() {
+        for (_, transaction) in reader.views.transactions().active() {
             for (group, offsets) in &transaction.groups {
                 for pending in offsets {
                     if let Some(partition) = pending_partition(catalog, pending) {
@@ -148,7 +149,7 @@ impl Candidates {
         }
 
         let topics: HashSet<TopicId> = self.0.keys().map(|partition| partition.topic).collect();
-        let groups = db.views.groups();
+        let groups = reader.views.groups();
         for group in groups.names() {
             let read = groups.topics(group).filter(|topic| topics.contains(topic));
             readers.extend(read.map(|topic| (group.clone(), topic)));
@@ -161,7 +162,7 @@ impl Candidates {
             for partition in topic.partition_ids() {
                 // A Kafka client can commit an offset beyond the end, which proves no processing.
                 let committed = groups.committed(group, partition).map(|next| next.offset);
-                let valid = committed.filter(|next| *next <= db.log.end_offset(partition));
+                let valid = committed.filter(|next| *next <= reader.log.end_offset(partition));
                 self.read_from(partition, valid.unwrap_or(Offset::ZERO));
             }
         }
@@ -211,8 +212,8 @@ fn starts(
     }
 
     candidates.add_deployments(db, &catalog);
-    candidates.add_replays(db);
-    candidates.add_groups(db, &catalog, subscriptions());
+    candidates.add_replays(&db.views);
+    candidates.add_groups(&db.reader, &catalog, subscriptions());
     let movable = candidates.0.into_iter().filter(|(partition, needed)| {
         needed.is_given_up && needed.from > db.log.start_offset(*partition)
     });

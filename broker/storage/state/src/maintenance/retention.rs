@@ -30,12 +30,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::Pass;
 use super::processed::{self, Subscriptions};
-use crate::database::Database;
 use crate::database::repairs::{HeldHistory, history_holds};
+use crate::database::{Database, Reader};
 use crate::internal::{DeploymentRecord, RepairPhase, ReplaysRecord, TopicRecord};
 use crate::limits::{
     AGE_CHECK_MS_MAX, AUDIT_BYTES, CORRECTIONS_KEPT_MS_MIN, SENT_REQUESTS_BYTES, STARTS_MAX,
 };
+use crate::views::Views;
 use crate::{Append, Commit, Error, Rejection};
 
 /// How many times the age of a topic's records is checked within one retention time, unless that is
@@ -125,8 +126,8 @@ impl Retention {
             &self.by_size
         };
 
-        let starts = starts(db, &catalog, rules).await;
-        let forgotten = RecordBatch::pack(repairs_without_pages(db, &starts))?;
+        let starts = starts(&db.reader, &catalog, rules).await;
+        let forgotten = RecordBatch::pack(repairs_without_pages(&db.views, &starts))?;
         if starts.is_empty() && forgotten.is_empty() {
             return Ok(Pass::Complete);
         }
@@ -191,7 +192,7 @@ impl Retention {
         if checks_histories {
             self.decisions_checked = Some(now);
             for (name, topic) in catalog.topics() {
-                rules.extend(Self::corrections_rules(db, catalog, name, now));
+                rules.extend(Self::corrections_rules(&db.views, catalog, name, now));
                 if let Some(pages) = PartitionId::keys_of_topic(topic.id)
                     && !db.log.ends(pages).is_empty()
                 {
@@ -238,7 +239,7 @@ impl Retention {
     /// correction is removed once a later record of that topic is, but not before readers have had
     /// some time to see it.
     fn corrections_rules(
-        db: &Database,
+        views: &Views,
         catalog: &Catalog,
         name: &TopicName,
         now: Timestamp,
@@ -252,7 +253,8 @@ impl Retention {
         for partition in corrected.local_partitions() {
             let cutoff = match corrected.policy.removed_after_ms() {
                 Some(keep_ms) => Some(now.minus_ms(keep_ms)),
-                None => (db.views.last_removed_ts(partition))
+                None => views
+                    .last_removed_ts(partition)
                     .map(|removed_ts| removed_ts.min(now.minus_ms(CORRECTIONS_KEPT_MS_MIN))),
             };
             let corrections = catalog.corrections_partition(partition);
@@ -385,12 +387,12 @@ struct HistorySources {
 /// Applies the rules, and returns the partitions to trim with their new starts; at most as many as
 /// fit one commit.
 async fn starts(
-    db: &Database,
+    reader: &Reader,
     catalog: &Catalog,
     rules: &[RetentionRule],
 ) -> Vec<(PartitionId, Offset)> {
-    let log = &*db.log;
-    let holds = history_holds(&db.views);
+    let log = &*reader.log;
+    let holds = history_holds(&reader.views);
     let mut starts = Vec::new();
     for rule in rules {
         let Ok(oldest) = rule.oldest_source(log).await else { continue };
@@ -403,10 +405,10 @@ async fn starts(
             }
             // A forwarding queue is trimmed only once its records have arrived.
             if catalog.forwarded_to(partition).is_none()
-                && let Some(start) = rule.start(db, partition, oldest).await
+                && let Some(start) = rule.start(reader, partition, oldest).await
                 && let Ok(first_held) = first_held(log, &holds, partition).await
             {
-                let start = start.min(first_held).min(db.views.stable_end(partition));
+                let start = start.min(first_held).min(reader.views.stable_end(partition));
                 if start > log.start_offset(partition) {
                     starts.push((partition, start));
                 }
@@ -440,9 +442,11 @@ pub async fn removed_by(db: &Database, topic: &TopicRecord, policy: &TopicPolicy
     let proposed = RetentionRule::new(topic, policy, now);
     let mut records = 0;
     for partition in topic.local_partitions() {
-        let Some(end) = proposed.start(db, partition, None).await else { continue };
-        let start =
-            current.start(db, partition, None).await.unwrap_or_else(|| log.start_offset(partition));
+        let Some(end) = proposed.start(&db.reader, partition, None).await else { continue };
+        let start = current
+            .start(&db.reader, partition, None)
+            .await
+            .unwrap_or_else(|| log.start_offset(partition));
         records += end.0.saturating_sub(start.0);
     }
     records
@@ -477,11 +481,11 @@ impl RetentionRule {
     /// is the result of [`oldest_source`](Self::oldest_source).
     async fn start(
         &self,
-        db: &Database,
+        reader: &Reader,
         partition: PartitionId,
         oldest: Option<Timestamp>,
     ) -> Option<Offset> {
-        let log = &*db.log;
+        let log = &*reader.log;
         let current = log.start_offset(partition);
         let by_age = match self.cutoff {
             Some(cutoff) => match log.retained_since(partition, cutoff).await {
@@ -506,11 +510,12 @@ impl RetentionRule {
 
         let mut start = by_age.max(by_size).max(by_sources)?;
         if let Some(deployment) = self.reader {
-            start = start
-                .min(db.views.cursor(LaneId { deployment, source: partition })?.low_watermark());
+            start = start.min(
+                reader.views.cursor(LaneId { deployment, source: partition })?.low_watermark(),
+            );
         }
         if partition.topic == TopicId::REPAIRS {
-            start = first_needed_page(db, partition, start)?;
+            start = first_needed_page(reader, partition, start)?;
         }
         (start > current).then_some(start)
     }
@@ -537,11 +542,11 @@ impl RetentionRule {
 /// keeps all its pages or none. Returns the first page of the repairs that are incomplete or have
 /// pages from `from` on, or else the partition's end. Returns `None` while a repair of the
 /// deployment is running.
-fn first_needed_page(db: &Database, pages: PartitionId, from: Offset) -> Option<Offset> {
+fn first_needed_page(reader: &Reader, pages: PartitionId, from: Offset) -> Option<Offset> {
     let id = DeploymentId(pages.index.into());
     // The end is read before the view, which then has the repair of each earlier page.
-    let end = db.log.end_offset(pages);
-    let replays = db.views.replays();
+    let end = reader.log.end_offset(pages);
+    let replays = reader.views.replays();
     let is_repairing = replays.all().any(|(_, replay, _)| {
         replay.deployment == id && replay.mode == ReplayMode::Repair && !replay.state.has_ended()
     });
@@ -560,9 +565,9 @@ fn first_needed_page(db: &Database, pages: PartitionId, from: Offset) -> Option<
 
 /// Returns tombstones for the repairs whose deployment was deleted, or whose pages these new
 /// `starts` remove.
-fn repairs_without_pages(db: &Database, starts: &[(PartitionId, Offset)]) -> Vec<Record> {
-    let replays = db.views.replays();
-    let catalog = db.views.catalog();
+fn repairs_without_pages(views: &Views, starts: &[(PartitionId, Offset)]) -> Vec<Record> {
+    let replays = views.replays();
+    let catalog = views.catalog();
     let gone = replays.repairs().filter(|(_, repair)| {
         let pages = PartitionId::repairs_of(repair.deployment);
         catalog.deployment_name(repair.deployment).is_none()

@@ -15,7 +15,7 @@ use logmill_runtime::modules::router::{
 };
 use logmill_runtime::rules::deadline::RouteDeadline;
 use logmill_runtime::rules::order::{InputBatch, InputOrder};
-use logmill_state::database::Database;
+use logmill_state::database::Reader;
 use logmill_state::internal::RecordWrite;
 use logmill_state::seed::seed;
 use logmill_wasm::{Failure, Instance};
@@ -53,7 +53,7 @@ impl Route<'_> {
     /// The outputs of the routers for all batches together. Each record passes all routers before the next one,
     /// since several routers may write to one topic.
     pub(super) fn all(
-        db: &Database,
+        reader: &Reader,
         topic: &TopicName,
         request: &ProduceRequest,
         order: &InputOrder,
@@ -67,13 +67,13 @@ impl Route<'_> {
             return Ok(outputs);
         }
         let mut deadline = RouteDeadline::start();
-        let now = db.clock.now();
+        let now = reader.clock.now();
         let mut instances = Vec::with_capacity(routers.len());
         for router in routers {
             let taken = router.active.take_instance(now);
             instances.push(taken.map_err(|failure| failed(router, now, 0, None, &failure))?);
         }
-        let catalog = db.views.catalog();
+        let catalog = reader.views.catalog();
         let routes = batches.iter().enumerate().map(|(append, produce)| {
             let partition = produce.partition;
             let seeds = routers.iter().map(|router| seed(&router.deployment, topic, partition));

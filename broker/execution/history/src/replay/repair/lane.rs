@@ -120,7 +120,7 @@ impl<'a> LaneRepair<'a> {
             }
         }
 
-        self.summary = self.findings().summarize(&job.db)?;
+        self.summary = self.findings().summarize(&job.db.views)?;
         self.summary.remaining.awaiting_retry += self.replay.events.pending_insertions() as u64;
         let LaneReplay { runner, findings, .. } = &mut self.replay;
         comparison.compare(job, lane, runner, &mut self.summary, |page| {

@@ -211,7 +211,7 @@ impl Publisher<'_> {
                         Some(_) => None,
                         None => {
                             let seed = partition_seed(amendment);
-                            Some(partition_of(&self.job.db, &write.topic, None, seed))
+                            Some(partition_of(&self.job.db.views, &write.topic, None, seed))
                         }
                     };
                     let schedule =
@@ -278,7 +278,7 @@ impl Publisher<'_> {
         let identity = amendment.key.identity(self.job.lane(amendment.partition));
         let correction = delayed_correction(kind, self.job.id.0, identity, output, due);
         let key = output.record.as_ref().and_then(|record| record.key.as_deref());
-        let partition = partition_of(&self.job.db, &topic, key, partition_seed(amendment));
+        let partition = partition_of(&self.job.db.views, &topic, key, partition_seed(amendment));
         self.correct_output(pending, &topic, partition, &correction);
     }
 

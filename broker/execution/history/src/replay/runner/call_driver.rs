@@ -254,7 +254,7 @@ impl CallDriver {
         let mut state = PrivateState::new(empty_state(replay.as_ref()), claims);
         let mut unfinished = SpillMap::default();
         if let Some((job, _)) = job {
-            state.store.set_layout(&job.db, consumer.spec().source);
+            state.store.set_layout(&job.db.views, consumer.spec().source);
             unfinished = SpillMap::new(&job.db);
         }
         Self {

@@ -107,7 +107,9 @@ impl Links {
     ) -> Option<Timestamp> {
         let catalog = db.views.catalog();
         let times = self.outputs.iter().filter_map(|(name, output)| {
-            if catalog.topic(name).is_some_and(|topic| !topic.is_local()) && is_followed(db, name) {
+            if catalog.topic(name).is_some_and(|topic| !topic.is_local())
+                && is_followed(&db.views, name)
+            {
                 return Some(watermark);
             }
             output.awaited.borrow().iter().map(|(at, _)| *at).find(|at| *at >= watermark)

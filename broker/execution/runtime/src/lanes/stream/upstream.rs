@@ -23,6 +23,7 @@ use logmill_state::Append;
 use logmill_state::database::Database;
 use logmill_state::database::peers::OutputWatermark;
 pub use logmill_state::database::peers::Upstream;
+use logmill_state::views::Views;
 
 /// Given a local lane and its durable output watermark, returns the watermark to use for that lane,
 /// or `None` to ignore the lane.
@@ -165,7 +166,7 @@ pub fn timed_outputs(catalog: &Catalog, shard: ShardId) -> impl Iterator<Item = 
 }
 
 /// Whether a stream module of any shard takes its watermark from the writers of a topic.
-pub fn is_followed(db: &Database, topic: &TopicName) -> bool {
-    let catalog = db.views.catalog();
+pub fn is_followed(views: &Views, topic: &TopicName) -> bool {
+    let catalog = views.catalog();
     catalog.readers_of(topic).any(|(_, reader)| follows_upstream(reader))
 }

@@ -19,6 +19,7 @@ use logmill_state::Append;
 use logmill_state::database::Database;
 use logmill_state::delivery::FailedRecord;
 use logmill_state::internal::{FailedAttempts, ParkedRecord, RecordWrite};
+use logmill_state::views::Views;
 use logmill_wasm::Failure;
 use tokio::time::Instant;
 
@@ -110,7 +111,9 @@ impl FailureRouter {
     pub(super) fn take_dead_letters(&mut self, db: &Database) -> DeadLetters {
         let appends = std::mem::take(&mut self.writes).into_appends(&db.schedule_ids);
         let appends = match &self.route {
-            Some(route) => appends.map(|append| route.tie_to_destination(db, append)).collect(),
+            Some(route) => {
+                appends.map(|append| route.tie_to_destination(&db.views, append)).collect()
+            }
             None => appends.collect(),
         };
         DeadLetters { appends, unrouted: std::mem::take(&mut self.unrouted) }
@@ -228,7 +231,9 @@ impl FailureRouter {
                 let added = self.writes.add(&driver.db.views.catalog(), &write, offset.0);
                 Some(added.expect("the topic existed just before, or the commit is rejected"))
             }
-            PreparedLetter::Routed(Some(write)) => self.write_routed(&driver.db, &write, offset),
+            PreparedLetter::Routed(Some(write)) => {
+                self.write_routed(&driver.db.views, &write, offset)
+            }
             PreparedLetter::Routed(None) => {
                 self.unrouted += 1;
                 None
@@ -241,11 +246,11 @@ impl FailureRouter {
     /// topic was deleted since it was checked.
     fn write_routed(
         &mut self,
-        db: &Database,
+        views: &Views,
         write: &RecordWrite,
         offset: Offset,
     ) -> Option<PartitionId> {
-        let partition = self.writes.add(&db.views.catalog(), write, offset.0).ok();
+        let partition = self.writes.add(&views.catalog(), write, offset.0).ok();
         self.unrouted += usize::from(partition.is_none());
         partition
     }
@@ -263,7 +268,7 @@ impl FailureRouter {
         let stored = StoredRecord { record, append_ts: None, hops: 0, is_redriven: false };
         match route.route(driver, &stored, DeathReason::Maxlen, 0).await {
             Ok(Routing::Write(write)) => {
-                self.write_routed(&driver.db, &write, offset);
+                self.write_routed(&driver.db.views, &write, offset);
                 true
             }
             Ok(Routing::Drop) => false,

@@ -17,6 +17,7 @@ use logmill_model::{
 use logmill_state::Append;
 use logmill_state::database::Database;
 use logmill_state::internal::RecordWrite;
+use logmill_state::views::Views;
 
 use super::batches::StoredRecord;
 use super::writable::check_writable;
@@ -55,8 +56,8 @@ impl Route {
     /// Checks that the destination accepts records now, if all failed records share one that exists
     /// and is authorized.
     pub(super) fn check_shared_destination(&self, db: &Database) -> Result<(), WaitReason> {
-        match self.destination(db, None) {
-            Some(topic) if self.exists(db, &topic) && self.is_authorized(&topic) => {
+        match self.destination(&db.views, None) {
+            Some(topic) if self.exists(&db.views, &topic) && self.is_authorized(&topic) => {
                 self.check_destination(db, &topic)
             }
             _ => Ok(()),
@@ -83,13 +84,13 @@ impl Route {
             attempts,
             time: db.clock.now(),
         };
-        let Some(topic) = self.destination(db, stored.record.key.as_deref()) else {
+        let Some(topic) = self.destination(&db.views, stored.record.key.as_deref()) else {
             return Ok(Routing::Drop);
         };
         let routed = dead.route(&self.definition, &topic);
         let record = match routed {
             Err(RouteEnd::Cycle) => return Ok(Routing::Drop),
-            _ if !self.exists(db, &topic) => return Ok(Routing::Drop),
+            _ if !self.exists(&db.views, &topic) => return Ok(Routing::Drop),
             Err(RouteEnd::HistoryFull) => {
                 let obstacle = format!(
                     "cannot take a record that has failed in more than {} queues in a row without a rejection; remove the route with `logmill queue create --remove-route`",
@@ -100,7 +101,7 @@ impl Route {
             Ok(record) => record,
         };
 
-        if let Some(obstacle) = self.configuration_obstacle(db, &topic) {
+        if let Some(obstacle) = self.configuration_obstacle(&db.views, &topic) {
             return Ok(Routing::keep(&topic, obstacle));
         }
         self.check_destination(db, &topic)?;
@@ -123,8 +124,8 @@ impl Route {
 
     /// Makes the sequencer omit a routed append if its topic is deleted first, or its queue if a
     /// key has named one. Otherwise a later queue of that name would get the record.
-    pub(super) fn tie_to_destination(&self, db: &Database, append: Append) -> Append {
-        let catalog = db.views.catalog();
+    pub(super) fn tie_to_destination(&self, views: &Views, append: Append) -> Append {
+        let catalog = views.catalog();
         let mut ends_with_queue = None;
         if self.is_by_key()
             && let Some(name) = catalog.topic_name(append.partition.topic)
@@ -141,9 +142,9 @@ impl Route {
 
     /// Returns the topic that the route now leads to for a record with this key. The topic may not
     /// exist.
-    fn destination(&self, db: &Database, key: Option<&[u8]>) -> Option<TopicName> {
+    fn destination(&self, views: &Views, key: Option<&[u8]>) -> Option<TopicName> {
         match self.definition.exchange() {
-            Some(exchange) => db.views.catalog().exchange(exchange),
+            Some(exchange) => views.catalog().exchange(exchange),
             None => self.definition.topic(key),
         }
     }
@@ -155,8 +156,8 @@ impl Route {
 
     /// Whether a destination topic exists. A topic that a key names must also be read by the queue
     /// of the same name.
-    fn exists(&self, db: &Database, topic: &TopicName) -> bool {
-        let catalog = db.views.catalog();
+    fn exists(&self, views: &Views, topic: &TopicName) -> bool {
+        let catalog = views.catalog();
         catalog.topic(topic).is_some() && (!self.is_by_key() || has_queue(&catalog, topic))
     }
 
@@ -167,14 +168,14 @@ impl Route {
 
     /// Describes why a destination topic takes no routed records until the configuration changes;
     /// `None` if it takes them.
-    fn configuration_obstacle(&self, db: &Database, topic: &TopicName) -> Option<&'static str> {
+    fn configuration_obstacle(&self, views: &Views, topic: &TopicName) -> Option<&'static str> {
         if !self.is_authorized(topic) {
             Some(
                 "is its exchange, but the queue was declared without the right to deploy on that topic; change its route with `logmill queue create --route-to`",
             )
-        } else if db.views.catalog().require_ordinary(topic).is_err() {
+        } else if views.catalog().require_ordinary(topic).is_err() {
             Some("is written only by the broker; change the route")
-        } else if db.views.catalog().has_user(topic, Role::Router) {
+        } else if views.catalog().has_user(topic, Role::Router) {
             Some("has a router, which sees only produced records; replace it with a binding")
         } else {
             None
