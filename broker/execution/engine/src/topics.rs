@@ -1,4 +1,5 @@
-//! Describes topics, and creates them on first use.
+//! The handle for topics. This file describes them, and creates them on first use; its submodules
+//! write, read and search their records.
 
 mod joint;
 pub(crate) mod produce;
@@ -22,7 +23,7 @@ use crate::StateError;
 use crate::executor::Executor;
 use crate::{CatalogError, Error, Principal};
 
-/// Describes topics, and writes and reads their records.
+/// The handle for describing topics, and for writing and reading their records.
 #[derive(Clone)]
 pub struct Topics {
     pub(crate) db: Arc<Database>,
@@ -54,8 +55,9 @@ impl Topics {
         self.describe(name)
     }
 
-    /// Authorizes reading topics beyond the right to consume them: a timers or corrections topic holds module state,
-    /// and that of an exclusive queue is for one connection.
+    /// Makes the checks that reading `topics` needs beyond the right to consume them. A timers or
+    /// corrections topic reveals module state, which needs further grants, and the topic of an
+    /// exclusive queue is only for the connection that owns it.
     ///
     /// # Errors
     /// [`CatalogError::Forbidden`].
@@ -65,22 +67,27 @@ impl Topics {
         topics: impl IntoIterator<Item = &'a TopicName>,
     ) -> Result<(), Error> {
         let catalog = self.db.views.catalog();
-        Ok(topics.into_iter().try_for_each(|topic| {
+        for topic in topics {
             principal.authorize_exclusive(&catalog, [topic])?;
             principal.authorize_state_topics(&catalog, [topic])?;
-            // A shard that only stores corrections lacks the modules that theirs reads from.
-            self.db.definitions.with_catalog(|all| principal.authorize_state_topics(all, [topic]))
-        })?)
+            // A shard that only stores corrections lacks the modules that their module reads from,
+            // so also check against the catalog of the whole cluster.
+            self.db
+                .definitions
+                .with_catalog(|all| principal.authorize_state_topics(all, [topic]))?;
+        }
+        Ok(())
     }
 
-    /// Whether a name is that of an exclusive queue, and of the topic that was created with it.
+    /// Returns whether `name` is the name of an exclusive queue, which one connection owns, and of
+    /// the topic that was created with it.
     #[must_use]
     pub fn is_exclusive(&self, name: &str) -> bool {
         name.parse::<TopicName>()
             .is_ok_and(|topic| logmill_catalog::is_exclusive(&self.db.views.catalog(), &topic))
     }
 
-    /// The topics that have partitions in this shard, by name.
+    /// Describes the topics that have partitions in this shard, sorted by name.
     #[must_use]
     pub fn list(&self) -> Vec<TopicDescription> {
         let catalog = self.db.views.catalog();
@@ -89,7 +96,8 @@ impl Topics {
         topics.map(|(name, topic)| self.db.topics.describe(name, topic)).collect()
     }
 
-    /// Each topic that has partitions in this shard, with the sum of their end offsets, in name order.
+    /// Returns each topic that has partitions in this shard, with the sum of their end offsets,
+    /// sorted by name.
     #[must_use]
     pub fn ends(&self) -> Vec<(TopicName, u64)> {
         let catalog = self.db.views.catalog();
@@ -100,7 +108,8 @@ impl Topics {
         topics.collect()
     }
 
-    /// The settings of the topics whose names have a prefix, by name, without reading their partitions.
+    /// Returns the stored definitions of the topics whose names start with `prefix`, sorted by
+    /// name. Does not look at their partitions.
     #[must_use]
     pub fn records_with_prefix(&self, prefix: &str) -> Vec<(TopicName, Arc<TopicRecord>)> {
         let catalog = self.db.views.catalog();
@@ -111,7 +120,7 @@ impl Topics {
             .collect()
     }
 
-    /// One topic.
+    /// Describes a topic, with its settings and the offsets of its partitions.
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`].
@@ -120,8 +129,9 @@ impl Topics {
         Ok(self.db.topics.describe(name, &topic))
     }
 
-    /// Whether a missing topic is created when a client uses it. Exchanges and SNS topics never are. The corrections of an
-    /// existing topic always are, so that a reader can subscribe to them before the first repair.
+    /// Returns whether the topic `name`, if it is missing, is created when a client uses it. AMQP
+    /// exchanges and SNS topics never are. The corrections topic of an existing topic always is, so
+    /// that a reader can subscribe to it before the first repair.
     pub(crate) fn is_created_on_demand(&self, name: &TopicName) -> bool {
         if let Some(corrected) = name.corrected_topic() {
             return self.db.views.catalog().topic(&corrected).is_some();
@@ -129,7 +139,8 @@ impl Topics {
         self.topics_on_demand && !ForeignName::needs_declaration(name)
     }
 
-    /// One topic. If it is missing and the broker creates topics on demand, creates it.
+    /// Describes a topic. If it is missing and the broker creates topics on demand, creates it
+    /// first.
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`].
@@ -144,9 +155,11 @@ impl Topics {
         }
     }
 
-    /// Creates a topic on first use. If a concurrent request has created it, describes that one.
+    /// Creates a topic with the default settings, and describes it. If a concurrent request has
+    /// created it first, describes that one.
     async fn create_with_defaults(&self, name: &TopicName) -> Result<TopicDescription, Error> {
-        // A topic for corrections gets the partitions of the corrected one.
+        // The count is ignored for a corrections topic, which gets the partitions of the corrected
+        // one.
         let partitions = if name.corrected_topic().is_some() { 1 } else { self.default_partitions };
         match self.create(name, partitions, TopicPolicy::default()).await {
             Err(Error::Catalog(CatalogError::TopicExists(_))) => self.describe(name),
@@ -154,8 +167,8 @@ impl Topics {
         }
     }
 
-    /// The number of partitions of a topic that clients want to use. May create the topic, as
-    /// [`open_topic`](Self::open) does.
+    /// Returns the number of partitions of a topic that a client is about to use. May create the
+    /// topic, as [`open`](Self::open) does.
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`].
@@ -169,7 +182,8 @@ impl Topics {
         }
     }
 
-    /// The settings of a topic, without reading its partitions.
+    /// Returns the stored definition of a topic, with its settings. Does not look at its
+    /// partitions.
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`].

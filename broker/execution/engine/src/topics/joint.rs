@@ -1,4 +1,5 @@
-//! The changes of topics that can be part of a [`JointCommit`].
+//! Lets changes of topics be part of a [`JointCommit`]: one atomic commit that collects the writes
+//! of several writers, as a Redis transaction needs.
 
 use logmill_model::{Offset, PartitionId, TopicName};
 use logmill_state::Outcome;
@@ -10,10 +11,12 @@ use super::produce::Source;
 use crate::{Error, ProduceRequest, Producing, StateError};
 
 impl Topics {
-    /// Like [`produce_all`](Self::produce_all), but adds the batches and all that derives from them to a joint commit.
+    /// Like [`produce_all`](Self::produce_all), but adds the batches, with their router outputs and
+    /// copies, to `joint` instead of proposing them. The returned future resolves after
+    /// [`commit_joint`](Self::commit_joint).
     ///
     /// # Errors
-    /// As [`produce_all`](Self::produce_all).
+    /// The same as for `produce_all`.
     pub async fn produce_in(
         &self,
         joint: &mut JointCommit,
@@ -26,11 +29,12 @@ impl Topics {
         self.produce_to(Some(joint), topic, request, Source::Client).await
     }
 
-    /// Adds the discards of single records to a joint commit. Each partition must have passed
+    /// Adds discards to `joint`: the records at the given offsets of each partition are flagged as
+    /// deleted, for the readers that opt in. Each partition must have passed
     /// [`require_discards`](Self::require_discards).
     ///
     /// # Errors
-    /// [`StateError::DeliveryMemory`].
+    /// [`StateError::DeliveryMemory`] if the memory budget for discards is used up.
     pub async fn discard_in(
         &self,
         joint: &mut JointCommit,
@@ -39,10 +43,11 @@ impl Topics {
         Ok(self.db.discards.discard_in(joint, selections).await?)
     }
 
-    /// Commits all parts, and waits until they are durable.
+    /// Commits all parts of `joint` atomically, and waits until they are durable.
     ///
     /// # Errors
-    /// [`StateError::Unknown`]; after any other error, no part has taken effect.
+    /// [`StateError::Unknown`] if the commit may or may not be durable. After any other error, no
+    /// part has taken effect.
     pub async fn commit_joint(&self, joint: JointCommit) -> Result<(), Error> {
         if joint.is_empty() {
             return Ok(());

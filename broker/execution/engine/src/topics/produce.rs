@@ -1,4 +1,21 @@
-//! Produces batches: commits the records of a client together with the outputs of the topic's routers and bindings.
+//! Produces records: commits a client's batches together with everything that is derived from them.
+//!
+//! A topic can have *routers*, modules that turn each produced record into outputs for other
+//! topics, and *bindings*, conditions that make *copies* of matching records in other topics. A
+//! *route-only* topic does not store the records itself. **The records, outputs and copies are one
+//! commit**, so a crash cannot separate them.
+//!
+//! [`Topics::produce_to`] builds that commit in four steps:
+//!
+//! 1. *Admit* checks the batches, and makes an append of each.
+//! 2. *Route* adds the outputs of the routers.
+//! 3. *Copy* adds the copies that the bindings make.
+//! 4. *Sequence* proposes the commit to the sequencer, which fixes its place in the log.
+//!
+//! The result is a [`Producing`], a future that resolves once the commit is durable.
+//!
+//! A *registered producer* numbers its batches, so that one which it sends again is stored once. A
+//! topic with a *dedupe window* drops a record whose idempotency key it has recently stored.
 
 pub(crate) mod acks;
 mod overflow;
@@ -31,7 +48,7 @@ use crate::topics::Topics;
 #[cfg(doc)]
 use crate::{CatalogError, RuntimeError};
 use crate::{Error, StateError};
-use acks::{Ack, Producing};
+use acks::{Ack, Producing, RemoteAppend};
 use overflow::QueueOverflow;
 use route::Route;
 use traced::TracedProduce;
@@ -45,9 +62,11 @@ pub struct Produce {
     /// [`check_produced`](logmill_model::PlainBatch::check_produced). The batch is stored unchanged, compressed or
     /// not.
     pub batch: RecordBatch,
-    /// The registered producer, and the batch's position in the producer's sequence for this partition.
+    /// The registered producer, and the batch's position in that producer's sequence for this
+    /// partition. With `None`, a batch that is sent twice is stored twice.
     pub producer: Option<ProducerStamp>,
-    /// The end offset that the partition must have, or else the request is rejected.
+    /// The end offset that the partition must have, or else the request is rejected. `None` accepts
+    /// any.
     pub expected_end: Option<Offset>,
     /// The index of each record in the list of records that was split into the request's batches.
     /// Each partition gets its copies and router outputs in the order of that list. Empty in all
@@ -56,7 +75,7 @@ pub struct Produce {
 }
 
 impl Produce {
-    /// A batch without a registered producer, for any end of the partition.
+    /// Creates a batch for `partition` without a registered producer or an expected end offset.
     #[must_use]
     pub fn new(partition: u32, batch: RecordBatch) -> Self {
         Self { partition, batch, producer: None, expected_end: None, indexes: Vec::new() }
@@ -74,16 +93,18 @@ pub struct ProduceRequest {
     pub queue: Option<DeploymentName>,
     /// The producer's transactional ID, if the batches are part of its open transaction.
     pub transaction: Option<TransactionalId>,
-    /// Whether the records were routed on receipt, when their topic
-    /// [only stored](Topics::only_stores) records. They then skip the bindings and routers that
-    /// were created since, unless the topic has become route-only and would lose them.
+    /// Whether the records skip routing, because their topic had no bindings or routers
+    /// ([`Topics::only_stores`]) when the broker received them. Any that were created since do not
+    /// apply, unless the topic has become route-only and would lose the records.
     pub is_direct: bool,
     /// Whether the broker moves the records from another topic, so that the
     /// [size limit](logmill_model::TopicPolicy::max_record_bytes) of this topic does not apply.
     pub is_moved: bool,
-    /// Whether a full queue only [misses](Ack::overflowed) the records, as in RabbitMQ, instead of
-    /// failing the commit. The caller must split a request that is still rejected. Has no effect if
-    /// the topic has a router, or both stores and copies its records.
+    /// Whether a full queue only misses the records, as in RabbitMQ, instead of failing the whole
+    /// commit. [`Ack::overflowed`] then lists them. The caller must split a request that is still
+    /// rejected.
+    ///
+    /// This has no effect if the topic has a router, or both stores and copies its records.
     pub skips_full_queues: bool,
 }
 
@@ -93,39 +114,46 @@ impl From<Vec<Produce>> for ProduceRequest {
     }
 }
 
-/// Where produced batches come from.
+/// Where the batches of a produce request come from.
 pub(crate) enum Source {
+    /// A client has sent the batches, so they must be checked against the topic's limits.
     Client,
-    /// They are due, and were checked when they were scheduled. Their commit also has these appends.
+    /// The batches are delayed or cron records that are now due. They were checked when they were
+    /// scheduled. The commit also includes these appends, such as the records that delete the
+    /// schedules.
     Schedule(Vec<Append>),
 }
 
-/// A commit on its way from a producer to the sequencer.
+/// A produce request's commit while it is being built, with what the later steps need to know.
 #[derive(Default)]
 struct Draft {
     commit: Commit,
-    /// The number of the producer's batches, which are the first appends.
-    count: usize,
+    /// The number of the producer's batches, which are the commit's first appends.
+    batch_count: usize,
+    /// The producer whose open transaction the batches belong to, if any.
     transaction: Option<ProducerIdentity>,
-    /// The records that stay in memory for their idempotency keys.
+    /// The bytes of decompressed records that stay in memory until the sequencer has compared their
+    /// idempotency keys.
     decompressed_bytes: usize,
-    /// See [`ProduceRequest::is_direct`].
+    /// Whether bindings and routers are skipped; see [`ProduceRequest::is_direct`].
     is_direct: bool,
-    /// See [`ProduceRequest::skips_full_queues`].
+    /// Whether full queues may miss records; see [`ProduceRequest::skips_full_queues`].
     skips_full_queues: bool,
+    /// The topic's routers, until they have run.
     routers: Vec<Router>,
+    /// The order in which routers and bindings visit the records of all batches.
     order: InputOrder,
-    /// The records for which a router has a delayed output.
+    /// The records for which a router has emitted a delayed output. They count as routed.
     delayed: Vec<RecordIndex>,
 }
 
 impl Topics {
-    /// Registers a producer, durably: its batches are then appended once, however often they are sent.
-    /// Registering an existing name again returns the same producer in its next epoch, and fences off the
-    /// earlier holder of the name.
+    /// Durably registers a producer, and returns its ID and epoch. Its batches are then appended
+    /// once, however often they are sent. Registering an existing `name` again returns the same
+    /// producer with its next epoch, which fences off the earlier holder of the name.
     ///
     /// # Errors
-    /// [`StateError::DiskFull`], [`StateError::Unknown`], [`StateError::ShuttingDown`].
+    /// [`StateError::DiskFull`]; [`StateError::Unknown`]; [`StateError::ShuttingDown`].
     pub async fn register_producer(
         &self,
         name: Option<ProducerName>,
@@ -137,7 +165,7 @@ impl Topics {
         }
     }
 
-    /// The topics that the holder of a producer name has written to.
+    /// Returns the topics that the producer registered under `name` has written to.
     ///
     /// # Errors
     /// [`StateError::ShuttingDown`].
@@ -147,10 +175,11 @@ impl Topics {
         Ok(topics.filter_map(|id| catalog.topic_name(id).cloned()).collect())
     }
 
-    /// Produces one batch without a registered producer: see [`produce_all`](Self::produce_all).
+    /// Produces one batch without a registered producer. Like [`produce_all`](Self::produce_all),
+    /// it returns a future that resolves once the batch is durable.
     ///
     /// # Errors
-    /// As [`produce_all`](Self::produce_all).
+    /// The same as for `produce_all`.
     pub async fn produce(
         &self,
         topic: &TopicName,
@@ -161,32 +190,43 @@ impl Topics {
         Ok(async move { durable.await?.pop().ok_or(Error::State(StateError::Unknown)) })
     }
 
-    /// Produces batches to partitions of a topic, all or none, in two steps, so that callers can pipeline.
-    /// When the call returns, the batches are routed and their order is fixed. The returned future resolves
-    /// when they are durable, with an ack for each.
+    /// Produces batches to this shard's partitions of a topic, all or none.
+    ///
+    /// This takes two steps, so that callers can pipeline requests. When the call returns, the
+    /// batches are routed and their order in the log is fixed. The returned future resolves when
+    /// they are durable, with an ack for each.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`RuntimeError::RouterNotReady`],
-    /// [`RuntimeError::RouterRejected`], [`StateError::Invalid`] for a record that is too large for the topic, or that its
-    /// dedupe window cannot check; from the future [`StateError::Rejected`], [`StateError::Unknown`], [`CatalogError::UnknownTopic`] if the topic
-    /// was deleted meanwhile, and [`CatalogError::UnknownDeployment`] if the [queue](ProduceRequest::queue) was.
+    /// From the call:
+    /// - [`CatalogError::UnknownTopic`] or [`StateError::UnknownPartition`].
+    /// - [`RuntimeError::RouterNotReady`] or [`RuntimeError::RouterRejected`].
+    /// - [`StateError::Invalid`] for a record that is too large for the topic, or that the topic's
+    ///   dedupe window cannot check.
+    ///
+    /// From the returned future:
+    /// - [`StateError::Rejected`], or [`StateError::Unknown`] if the commit may or may not be
+    ///   durable.
+    /// - [`CatalogError::UnknownTopic`] if the topic was deleted meanwhile, and
+    ///   [`CatalogError::UnknownDeployment`] if the [queue](ProduceRequest::queue) was.
     pub async fn produce_all(
         &self,
         topic: &TopicName,
         request: impl Into<ProduceRequest>,
     ) -> Result<Producing, Error> {
         let request = request.into();
-        for same in request.batches.chunk_by(|a, b| a.partition == b.partition) {
+        // Check that each partition is in this shard, once for consecutive batches.
+        for same in request.batches.chunk_by(|one, next| one.partition == next.partition) {
             self.db.topics.partition(topic, same[0].partition)?;
         }
         self.produce_with(topic, request, Source::Client).await
     }
 
-    /// Like [`produce_all`](Self::produce_all), for partitions of any shards. Batches for other shards go to
-    /// their forwarding queues, and their acks have the offsets in those.
+    /// Like [`produce_all`](Self::produce_all), but the partitions may be in any shard. A batch for
+    /// another shard is committed to a local forwarding queue, and its ack has the offset in that
+    /// queue.
     ///
     /// # Errors
-    /// As [`produce_all`](Self::produce_all).
+    /// The same as for `produce_all`.
     pub async fn produce_across(
         &self,
         topic: &TopicName,
@@ -195,14 +235,15 @@ impl Topics {
         self.produce_with(topic, request, Source::Client).await
     }
 
-    /// Whether a topic of this shard stores its records, and is known to have no binding or router.
+    /// Returns whether a topic of this shard stores its records, and is known to have no binding or
+    /// router.
     #[must_use]
     pub fn only_stores(&self, topic: &TopicName) -> bool {
         self.supervisor.rules.only_stores(topic)
     }
 
-    /// Like [`produce_all`](Self::produce_all), for any source. Batches for partitions of
-    /// other shards go to their forwarding queues.
+    /// Like [`produce_across`](Self::produce_across), for batches that come from a client or from a
+    /// schedule.
     pub(crate) fn produce_with<'a>(
         &'a self,
         topic: &'a TopicName,
@@ -212,7 +253,9 @@ impl Topics {
         self.produce_to(None, topic, request, source)
     }
 
-    /// Builds the commit of produced batches, and proposes it or adds it to a `joint` one.
+    /// Builds the commit of a produce request in the four steps that this file's header lists, and
+    /// proposes it. If `joint` is set, adds it to that commit, which several writers share,
+    /// instead.
     pub(super) fn produce_to<'a>(
         &'a self,
         joint: Option<&'a mut JointCommit>,
@@ -226,9 +269,12 @@ impl Topics {
             if !db.peers.is_current() {
                 Box::pin(db.peers.wait_until_current()).await?;
             }
+
             let table = self.supervisor.rules.table();
             let mut draft = self.admit(&table, topic, &request, &source).await?;
-            // The permits are held until the sequencer has reserved memory for the outputs and copies.
+
+            // The permits for routing and copying are held until the sequencer has reserved memory
+            // for the outputs and copies.
             let router = draft.routers.first().map(|first| Arc::clone(&first.active));
             let _routing = match &router {
                 Some(router) => {
@@ -236,19 +282,24 @@ impl Topics {
                 }
                 None => None,
             };
-            let originals = draft.skips_full_queues.then(|| QueueOverflow::new(&request.batches));
+            let overflow = draft.skips_full_queues.then(|| QueueOverflow::new(&request.batches));
             self.route(&mut draft, topic, request).await?;
             if let Source::Schedule(others) = source {
                 draft.commit.appends.extend(others);
             }
+
             let (_copying, reach) = self.copy(&mut draft, &table, topic).await?;
-            let overflow = originals
-                .and_then(|all| all.allow(&table.catalog, topic, &mut draft.commit.appends));
-            Ok(Producing { overflow, ..self.sequence(joint, draft, topic, reach, traced).await? })
+            let overflow = overflow.and_then(|overflow| {
+                overflow.allow(&table.catalog, topic, &mut draft.commit.appends)
+            });
+
+            let producing = self.sequence(joint, draft, topic, reach, traced).await?;
+            Ok(Producing { overflow, ..producing })
         })
     }
 
-    /// Checks the batches against their topic, and makes an append of each, with its preconditions and idempotency keys.
+    /// Checks a request's batches against their topic, and returns a draft commit with one append
+    /// per batch, including its preconditions and idempotency keys.
     async fn admit(
         &self,
         table: &RoutingTable,
@@ -262,20 +313,30 @@ impl Topics {
         let routers =
             if is_direct { Vec::new() } else { self.supervisor.routers_of(table, topic)? };
         let skips_full_queues = request.skips_full_queues && routers.is_empty();
-        let count = batches.len();
-        let mut draft = Draft { count, is_direct, skips_full_queues, routers, ..Draft::default() };
+        let mut draft = Draft {
+            batch_count: batches.len(),
+            is_direct,
+            skips_full_queues,
+            routers,
+            ..Draft::default()
+        };
         for produce in batches {
             draft.transaction = self.transaction_of(request.transaction.as_ref(), produce)?;
         }
-        if let (Source::Client, Some(record)) = (source, catalog.topic(topic)) {
+
+        if matches!(source, Source::Client)
+            && let Some(record) = catalog.topic(topic)
+        {
             let max =
                 if request.is_moved { VALUE_BYTES_MAX } else { record.policy.value_bytes_max() };
             for Produce { batch, .. } in batches {
+                // Only a batch that is larger than the limit can have a value that is.
                 if batch.records_bytes() > max {
                     with_records(batch.clone(), move |records| records.check_values(max)).await?;
                 }
             }
         }
+
         let commit = &mut draft.commit;
         commit.appends.reserve(batches.len());
         for Produce { partition, batch, producer, expected_end, .. } in batches {
@@ -292,23 +353,26 @@ impl Topics {
                 append.keys = keys_of(batch.clone(), record, partition.index, source).await?;
             }
             commit.appends.push(append);
-            commit
-                .preconditions
-                .extend(expected_end.map(|end| Precondition::EndOffset { partition, end }));
+            if let Some(end) = *expected_end {
+                commit.preconditions.push(Precondition::EndOffset { partition, end });
+            }
             if let Some(queue) = &request.queue
                 && catalog.topic(topic).is_some_and(|record| record.is_local())
             {
                 commit.preconditions.push(Precondition::Deployment(queue.clone()));
             }
         }
-        // Batches of registered producers may be duplicates, which succeed on a full disk. Only the sequencer detects those.
+
+        // The batch of a registered producer may be a duplicate, which must succeed on a full disk.
+        // Only the sequencer can tell, so it does the check for those.
         if batches.iter().all(|produce| produce.producer.is_none()) {
             self.db.committer.check_space(commit.class)?;
         }
         Ok(draft)
     }
 
-    /// Adds the outputs of the topic's routers.
+    /// Runs the topic's routers on a worker thread, and adds their outputs to the draft commit.
+    /// Also stores the order in which bindings will visit the records.
     async fn route(
         &self,
         draft: &mut Draft,
@@ -321,17 +385,26 @@ impl Topics {
         let Some(payer) = routers.first().map(|first| first.deployment.clone()) else {
             return Ok(());
         };
+
         let has_keys = draft.commit.appends.iter().any(|append| append.keys.is_some());
-        let (db, topic, order) = (Arc::clone(&self.db), topic.clone(), draft.order.clone());
+        let db = Arc::clone(&self.db);
+        let topic = topic.clone();
+        let order = draft.order.clone();
         let route = move || Route::all(&db.reader, &topic, &request, &order, &routers, has_keys);
+        // The worker's time is charged to the first router.
         let mut routed = self.supervisor.workers.front_pool.run(Some(payer), route).await??;
+
         draft.delayed = std::mem::take(&mut routed.delayed_sources);
-        routed.delayed_topics().try_for_each(|topic| self.db.delivery_meter.check_room(topic))?;
+        for topic in routed.delayed_topics() {
+            self.db.delivery_meter.check_room(topic)?;
+        }
         draft.commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
         Ok(())
     }
 
-    /// Adds the copies that bindings make of all records so far.
+    /// Adds to the draft commit the copies that bindings make of its records, including the outputs
+    /// of routers. Returns a permit to hold until the commit is sequenced, and which topics each
+    /// record has reached.
     async fn copy(
         &self,
         draft: &mut Draft,
@@ -342,16 +415,16 @@ impl Topics {
         if draft.is_direct {
             return Ok((None, Reach::default()));
         }
-        let (order, delayed) =
-            (std::mem::take(&mut draft.order), std::mem::take(&mut draft.delayed));
-        Ok(self
-            .supervisor
-            .rules
-            .apply_in_order(table, &mut draft.commit.appends, OnFailure::Reject, order, delayed)
-            .await?)
+
+        let order = std::mem::take(&mut draft.order);
+        let delayed = std::mem::take(&mut draft.delayed);
+        let appends = &mut draft.commit.appends;
+        let rules = &self.supervisor.rules;
+        Ok(rules.apply_in_order(table, appends, OnFailure::Reject, order, delayed).await?)
     }
 
-    /// Proposes the commit, which fixes its place in the log, or adds it to a `joint` one.
+    /// Proposes the draft commit to the sequencer, which fixes its place in the log, or adds it to
+    /// the `joint` commit if that is set. Returns the future of its acks.
     async fn sequence(
         &self,
         joint: Option<&mut JointCommit>,
@@ -360,23 +433,26 @@ impl Topics {
         reach: Reach,
         traced: Option<TracedProduce>,
     ) -> Result<Producing, Error> {
-        let Draft { mut commit, count, transaction, decompressed_bytes, .. } = draft;
+        let Draft { mut commit, batch_count, transaction, decompressed_bytes, .. } = draft;
         let db = &self.db;
+        // Outputs and copies belong to the producer's transaction too.
         if let Some(producer) = transaction {
-            for append in &mut commit.appends[count..] {
+            for append in &mut commit.appends[batch_count..] {
                 append.transaction = Some((producer, TransactionRole::Copies));
             }
             self.check_aborted_ranges(producer, &commit.appends)?;
         }
-        let id = commit.appends[..count].first().map(|append| append.partition.topic);
+
+        let topic_id = commit.appends[..batch_count].first().map(|append| append.partition.topic);
         let catalog = db.views.catalog();
-        let remote = commit
-            .appends
-            .iter()
-            .enumerate()
-            .filter(|(_, append)| catalog.forwarded_to(append.partition).is_some());
-        let remote =
-            remote.map(|(at, append)| (at, append.partition, append.batch.span())).collect();
+        let mut remote = Vec::new();
+        for (index, append) in commit.appends.iter().enumerate() {
+            if catalog.forwarded_to(append.partition).is_some() {
+                let span = append.batch.span();
+                remote.push(RemoteAppend { index, queue: append.partition, span });
+            }
+        }
+
         let handle = if let Some(joint) = joint {
             let (part, handle) = CommitPart::new(commit);
             joint.add(part);
@@ -388,9 +464,10 @@ impl Topics {
         };
         Ok(Producing {
             handle,
-            count,
+            batch_count,
             parts: None,
-            topic: (topic.clone(), id),
+            topic: topic.clone(),
+            topic_id,
             reach,
             overflow: None,
             remote,
@@ -401,20 +478,23 @@ impl Topics {
         })
     }
 
-    /// The producer of a transactional batch. The caller was authorized for the transactional ID, so the
-    /// producer must be that of the ID. The sequencer checks the rest.
+    /// Returns the producer of a batch that belongs to the transactional ID `transaction`, or
+    /// `None` for a batch outside a transaction. The caller was authorized only for that ID, so
+    /// this checks that the batch's producer is the ID's. The sequencer checks the rest.
     fn transaction_of(
         &self,
         transaction: Option<&TransactionalId>,
         produce: &Produce,
     ) -> Result<Option<ProducerIdentity>, Error> {
         let Some(id) = transaction else {
-            // Otherwise any client could take a sequence or an epoch from a transactional producer.
-            return match produce.producer.filter(|stamp| stamp.id & TRANSACTIONAL_PRODUCER != 0) {
-                Some(_) => Err(TransactionError::NotRegistered.into()),
-                None => Ok(None),
-            };
+            // A transactional producer's ID needs its transactional ID. Otherwise any client could
+            // take a sequence number or an epoch from that producer.
+            if produce.producer.is_some_and(|stamp| stamp.id & TRANSACTIONAL_PRODUCER != 0) {
+                return Err(TransactionError::NotRegistered.into());
+            }
+            return Ok(None);
         };
+
         self.db.quarantine.require_transactions()?;
         let transactions = self.db.views.transactions();
         let participants = &transactions.participants.by_producer;
@@ -425,8 +505,9 @@ impl Topics {
         Ok(Some(ProducerIdentity { id: stamp.id, epoch: stamp.epoch }))
     }
 
-    /// Rejects the first records of a transaction in a partition whose topic has no room for another aborted
-    /// range.
+    /// Rejects a transaction's first records in a partition if the memory budget of its topic is
+    /// used up. If the transaction were aborted, the range of its offsets there would have to stay
+    /// in memory.
     fn check_aborted_ranges(
         &self,
         producer: ProducerIdentity,
@@ -442,7 +523,9 @@ impl Topics {
     }
 }
 
-/// Checks a batch for a topic with a dedupe window. Returns its idempotency keys, unless another shard compares them.
+/// Extracts the idempotency keys of a batch for a topic with a dedupe window, after checking them
+/// if a client has sent the batch. Returns `None` if the batch is forwarded, and the receiving
+/// shard compares the keys.
 async fn keys_of(
     batch: RecordBatch,
     topic: Arc<TopicRecord>,
@@ -460,7 +543,7 @@ async fn keys_of(
     Ok(with_records(batch, keys).await?)
 }
 
-/// The memory for decompressing a batch.
+/// Returns the additional memory that a batch takes while it is decompressed, in bytes.
 fn decompressed_bytes(batch: &RecordBatch) -> usize {
     match batch.compression() {
         Compression::None => 0,

@@ -1,4 +1,9 @@
-//! Reads single partitions, for protocols whose clients keep their own positions.
+//! Reads and trims single partitions, for protocols whose clients keep their own positions, such as
+//! Kafka and Redis.
+//!
+//! The *stable end* of a partition is the first offset of its oldest open transaction, or else its
+//! durable end. A *discarded* record is flagged as deleted for the readers that opt in, such as
+//! Redis clients.
 
 use logmill_log::StoredBatch;
 use logmill_model::{LaneId, Offset, PartitionId, StartPosition, TopicName};
@@ -9,24 +14,25 @@ use tokio::sync::watch;
 use crate::topics::Topics;
 use crate::{CatalogError, Error, StateError};
 
-/// A part of a partition.
+/// The batches that one read of a partition returns, with the partition's current offsets.
 #[derive(Debug)]
 pub struct PartitionChunk {
     /// The batches in order. The first may start before the requested offset.
     pub batches: Vec<StoredBatch>,
-    /// The first available offset.
+    /// The partition's first available offset.
     pub start: Offset,
-    /// The durable end.
+    /// The offset after the partition's last durable record.
     pub end: Offset,
-    /// The first offset of the oldest open transaction, or else the durable end.
+    /// The first offset of the partition's oldest open transaction, or else `end`.
     pub stable_end: Offset,
 }
 
 impl Topics {
-    /// The offset of a position. May read from disk.
+    /// Resolves a position, such as a time, to an offset in a partition. May read from disk.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::OffsetOutOfRange`].
+    /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`];
+    /// [`StateError::OffsetOutOfRange`].
     pub async fn offset_of(
         &self,
         topic: &TopicName,
@@ -37,10 +43,12 @@ impl Topics {
         Ok(self.db.reader.position(partition, position).await?)
     }
 
-    /// Reads batches from an offset on, about `bytes_max` bytes, at least one if there is any. Doesn't wait for new ones.
+    /// Reads about `bytes_max` bytes of batches from the offset `from` on. Returns at least one
+    /// batch if there is any, unless `bytes_max` is 0. Does not wait for new records.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::OffsetOutOfRange`], [`StateError::Log`].
+    /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`];
+    /// [`StateError::OffsetOutOfRange`]; [`StateError::Log`].
     pub async fn read_partition(
         &self,
         topic: &TopicName,
@@ -56,20 +64,22 @@ impl Topics {
         if !(start..=end).contains(&from) {
             return Err(StateError::OffsetOutOfRange { asked: from, start, end }.into());
         }
+
         let batches = if from == end || bytes_max == 0 {
             Vec::new()
         } else {
             db.reader.read_limited(&db.reads, isolation, id, from, bytes_max).await?.0
         };
-        // Afterwards, so that no batch is beyond them.
+        // Read the ends after the batches, so that no batch is beyond them.
         let stable_end = db.views.stable_end(id);
         Ok(PartitionChunk { batches, start, end: db.log.end_offset(id), stable_end })
     }
 
-    /// The offset up to which a partition can be read.
+    /// Returns the offset up to which a partition can be read with this `isolation`: the stable end
+    /// for committed reads, and the durable end otherwise.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`].
+    /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`].
     pub fn readable_end(
         &self,
         topic: &TopicName,
@@ -95,20 +105,21 @@ impl Topics {
         Ok(self.db.views.watch(self.db.topics.partition(topic, partition)?))
     }
 
-    /// The readable and the discarded offsets of a partition.
+    /// Returns a partition's range of readable offsets, and which of them are discarded.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::Quarantined`].
+    /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`];
+    /// [`StateError::Quarantined`].
     pub fn extent(&self, topic: &TopicName, partition: u32) -> Result<Extent, Error> {
         Ok(self.db.discards.extent(self.db.topics.partition(topic, partition)?)?)
     }
 
-    /// Durably discards records of the topic with this ID. Returns for each selection how many of its records were
-    /// not discarded yet.
+    /// Durably discards records of `partition`, provided that it still belongs to `topic`. Returns,
+    /// for each of `discards`, how many of its records were not discarded before.
     ///
     /// # Errors
-    /// As [`extent`](Self::extent); [`Error::InvalidParameter`] unless the topic allows discards;
-    /// [`StateError::DeliveryMemory`].
+    /// Any error of [`extent`](Self::extent); [`Error::InvalidParameter`] unless the topic allows
+    /// discards; [`StateError::DeliveryMemory`].
     pub async fn discard(
         &self,
         topic: &TopicName,
@@ -135,8 +146,8 @@ impl Topics {
         Ok(())
     }
 
-    /// The first offset that is unacknowledged in any queue that would skip it if it were discarded.
-    /// None if the topic has no such queue.
+    /// Returns the lowest offset of the partition `source` that is unacknowledged in any of the
+    /// topic's queues that skip discarded records. Returns `None` if the topic has no such queue.
     #[must_use]
     pub fn first_unacknowledged(&self, topic: &TopicName, source: PartitionId) -> Option<Offset> {
         let catalog = self.db.views.catalog();
@@ -148,10 +159,12 @@ impl Topics {
         firsts.min()
     }
 
-    /// Removes the records before an offset, or all for None. Returns the new start.
+    /// Removes a partition's records below the offset `before`, or all of them if that is `None`.
+    /// Returns the partition's new start offset.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::OffsetOutOfRange`].
+    /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`];
+    /// [`StateError::OffsetOutOfRange`].
     pub async fn delete_records(
         &self,
         topic: &TopicName,
@@ -170,19 +183,16 @@ impl Topics {
         Ok(before.max(start))
     }
 
-    /// A topic. Creates it if it is missing, needs no declaration, and the broker's settings allow that.
+    /// Describes a topic, for a protocol that creates topics on first use. A missing topic is
+    /// created if the broker allows that, unless it must be declared, like an AMQP exchange.
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`].
     pub async fn get_or_create_topic(&self, name: &TopicName) -> Result<TopicDescription, Error> {
-        let found = self.describe(name);
-        match found {
+        match self.describe(name) {
             Err(Error::Catalog(CatalogError::UnknownTopic(_)))
-                if !self.create_topics || logmill_model::ForeignName::needs_declaration(name) =>
+                if self.create_topics && !logmill_model::ForeignName::needs_declaration(name) =>
             {
-                found
-            }
-            Err(Error::Catalog(CatalogError::UnknownTopic(_))) => {
                 self.create_with_defaults(name).await
             }
             found => found,

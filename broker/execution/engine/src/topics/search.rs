@@ -1,8 +1,10 @@
-//! Searches the partitions of a topic from the newest record to the oldest.
+//! Searches the partitions of a topic from the newest record to the oldest, one page of matches at
+//! a time.
 //!
-//! Each partition is read in [windows](logmill_history::backward). The next window is always in the partition whose
-//! remaining records may be the newest, which merges the partitions by append time. **A search keeps
-//! nothing between requests**: its cursor has every position.
+//! Each partition is read backward in [windows](logmill_history::backward) of batches. The next
+//! window is always in the partition whose remaining records may be the newest, which merges the
+//! partitions by append time. **A search keeps nothing between requests**: the cursor that the
+//! client passes back has the position in every partition.
 
 mod scan;
 
@@ -23,11 +25,12 @@ use scan::{Merge, Position, Scanner};
 
 impl Topics {
     /// Returns the next page of a search. The scan is limited in records, bytes and time; `quota`
-    /// lowers the limit on bytes. Every page advances the cursor.
+    /// lowers the limit on bytes, and is charged for those read. Every page advances the cursor.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`CatalogError::BadExpression`];
-    /// [`Error::InvalidParameter`] if the cursor is not one of this topic; [`StateError::Log`].
+    /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`];
+    /// [`CatalogError::BadExpression`]; [`Error::InvalidParameter`] if the cursor does not belong
+    /// to this topic; [`StateError::Log`].
     pub async fn search(
         &self,
         topic: &TopicName,
@@ -38,15 +41,11 @@ impl Topics {
             self.db.topics.partition(topic, partition)?;
         }
         let mut merge = Merge::new(&self.describe(topic)?.partitions, search)?;
+
         let source = search.expression.clone();
         let compile = move || source.as_deref().map(Expression::new).transpose();
-        let expression = self
-            .supervisor
-            .workers
-            .front_pool
-            .run(None, compile)
-            .await?
-            .map_err(CatalogError::from)?;
+        let compiled = self.supervisor.workers.front_pool.run(None, compile).await?;
+        let expression = compiled.map_err(CatalogError::from)?;
         let scanner = Arc::new(Scanner {
             topic: topic.clone(),
             expression,
@@ -54,6 +53,7 @@ impl Topics {
             from: search.from,
             bytes_max: (quota.bytes_max as u64).min(SEARCH_BYTES_MAX),
         });
+
         let started = Instant::now();
         let mut page = SearchPage::default();
         let mut is_at_limit = false;
@@ -78,6 +78,8 @@ impl Topics {
         Ok(merge.finish(page))
     }
 
+    /// Reads the next window of one partition, and scans it on a worker thread. Returns the
+    /// position after that, and the page with the new matches.
     async fn scan_window(
         &self,
         scanner: &Arc<Scanner>,

@@ -1,6 +1,12 @@
-//! Subscriptions: read the durable records of one partition from a position on, optionally through a filter or an
-//! expression. A corrected subscription reads a fixed part of the partition's [corrected view](logmill_history::corrected).
-//! **A subscription buffers nothing for a slow reader**: it reads only on request.
+//! Subscriptions, which read the durable records of one partition from a position on.
+//!
+//! A subscription can have a *selector*, a filter module or an expression, which removes the
+//! records that do not match. A *corrected* subscription reads a fixed part of the partition's
+//! [corrected view](logmill_history::corrected), which merges the records with the corrections that
+//! repairs have made to them.
+//!
+//! **A subscription buffers nothing for a slow reader**: it reads a *chunk* of batches only on
+//! request.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -29,45 +35,50 @@ use crate::limits::FILTER_BYTES_MAX;
 use crate::topics::Topics;
 use crate::{CatalogError, Error, StateError};
 
-/// A request for a subscription.
+/// A request to open a subscription on one partition.
 #[derive(Debug, Clone)]
 pub struct Subscribe {
-    /// The topic.
+    /// The topic to read.
     pub topic: TopicName,
-    /// The partition.
+    /// The number of the partition to read.
     pub partition: u32,
-    /// Where to start.
+    /// The position of the first record to read.
     pub from: StartPosition,
-    /// Selects the records.
+    /// The filter module or expression that selects the records; `None` reads all.
     pub filter: Option<RecordFilter>,
-    /// Set to read the corrected view.
+    /// How to read the partition's corrected view; `None` reads the records as they were written.
     pub corrected: Option<CorrectedRead>,
 }
 
-/// Some batches, and the position after them.
+/// The batches that one read of a subscription returns, and the position after them.
 #[derive(Debug)]
 pub struct Chunk {
     /// The batches in order. The first may start before the requested position, and a filter may have removed
     /// records, or all of them.
     pub batches: Vec<StoredBatch>,
-    /// The records that were removed because the expression failed on them, by batch and in order.
+    /// The records that were removed because the subscription's expression failed on them, grouped
+    /// by batch and in order.
     pub unevaluated: Vec<Unevaluated>,
-    /// The offset to continue at. In a corrected subscription, it is zero until the end is reached.
+    /// The offset at which the next chunk continues. In a corrected subscription, it is zero until
+    /// the end is reached.
     pub next: Offset,
-    /// The [end](Subscription::end) of the subscription.
+    /// The subscription's [end](Subscription::end) at the time of the read.
     pub end: Offset,
 }
 
-/// One reader of one partition.
+/// A reader of one partition, which keeps its position and waits for new records.
 pub struct Subscription {
     supervisor: Arc<Supervisor>,
     db: Arc<Database>,
     topic: TopicName,
     partition: PartitionId,
+    /// The offset of the next record to read. Unused in a corrected subscription.
     next: Offset,
     /// The value of `next` before the last chunk.
     previous: Offset,
+    /// The progress of a corrected subscription; `None` for any other.
     corrected: Option<CorrectedCursor>,
+    /// The end of the partition's readable records. The channel closes when the topic is deleted.
     ends: watch::Receiver<Offset>,
     selector: Option<Selector>,
 }
@@ -75,18 +86,28 @@ pub struct Subscription {
 /// The progress of a corrected subscription.
 struct CorrectedCursor {
     reader: CorrectedReader,
-    /// `None` at the end.
+    /// The position of the next record in the corrected view, or `None` at its end.
     position: Option<CorrectedPosition>,
-    /// The position before the last chunk.
+    /// The value of `position` before the last chunk.
     previous: Option<CorrectedPosition>,
 }
 
-/// Selects a subscription's records. Shared with the job that runs it, so that the subscription
-/// keeps it if a call to `next` is canceled.
+/// A filter module or an expression that selects a subscription's records. It is shared with the
+/// job that runs it on a worker thread, so that the subscription keeps it if a read is canceled.
 #[derive(Clone)]
 enum Selector {
     Module(DeploymentName, Arc<Mutex<Filter>>),
     Expression(Arc<Expression>),
+}
+
+/// The result of applying a selector to batches.
+struct Selection {
+    /// The batches with only their matching records. None is empty.
+    batches: Vec<StoredBatch>,
+    /// The records on which the expression has failed.
+    unevaluated: Vec<Unevaluated>,
+    /// The offset after the last record that was examined.
+    next: Offset,
 }
 
 impl Topics {
@@ -100,6 +121,7 @@ impl Topics {
         let db = Arc::clone(&self.db);
         let partition = db.topics.partition(&topic, partition)?;
         let ends = db.views.watch(partition);
+
         let mut cursor = None;
         if let Some(read) = corrected {
             let indexes = self.executor.reconciler.replays.correction_indexes();
@@ -111,10 +133,12 @@ impl Topics {
                 previous: Some(position),
             });
         }
+
         // A corrected subscription has its own position.
         let from = if cursor.is_some() { StartPosition::Earliest } else { from };
         let next = match db.reader.position(partition, from).await {
-            // Only markers and aborted records were removed from there on.
+            // Only transaction markers and aborted records were removed from there on, so the
+            // reader misses nothing.
             Err(StateError::OffsetOutOfRange { asked, start, .. })
                 if (db.views.removed_end(partition)..start).contains(&asked) =>
             {
@@ -124,6 +148,7 @@ impl Topics {
         };
         // Check again: if the topic was deleted before `watch`, its reader would never wake up.
         db.topics.partition(&topic, partition.index)?;
+
         let selector = match filter {
             Some(RecordFilter::Deployment(name)) => {
                 let active = self.supervisor.filter_of(&name, &topic)?;
@@ -136,6 +161,7 @@ impl Topics {
             }
             None => None,
         };
+
         let supervisor = Arc::clone(&self.supervisor);
         Ok(Subscription {
             supervisor,
@@ -152,20 +178,23 @@ impl Topics {
 }
 
 impl Subscription {
-    /// The offset of the next record.
+    /// Returns the offset of the next record to read. For a corrected subscription, returns the
+    /// start of its snapshot instead.
     #[must_use]
     pub fn position(&self) -> Offset {
         self.snapshot().map_or(self.next, |snapshot| snapshot.start)
     }
 
-    /// What a client needs to resume a corrected subscription; `None` for any other.
+    /// Returns the snapshot of the corrected view that a client needs to resume a corrected
+    /// subscription, or `None` for any other subscription.
     #[must_use]
     pub fn snapshot(&self) -> Option<CorrectedSnapshot> {
         self.corrected.as_ref().map(|cursor| cursor.reader.snapshot())
     }
 
-    /// The durable end now, or the first offset of the oldest open transaction. It is never before the
-    /// position, which may have been chosen behind that offset.
+    /// Returns the offset up to which the subscription can read now: the durable end, or the first
+    /// offset of the oldest open transaction. It is never before the subscription's position, which
+    /// may have been chosen beyond that offset.
     #[must_use]
     pub fn end(&self) -> Offset {
         match self.corrected {
@@ -174,7 +203,8 @@ impl Subscription {
         }
     }
 
-    /// Moves back before the last chunk, so that it is read again.
+    /// Moves the subscription back to its position before the last chunk, so that the chunk is read
+    /// again.
     pub fn rewind(&mut self) {
         self.next = self.previous;
         if let Some(cursor) = &mut self.corrected {
@@ -182,22 +212,24 @@ impl Subscription {
         }
     }
 
-    /// Returns the next batches, at least one and about `bytes_max` bytes. Waits at the durable end. A
-    /// canceled call doesn't move the subscription.
+    /// Reads the next chunk, of about `bytes_max` bytes before filtering. Waits for new records at
+    /// the durable end. Cancel safe: a canceled call does not move the subscription.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`] if the topic was deleted; [`RuntimeError::FilterFailed`]; [`StateError::Log`] if the
-    /// records cannot be read.
+    /// [`CatalogError::UnknownTopic`] if the topic was deleted; [`RuntimeError::FilterFailed`];
+    /// [`StateError::Log`] if the records cannot be read.
     pub async fn next(&mut self, bytes_max: usize) -> Result<Chunk, Error> {
         if self.corrected.is_some() {
             return Box::pin(self.next_corrected(bytes_max)).await;
         }
+
         let next = self.next;
         self.previous = next;
         self.ends
             .wait_for(|end| *end > next)
             .await
             .map_err(|_| CatalogError::UnknownTopic(self.topic.clone()))?;
+
         let active = self.active_filter()?;
         let reads = active.as_ref().map_or(&self.db.reads, |active| &active.permits);
         let (mut batches, _permit) = self
@@ -206,23 +238,32 @@ impl Subscription {
             .read_limited(reads, Isolation::Committed, self.partition, next, bytes_max)
             .await?;
         hide_internal_fields(&mut batches);
-        let after = self.db.log.after_accepted(self.partition, next);
-        if batches.is_empty() && after > next {
-            self.next = after;
-            return Ok(Chunk { batches, unevaluated: Vec::new(), next: after, end: self.end() });
+
+        // Skip offsets whose loss to corruption an operator has accepted.
+        let after_loss = self.db.log.after_accepted(self.partition, next);
+        if batches.is_empty() && after_loss > next {
+            self.next = after_loss;
+            return Ok(Chunk {
+                batches,
+                unevaluated: Vec::new(),
+                next: after_loss,
+                end: self.end(),
+            });
         }
-        // No records before the durable end: the topic was deleted.
+        // If there are no records before the durable end, the topic was deleted.
         let last = batches.last().ok_or_else(|| CatalogError::UnknownTopic(self.topic.clone()))?;
-        let mut after = last.envelope.end_offset();
-        let mut unevaluated = Vec::new();
-        if let Some(selector) = self.selector.clone() {
-            (batches, unevaluated, after) =
-                self.select(selector, active.as_ref(), batches, next).await?;
-        }
-        self.next = after;
-        Ok(Chunk { batches, unevaluated, next: self.next, end: self.end() })
+        let read_end = last.envelope.end_offset();
+
+        let Selection { batches, unevaluated, next } = match self.selector.clone() {
+            Some(selector) => self.select(selector, active.as_ref(), batches, next).await?,
+            None => Selection { batches, unevaluated: Vec::new(), next: read_end },
+        };
+        self.next = next;
+        Ok(Chunk { batches, unevaluated, next, end: self.end() })
     }
 
+    /// Reads the next chunk of a corrected subscription. Never resolves once the end of the
+    /// corrected view was reached.
     async fn next_corrected(&mut self, bytes_max: usize) -> Result<Chunk, Error> {
         let Some(CorrectedCursor { reader, position: Some(position), .. }) = &self.corrected else {
             return std::future::pending().await;
@@ -237,11 +278,12 @@ impl Subscription {
             && let Some(end) = batches.last().map(|last| last.envelope.end_offset())
         {
             let active = self.active_filter()?;
-            let scanned;
-            (batches, unevaluated, scanned) =
-                self.select(selector, active.as_ref(), batches, Offset::ZERO).await?;
-            if scanned != end {
-                after = Some(reader.position_after(Offset(scanned.0 - 1)).await?);
+            let selection = self.select(selector, active.as_ref(), batches, Offset::ZERO).await?;
+            batches = selection.batches;
+            unevaluated = selection.unevaluated;
+            // If the selector has stopped early, continue after the last record that it examined.
+            if selection.next != end {
+                after = Some(reader.position_after(Offset(selection.next.0 - 1)).await?);
             }
         }
 
@@ -253,7 +295,9 @@ impl Subscription {
         Ok(Chunk { batches, unevaluated, next, end: CorrectedRead::END })
     }
 
-    /// The current version of the filter. Open subscriptions follow it when it is paused, deleted or redeployed.
+    /// Returns the current version of the subscription's filter module, or `None` if it has none.
+    /// This is looked up for each chunk, so an open subscription notices when its filter is paused,
+    /// deleted or redeployed.
     fn active_filter(&self) -> Result<Option<Arc<ActiveVersion>>, Error> {
         match &self.selector {
             Some(Selector::Module(name, _)) => {
@@ -263,46 +307,50 @@ impl Subscription {
         }
     }
 
-    /// Applies the selector to the records from the offset `from` on.
+    /// Applies `selector` to the records of `batches` from the offset `from` on, on a worker
+    /// thread. `active` is the current version of a filter module. May stop before the last record;
+    /// see [`filter_batches`].
     async fn select(
         &self,
         selector: Selector,
         active: Option<&Arc<ActiveVersion>>,
         batches: Vec<StoredBatch>,
         from: Offset,
-    ) -> Result<(Vec<StoredBatch>, Vec<Unevaluated>, Offset), Error> {
+    ) -> Result<Selection, Error> {
         let (payer, active) = match &selector {
             Selector::Module(name, _) => (Some(name.clone()), active.cloned()),
             Selector::Expression(_) => (None, None),
         };
         let topic = self.topic.clone();
         let partition = self.partition.index;
+
         let job = move || match selector {
             Selector::Module(_, filter) => filter.lock().run(active, |filter| {
-                filter_batches(&batches, from, |stored, records, record, offset| {
+                let filtered = filter_batches(&batches, from, |stored, records, record, offset| {
                     let record = record.to_record(records.bytes());
                     let message = message(&topic, partition, offset, stored, record);
                     Ok(filter.matches_for_subscriber(&message, offset)?)
-                })
-                .map(|(batches, after)| (batches, Vec::new(), after))
+                });
+                filtered.map(|(batches, next)| Selection { batches, unevaluated: Vec::new(), next })
             }),
             Selector::Expression(expression) => {
                 let mut unevaluated = Vec::new();
-                filter_batches(&batches, from, |stored, _, record, offset| {
+                let filtered = filter_batches(&batches, from, |stored, _, record, offset| {
                     let report =
                         |error: String| add_unevaluated(&mut unevaluated, stored, offset, &error);
                     let input = MatchInput::new(record);
                     let matches = expression.matches_or_report(topic.as_str(), &input, report);
                     matches.map_err(|why| Error::TooCostly { offset, why: why.to_string() })
-                })
-                .map(|(batches, after)| (batches, unevaluated, after))
+                });
+                filtered.map(|(batches, next)| Selection { batches, unevaluated, next })
             }
         };
         self.supervisor.workers.front_pool.run(payer, job).await?
     }
 }
 
-/// Native clients know neither transactions nor watermarks.
+/// Clears the transaction and watermark fields in the envelopes of `batches`, since Logmill's own
+/// clients know neither.
 fn hide_internal_fields(batches: &mut [StoredBatch]) {
     for StoredBatch { envelope, .. } in batches {
         *envelope = Envelope {
@@ -314,7 +362,8 @@ fn hide_internal_fields(batches: &mut [StoredBatch]) {
     }
 }
 
-/// Adds a record to those of its batch on which the expression failed.
+/// Notes in `all` that the expression has failed with `error` on the record at `offset` of the
+/// batch `stored`. Each batch has one entry, which keeps only its first error.
 fn add_unevaluated(all: &mut Vec<Unevaluated>, stored: &StoredBatch, offset: Offset, error: &str) {
     let Envelope { base_offset, append_ts, .. } = stored.envelope;
     match all.last_mut() {
@@ -330,9 +379,11 @@ fn add_unevaluated(all: &mut Vec<Unevaluated>, stored: &StoredBatch, offset: Off
     }
 }
 
-/// Returns the non-empty batches of matching records, and the offset scanned up to. Stops at the
-/// time limit, or at a record that fails; that error is returned only if it is the first record, so
-/// that the reader gets all records before it.
+/// Returns the non-empty batches of the records from offset `from` on for which `matches` returns
+/// true, and the offset after the last record that was examined.
+///
+/// Stops early at the limits on time and bytes, or at a record on which `matches` fails. That error
+/// is returned only for the first record, so that the reader gets all records before it.
 fn filter_batches(
     batches: &[StoredBatch],
     from: Offset,
@@ -352,6 +403,7 @@ fn filter_batches(
             }
             Err(_) => break,
         };
+
         let mut kept = HashSet::new();
         for record in &records {
             let offset = RecordBatch::offset_at(base, record.offset_delta);
@@ -359,7 +411,9 @@ fn filter_batches(
                 continue;
             }
             match matches(stored, &records, record, offset) {
-                Ok(true) => drop(kept.insert(record.offset_delta)),
+                Ok(true) => {
+                    kept.insert(record.offset_delta);
+                }
                 Ok(false) => {}
                 Err(error) if after == from => return Err(error),
                 Err(_) => stopped = true,
@@ -372,6 +426,7 @@ fn filter_batches(
                 break;
             }
         }
+
         let end = if stopped { after } else { stored.envelope.end_offset() };
         if let Some(stored) = reduced(stored, &records, &kept, end) {
             bytes += stored.batch.bytes().len();
@@ -389,9 +444,11 @@ fn filter_batches(
     Ok((filtered, after))
 }
 
-/// The batch with only these records, up to `end`; None if there are none. A batch that keeps all its records
-/// is served as it was sent. Any other one is rewritten without compression, and ends at `end`, so that its
-/// reader continues there.
+/// Returns a batch with only the records whose offset deltas are in `kept`, or `None` if there are
+/// none.
+///
+/// A batch that keeps all its records is served as it was sent. Any other is rewritten without
+/// compression, and ends at `end`, so that its reader continues there.
 fn reduced(
     stored: &StoredBatch,
     records: &PlainBatch,
@@ -404,6 +461,7 @@ fn reduced(
     if kept.len() == records.record_count() as usize {
         return Some(stored.clone());
     }
+
     let span = stored.envelope.base_offset.distance_to(end).saturating_sub(1);
     let last_delta = u32::try_from(span)
         .map_or(stored.envelope.last_delta, |last| last.min(stored.envelope.last_delta));
@@ -412,6 +470,7 @@ fn reduced(
     Some(StoredBatch { partition: stored.partition, envelope, batch })
 }
 
+/// Builds the message that a filter module gets for a stored record.
 fn message(
     topic: &TopicName,
     partition: u32,

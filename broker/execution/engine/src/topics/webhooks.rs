@@ -1,4 +1,5 @@
-//! Reads the secrets that verify incoming webhooks.
+//! Reads the secrets with which the signatures of incoming webhooks are verified. Such a webhook is
+//! an HTTP request of another service that produces a record to a topic.
 
 use logmill_catalog::planner::topics::topic_secret_purpose;
 use logmill_model::{Secret, TopicName, WebhookScheme};
@@ -10,10 +11,12 @@ use crate::Error;
 use crate::topics::Topics;
 
 impl Topics {
-    /// The signature scheme and key of a topic's incoming webhooks, if configured.
+    /// Returns the signature scheme and the decrypted key of a topic's incoming webhooks, or `None`
+    /// if the topic has no webhook secret.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`Secret`](crate::StateError::Secret).
+    /// [`CatalogError::UnknownTopic`]; [`StateError::Secret`](crate::StateError::Secret) if the
+    /// secret cannot be decrypted.
     pub fn webhook(&self, name: &TopicName) -> Result<Option<(WebhookScheme, Secret)>, Error> {
         let topic = self.db.topics.get(name)?;
         let Some(WebhookRecord { scheme, secret }) = &topic.webhook else { return Ok(None) };

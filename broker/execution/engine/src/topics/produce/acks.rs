@@ -1,4 +1,8 @@
-//! Turns the outcome of a produced commit into an ack for each batch.
+//! Turns the outcome of a produce request's commit into an ack for each batch.
+//!
+//! The commit's first appends are the producer's own batches. Any others are *derived*: the outputs
+//! of routers, and the copies that bindings make. An append for a partition of another shard goes
+//! to a local *forwarding queue*.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -20,32 +24,38 @@ use super::together;
 use super::traced::TracedProduce;
 use crate::{CatalogError, Error, StateError};
 
-/// The result of a produced batch, which is durable and visible.
+/// The acknowledgment of a produced batch, which is now durable and visible.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ack {
     /// The offset of the batch's first record.
     pub base_offset: Offset,
-    /// When the broker appended it.
+    /// When the broker appended the batch.
     pub append_ts: Timestamp,
-    /// The number of the commit.
+    /// The commit sequence number of the commit that has the batch.
     pub csn: Csn,
-    /// The epoch of the broker that committed it. For a duplicate, the current epoch.
+    /// The log's epoch when the batch was committed. For a duplicate batch, the current epoch.
     pub epoch: Epoch,
-    /// Whether its producer had sent it before. It is stored once.
+    /// Whether the batch's registered producer had already sent it. It is stored only once, and
+    /// this ack describes the original.
     pub is_duplicate: bool,
-    /// Records that were not stored, because the topic already had a record with their idempotency key. The
-    /// others have consecutive offsets, starting at the base offset.
+    /// The records that were not stored, because the topic already had a record with their
+    /// idempotency key. The other records have consecutive offsets, starting at `base_offset`.
     pub duplicates: Vec<DuplicateRecord>,
-    /// The ascending indices of the records that reached no storing topic; empty unless the topic is
-    /// route-only. A delayed output and a copy that a dedupe window drops count as stored, but not a copy that is omitted because its topic or queue was deleted meanwhile.
-    /// For a duplicate batch, the current routers and bindings decide.
+    /// The indexes in the batch, ascending, of the records that reached no topic that stores them.
+    /// Empty unless the topic is route-only.
+    ///
+    /// A delayed output counts as stored, and so does a copy that a dedupe window drops. A copy
+    /// that is omitted because its topic or queue was deleted meanwhile does not. For a duplicate
+    /// batch, the current routers and bindings decide.
     pub unrouted: Vec<u32>,
-    /// The ascending indices of the records that a [full queue](super::ProduceRequest::skips_full_queues) has rejected.
+    /// The indexes in the batch, ascending, of the records that a [full
+    /// queue](super::ProduceRequest::skips_full_queues) has rejected.
     pub overflowed: Vec<u32>,
 }
 
 impl Ack {
-    /// The offset of a record by its number in the batch; None if it was a duplicate.
+    /// Returns the offset of the record with this `index` in the batch, or `None` if it was a
+    /// duplicate and so was not stored.
     pub(super) fn offset_of(&self, index: u32) -> Option<Offset> {
         if self.duplicates.iter().any(|duplicate| duplicate.index == index) {
             return None;
@@ -54,9 +64,9 @@ impl Ack {
         Some(Offset(self.base_offset.0 + u64::from(index) - before as u64))
     }
 
+    /// Builds the ack of a duplicate batch from what the sequencer remembers of its `original`.
     fn from_original(original: SequencedBatch, epoch: Epoch) -> Self {
         let SequencedBatch { base_offset, append_ts, csn, duplicates, .. } = original;
-        let (unrouted, overflowed) = Default::default();
         Self {
             base_offset,
             append_ts,
@@ -64,44 +74,131 @@ impl Ack {
             epoch,
             is_duplicate: true,
             duplicates,
-            unrouted,
-            overflowed,
+            unrouted: Vec::new(),
+            overflowed: Vec::new(),
         }
     }
 }
 
-/// Resolves when produced batches are durable, with an ack for each. Dropping it does not cancel their commit.
+/// A future that resolves when produced batches are durable, with an ack for each. Dropping it does
+/// not cancel their commit.
 pub struct Producing {
     pub(super) handle: CommitHandle,
-    /// The number of batches.
-    pub(super) count: usize,
-    /// The batches as they were sent, if some may have been joined.
+    /// The number of the producer's batches, which are the commit's first appends.
+    pub(super) batch_count: usize,
+    /// Where each batch that the caller passed is among the appends, if some may have been joined.
+    /// `None` if each batch is its own append.
     pub(super) parts: Option<Vec<together::Part>>,
-    /// Their topic, and its ID unless there are none.
-    pub(super) topic: (TopicName, Option<TopicId>),
+    /// The topic that the batches were produced to.
+    pub(super) topic: TopicName,
+    /// The ID of `topic`, or `None` if the request has no batches.
+    pub(super) topic_id: Option<TopicId>,
+    /// Which appends each record was routed or copied to.
     pub(super) reach: Reach,
-    /// Set if full queues may miss records.
+    /// Tracks the records that full queues have missed; `None` if no queue may miss any.
     pub(super) overflow: Option<Box<QueueOverflow>>,
-    /// The index, queue and number of offsets of each append for another shard.
-    pub(super) remote: Vec<(usize, PartitionId, u64)>,
+    /// The commit's appends that are bound for other shards.
+    pub(super) remote: Vec<RemoteAppend>,
+    /// Where the `remote` appends were stored. Empty until the commit is durable.
     pub(super) queued: Vec<Queued>,
+    /// The tracing spans to report once the outcome is known, if tracing is enabled.
     pub(super) traced: Option<TracedProduce>,
     pub(super) views: Arc<Views>,
     pub(super) epoch: Epoch,
 }
 
+/// An append of a produce request's commit that goes to a forwarding queue.
+pub(super) struct RemoteAppend {
+    /// The index of the append in the commit.
+    pub(super) index: usize,
+    pub(super) queue: PartitionId,
+    /// The number of offsets that the append takes.
+    pub(super) span: u64,
+}
+
 impl Producing {
-    /// Once it has resolved: the records of its commit that are bound for other shards.
+    /// Returns where the commit has stored records that are bound for other shards. Empty until
+    /// this future has resolved.
     #[must_use]
     pub fn queued(&self) -> &[Queued] {
         &self.queued
     }
 
-    /// Whether the batches have their place in the log, so that only [`StateError::Unknown`] can follow. Otherwise they
-    /// are rejected or duplicates, and later batches overtake another attempt.
+    /// Returns whether the batches have their place in the log, so that the only error that can
+    /// follow is [`StateError::Unknown`]. Otherwise they were rejected or are duplicates, and later
+    /// batches would overtake another attempt.
     #[must_use]
     pub fn is_sequenced(&self) -> bool {
         !self.handle.is_rejected()
+    }
+
+    /// Notes where a durable commit has stored the records for other shards, and which records full
+    /// queues have missed.
+    fn note_committed(&mut self, committed: &Committed) {
+        let queued = |append: &RemoteAppend| Queued {
+            queue: append.queue,
+            end: Offset(committed.base_offsets[append.index].0 + append.span),
+            is_derived: append.index >= self.batch_count,
+        };
+        self.queued = self.remote.iter().map(queued).collect();
+        if let Some(overflow) = &mut self.overflow {
+            overflow.find_missed(&committed.overflowed, &self.reach);
+        }
+    }
+
+    /// Converts the outcome of the commit into an ack for each of the producer's appends, or into
+    /// the producer's error. A rejection of mere duplicates is a success.
+    fn to_acks(&self, outcome: Outcome) -> Result<Vec<Ack>, Error> {
+        let Self { batch_count, epoch, .. } = *self;
+        match outcome {
+            Outcome::Committed(committed) => {
+                count_duplicates(&committed.duplicates);
+                Ok(acks(&committed, batch_count))
+            }
+            // The registered producer has sent these batches before.
+            Outcome::Rejected(Rejection::Duplicate(originals)) => {
+                metrics::counter!("logmill_duplicate_batches_total").increment(batch_count as u64);
+                let ack = |original| Ack::from_original(original, epoch);
+                Ok(originals.into_iter().map(ack).collect())
+            }
+            // The dedupe window already has every record, so nothing was committed.
+            Outcome::Rejected(Rejection::DuplicateKeys { csn, time, ends, duplicates }) => {
+                count_duplicates(&duplicates);
+                let empty_commit = Committed {
+                    csn,
+                    epoch,
+                    time,
+                    base_offsets: ends,
+                    duplicates,
+                    omitted: Vec::new(),
+                    overflowed: Vec::new(),
+                };
+                Ok(acks(&empty_commit, batch_count))
+            }
+            Outcome::Rejected(Rejection::NoSuchPartition(missing))
+                if Some(missing.topic) == self.topic_id =>
+            {
+                Err(CatalogError::UnknownTopic(self.topic.clone()).into())
+            }
+            Outcome::Rejected(Rejection::NoSuchDeployment(queue)) => {
+                Err(CatalogError::UnknownDeployment(queue).into())
+            }
+            Outcome::Rejected(rejection) => Err(self.views.to_error(rejection).into()),
+            Outcome::Unknown => Err(StateError::Unknown.into()),
+        }
+    }
+
+    /// Adds the unrouted and overflowed records to the acks of the producer's appends. If batches
+    /// were joined, then splits the acks again, so that there is one per batch.
+    fn complete_acks(&self, acks: Vec<Ack>, unrouted: &[RecordIndex]) -> Vec<Ack> {
+        let mut acks = with_unrouted(acks, unrouted);
+        if let Some(overflow) = &self.overflow {
+            overflow.report(&mut acks);
+        }
+        match &self.parts {
+            Some(parts) => parts.iter().map(|part| part.ack(&acks)).collect(),
+            None => acks,
+        }
     }
 }
 
@@ -110,89 +207,37 @@ impl Future for Producing {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let outcome = ready!(Pin::new(&mut self.handle).poll(context));
-        if let Outcome::Committed(Committed { base_offsets, .. }) = &outcome {
-            let queued = |&(at, queue, span): &(usize, _, u64)| Queued {
-                queue,
-                end: Offset(base_offsets[at].0 + span),
-                is_derived: at >= self.count,
-            };
-            self.queued = self.remote.iter().map(queued).collect();
-        }
-        let Self { overflow, reach, .. } = &mut *self;
-        if let (Outcome::Committed(committed), Some(overflow)) = (&outcome, overflow) {
-            overflow.find_missed(&committed.overflowed, reach);
-        }
-        let (name, id) = &self.topic;
+        let this = &mut *self;
         let unrouted = match &outcome {
-            Outcome::Committed(committed) => self.reach.unrouted(&committed.omitted),
-            Outcome::Rejected(_) | Outcome::Unknown => self.reach.unrouted(&[]),
-        };
-        let result = match outcome {
-            Outcome::Rejected(Rejection::NoSuchPartition(missing))
-                if Some(missing.topic) == *id =>
-            {
-                Err(CatalogError::UnknownTopic(name.clone()).into())
+            Outcome::Committed(committed) => {
+                this.note_committed(committed);
+                this.reach.unrouted(&committed.omitted)
             }
-            Outcome::Rejected(Rejection::NoSuchDeployment(queue)) => {
-                Err(CatalogError::UnknownDeployment(queue).into())
-            }
-            outcome => outcome_to_acks(outcome, self.count, &self.views, self.epoch),
+            Outcome::Rejected(_) | Outcome::Unknown => this.reach.unrouted(&[]),
         };
-        let mut result = result.map(|acks| with_unrouted(acks, &unrouted));
-        if let (Ok(acks), Some(overflow)) = (&mut result, &self.overflow) {
-            overflow.report(acks);
-        }
-        if let (Ok(acks), Some(parts)) = (&mut result, &self.parts) {
-            *acks = parts.iter().map(|part| part.ack(acks)).collect();
-        }
-        if let Some(traced) = self.traced.take() {
+
+        let result = this.to_acks(outcome).map(|acks| this.complete_acks(acks, &unrouted));
+        if let Some(traced) = this.traced.take() {
             traced.end(&result);
         }
         Poll::Ready(result)
     }
 }
 
-/// Durable records in a forwarding queue.
+/// Records of a produce request that are durable in a forwarding queue, from which they are sent to
+/// the shard of their partition.
 #[derive(Debug, Clone, Copy)]
 pub struct Queued {
-    /// The queue.
+    /// The forwarding queue that has the records.
     pub queue: PartitionId,
-    /// An offset after them.
+    /// An offset in the queue that is after all of the records.
     pub end: Offset,
-    /// Whether they are copies or outputs of routers, rather than the producer's own.
+    /// Whether the records are copies or outputs of routers, rather than the producer's own.
     pub is_derived: bool,
 }
 
-/// The acks for the outcome of a commit with this number of batches.
-fn outcome_to_acks(
-    outcome: Outcome,
-    count: usize,
-    views: &Views,
-    epoch: Epoch,
-) -> Result<Vec<Ack>, Error> {
-    match outcome {
-        Outcome::Committed(committed) => {
-            count_duplicates(&committed.duplicates);
-            Ok(acks(&committed, count))
-        }
-        Outcome::Rejected(Rejection::Duplicate(originals)) => {
-            metrics::counter!("logmill_duplicate_batches_total").increment(count as u64);
-            Ok(originals.into_iter().map(|original| Ack::from_original(original, epoch)).collect())
-        }
-        Outcome::Rejected(Rejection::DuplicateKeys { csn, time, ends, duplicates }) => {
-            count_duplicates(&duplicates);
-            let base_offsets = ends;
-            let (omitted, overflowed) = Default::default();
-            let none =
-                Committed { csn, epoch, time, base_offsets, duplicates, omitted, overflowed };
-            Ok(acks(&none, count))
-        }
-        Outcome::Rejected(rejection) => Err(views.to_error(rejection).into()),
-        Outcome::Unknown => Err(StateError::Unknown.into()),
-    }
-}
-
-/// Adds the records that reached no storing topic to the acks of a commit, and counts them once.
+/// Adds the records that reached no storing topic to the acks of a commit. Also counts them in the
+/// metrics, unless the batches are duplicates and so were counted before.
 fn with_unrouted(mut acks: Vec<Ack>, unrouted: &[RecordIndex]) -> Vec<Ack> {
     if !acks.iter().any(|ack| ack.is_duplicate) {
         route_only::count_unrouted(unrouted.len());
@@ -206,7 +251,7 @@ fn with_unrouted(mut acks: Vec<Ack>, unrouted: &[RecordIndex]) -> Vec<Ack> {
     acks
 }
 
-/// The acks of a commit's first appends.
+/// Builds the acks for the first `count` appends of a commit, which are the producer's batches.
 fn acks(committed: &Committed, count: usize) -> Vec<Ack> {
     let Committed { csn, epoch, time, base_offsets, duplicates, .. } = committed;
     let duplicates_of = |number| {

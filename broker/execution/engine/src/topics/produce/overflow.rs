@@ -1,4 +1,9 @@
-//! Lets produced records [miss a full queue](super::ProduceRequest::skips_full_queues), and still reach the others.
+//! Lets produced records [miss a full queue](super::ProduceRequest::skips_full_queues), and still
+//! reach the other queues.
+//!
+//! A queue with a maximum length normally makes the sequencer reject the whole commit. With this
+//! option, the sequencer only omits the appends for full queues. This file maps those appends back
+//! to the producer's records, for its acks and for queues that dead-letter what they reject.
 
 use logmill_catalog::Catalog;
 use logmill_model::{Error, LaneId, Overflow, Record, RecordBatch, RecordIndex, TopicName};
@@ -10,9 +15,11 @@ use super::Produce;
 use super::acks::{Ack, Producing};
 use crate::topics::Topics;
 
-/// The batches of a producer, and which of their records each full queue has missed.
+/// The batches of a produce request, and which of their records each full queue has missed.
 pub(super) struct QueueOverflow {
     batches: Vec<RecordBatch>,
+    /// The lane of each full queue, with the records that it has missed. Empty until the commit is
+    /// durable.
     missed: Vec<(LaneId, Vec<RecordIndex>)>,
 }
 
@@ -22,8 +29,10 @@ impl QueueOverflow {
         Self { batches, missed: Vec::new() }
     }
 
-    /// Lets the sequencer omit the appends for full queues. None if no queue can be full, or if the topic stores records
-    /// that have copies, whose origins are not tracked.
+    /// Flags the `appends` for queues with a maximum length, so that the sequencer omits them if
+    /// the queue is full. Returns `None` if there is no such append. It also does, and flags none,
+    /// if `topic` stores records that also have copies, since the origins of those copies are not
+    /// tracked.
     pub(super) fn allow(
         self,
         catalog: &Catalog,
@@ -33,6 +42,7 @@ impl QueueOverflow {
         if appends.len() > self.batches.len() && !catalog.is_route_only(topic) {
             return None;
         }
+
         let mut is_bounded = false;
         for append in appends {
             if catalog.bounded_queues(append.partition.topic).next().is_some() {
@@ -43,6 +53,8 @@ impl QueueOverflow {
         is_bounded.then(|| Box::new(self))
     }
 
+    /// Notes which of the producer's records were in the appends that the sequencer has omitted for
+    /// full queues. `reach` maps a copy back to its original.
     pub(super) fn find_missed(&mut self, overflowed: &[Overflowed], reach: &Reach) {
         for &Overflowed { append, lane } in overflowed {
             let records = match self.batches.get(append) {
@@ -55,6 +67,7 @@ impl QueueOverflow {
         }
     }
 
+    /// Lists the missed records in the `overflowed` field of their batches' acks.
     pub(super) fn report(&self, acks: &mut [Ack]) {
         for record in self.missed.iter().flat_map(|(_, records)| records) {
             acks[record.append].overflowed.push(record.index);
@@ -65,7 +78,7 @@ impl QueueOverflow {
         }
     }
 
-    /// The records at these ascending indices.
+    /// Returns the producer's records at `indices`, which must be sorted.
     fn records(&self, indices: &[RecordIndex]) -> Result<Vec<Record>, Error> {
         let mut found = Vec::new();
         for (append, batch) in self.batches.iter().enumerate() {
@@ -82,8 +95,10 @@ impl QueueOverflow {
 }
 
 impl Topics {
-    /// Passes the records that full queues have missed in a durable commit to those queues that route them. They are
-    /// lost if the queue stops first; their producer must treat them as not stored.
+    /// Passes the records that full queues have missed to those of the queues that dead-letter
+    /// rejected records (`reject-publish-dlx`). Call this after `produced` has resolved. The
+    /// records are lost if such a queue stops first, so their producer must treat them as not
+    /// stored.
     pub async fn route_overflowed(&self, produced: &mut Producing) {
         let Some(mut overflow) = produced.overflow.take() else { return };
         let catalog = self.db.views.catalog();
@@ -93,6 +108,7 @@ impl Topics {
             if settings.is_none_or(|queue| queue.overflow != Overflow::RejectPublishDlx) {
                 continue;
             }
+
             let queue = self.supervisor.get(name).and_then(|running| running.queue());
             let requests = queue.iter().flat_map(|queue| &queue.lanes).find(|(id, _)| *id == lane);
             missed.sort_unstable();

@@ -1,4 +1,8 @@
-//! Routes produced records through the topic's routers.
+//! Runs a topic's routers on produced records, before those are committed.
+//!
+//! A *router* is a module that gets each record, and returns *outputs*: records for other topics,
+//! which join the same commit. If a router fails on a record or rejects it, the whole request
+//! fails.
 
 use std::sync::atomic::Ordering;
 
@@ -22,20 +26,20 @@ use logmill_wasm::{Failure, Instance};
 
 use super::ProduceRequest;
 
-/// One batch that the topic's routers handle.
+/// One produced batch, decompressed, with the context that the topic's routers need to handle it.
 pub(super) struct Route<'a> {
     catalog: &'a Catalog,
     now: Timestamp,
     topic: &'a TopicName,
     partition: u32,
-    /// The index of its append.
+    /// The index of the batch's append in the commit.
     append: usize,
     /// Whether the topic has a dedupe window, so that its records may be duplicates.
     has_keys: bool,
     records: PlainBatch,
     /// The checksum of the batch as it was sent.
     crc: u32,
-    /// The seed of each router for the partition.
+    /// The seed of each router's random numbers for this partition, in the order of the routers.
     seeds: Vec<u64>,
 }
 
@@ -50,8 +54,10 @@ impl InputBatch for Route<'_> {
 }
 
 impl Route<'_> {
-    /// The outputs of the routers for all batches together. Each record passes all routers before the next one,
-    /// since several routers may write to one topic.
+    /// Runs `routers` on all batches of a request, visiting the records in `order`, and returns
+    /// their outputs. Each record passes all routers before the next one starts, since several
+    /// routers may write to one topic. `has_keys` is whether the topic has a dedupe window. Blocks
+    /// while the modules run.
     pub(super) fn all(
         reader: &Reader,
         topic: &TopicName,
@@ -66,6 +72,7 @@ impl Route<'_> {
         if batches.is_empty() {
             return Ok(outputs);
         }
+
         let mut deadline = RouteDeadline::start();
         let now = reader.clock.now();
         let mut instances = Vec::with_capacity(routers.len());
@@ -73,6 +80,7 @@ impl Route<'_> {
             let taken = router.active.take_instance(now);
             instances.push(taken.map_err(|failure| failed(router, now, 0, None, &failure))?);
         }
+
         let catalog = reader.views.catalog();
         let routes = batches.iter().enumerate().map(|(append, produce)| {
             let partition = produce.partition;
@@ -90,8 +98,11 @@ impl Route<'_> {
                 seeds: seeds.collect(),
             })
         });
+
         let result = order.visit(routes, |route, record| {
-            if let (Err(detail), Some(first)) = (deadline.check(), routers.first()) {
+            if let Err(detail) = deadline.check()
+                && let Some(first) = routers.first()
+            {
                 return Err(rejected(&first.deployment, record.offset_delta, "deadline", detail));
             }
             for ((router, taken), seed) in routers.iter().zip(&mut instances).zip(&route.seeds) {
@@ -99,14 +110,17 @@ impl Route<'_> {
             }
             Ok(())
         });
+
+        // Return the instances to their pools, also after a failure.
         for (router, instance) in routers.iter().zip(instances) {
             router.active.put_instance(instance);
         }
         result.map(|()| outputs)
     }
 
-    /// Adds an output. Those without a key are spread by batch checksum, so retries are
-    /// deterministic.
+    /// Adds one output of `router`, for the record with this `index` in the batch, to `outputs`.
+    /// The batch's checksum chooses the partition of an output without a key, so that a retry
+    /// chooses the same.
     fn add(
         &self,
         write: &RecordWrite,
@@ -119,12 +133,16 @@ impl Route<'_> {
         {
             return Err(rejected(router, index, failure.reason.as_str(), failure.detail));
         }
-        let added = outputs.add(self.catalog, write, u64::from(self.crc));
-        added.map(drop).map_err(|TopicMissing(topic)| {
-            rejected(router, index, "not-granted", format!("topic {topic} does not exist"))
-        })
+        match outputs.add(self.catalog, write, u64::from(self.crc)) {
+            Ok(_) => Ok(()),
+            Err(TopicMissing(topic)) => {
+                Err(rejected(router, index, "not-granted", format!("topic {topic} does not exist")))
+            }
+        }
     }
 
+    /// Calls one router on one record, and adds what it returns to `outputs`. Replaces `instance`
+    /// if the call has left it unusable.
     fn run_router(
         &self,
         router: &Router,
@@ -157,12 +175,16 @@ impl Route<'_> {
 
         outputs.sources.clear();
         outputs.sources.push(self.produced(index));
-        writes.iter().try_for_each(|write| self.add(write, name, index, outputs))?;
+        for write in &writes {
+            self.add(write, name, index, outputs)?;
+        }
         check_output_size(name, index, outputs)
     }
 }
 
-/// The error for the producer of a record on which a router has failed.
+/// Returns the error for the producer of a record on which a router has failed. `at` is that
+/// record, or `None` if no instance could be created. A stack trace goes to the module's log
+/// instead of to the producer.
 fn failed(
     router: &Router,
     now: Timestamp,
@@ -174,13 +196,16 @@ fn failed(
     rejected(&router.deployment, index, failure.reason.as_str(), detail)
 }
 
+/// Returns the error that rejects a request because of `router` and the record with this `index` in
+/// its batch.
 fn rejected(router: &DeploymentName, index: u32, reason: &str, detail: String) -> Error {
     let deployment = router.clone();
     let reason = reason.to_owned();
     Error::RouterRejected { deployment, index, reason, detail }
 }
 
-/// Checks the combined output size of all routers for a batch.
+/// Checks that the outputs of all routers so far are within [`CALL_OUTPUT_BYTES_MAX`]. The error
+/// blames `router` and the record with this `index`.
 fn check_output_size(
     router: &DeploymentName,
     index: u32,

@@ -1,4 +1,5 @@
-//! Spans of produced records that belong to a trace.
+//! Reports tracing spans for produced records that belong to a distributed trace, which a record
+//! shows by a sampled `traceparent` header.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -12,31 +13,37 @@ use super::{Produce, with_records};
 use crate::Error;
 use crate::topics::Topics;
 
-/// The tracing state of a produce request.
+/// The spans of a produce request, from its start until its outcome is known.
 pub(super) struct TracedProduce {
     tracer: Arc<dyn Tracer>,
     topic: TopicName,
     /// The partition of each batch, and its records that begin a span.
     batches: Vec<(u32, Vec<TracedRecord>)>,
-    started: (Timestamp, Instant),
+    /// When the request began, on the broker's clock.
+    started_ts: Timestamp,
+    /// When the request began, for measuring its duration.
+    started: Instant,
 }
 
+/// A produced record for which a span is reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct TracedRecord {
     parent: TraceParent,
-    /// Its index in the batch.
+    /// The index of the record in its batch.
     index: u32,
 }
 
 impl TracedProduce {
-    /// Starts the spans, if tracing is enabled.
+    /// Finds the traced records in `batches`, and starts timing their spans. Returns `None` if
+    /// tracing is disabled.
     pub(super) async fn begin(
         topics: &Topics,
         topic: &TopicName,
         batches: &[Produce],
     ) -> Result<Option<Self>, Error> {
         let Some(tracer) = &topics.supervisor.lane_services().tracer else { return Ok(None) };
-        let started = (topics.db.clock.now(), Instant::now());
+        let started_ts = topics.db.clock.now();
+        let started = Instant::now();
         let mut traced = Vec::new();
         for Produce { partition, batch, .. } in batches {
             let records =
@@ -45,10 +52,11 @@ impl TracedProduce {
         }
         let tracer = Arc::clone(tracer);
         let topic = topic.clone();
-        Ok(Some(Self { tracer, topic, batches: traced, started }))
+        Ok(Some(Self { tracer, topic, batches: traced, started_ts, started }))
     }
 
-    /// Reports the spans.
+    /// Reports one span per traced record to the tracer, with the record's offset or the request's
+    /// error.
     pub(super) fn end(self, result: &Result<Vec<Ack>, Error>) {
         let ids = RandomState::new();
         for (number, (partition, records)) in self.batches.into_iter().enumerate() {
@@ -63,15 +71,16 @@ impl TracedProduce {
                     partition,
                     offset: ack.and_then(|ack| ack.offset_of(index)),
                     failure: result.as_ref().err().map(ToString::to_string),
-                    started: self.started.0,
-                    duration: self.started.1.elapsed(),
+                    started: self.started_ts,
+                    duration: self.started.elapsed(),
                 });
             }
         }
     }
 }
 
-/// The sampled records, without those that follow one with the same parent.
+/// Returns the records of a batch that have a sampled trace parent. Of consecutive ones with the
+/// same parent, only the first is included.
 fn traced_records(records: &PlainBatch) -> Vec<TracedRecord> {
     let traced = records.iter().filter_map(|record| {
         let (_, header) = record.headers().find(|(name, _)| *name == HEADER)?;

@@ -1,4 +1,8 @@
-//! The decisions of a search: which partition to read next, which records match, and where to continue.
+//! The decisions of a search, which scans a topic from its newest record to its oldest: which
+//! partition to read next, which records match, and where the next page continues.
+//!
+//! A *page* has the newest matches of all partitions. A match that was found but does not belong on
+//! this page is *deferred*: the cursor is set so that a later page finds it again.
 
 use std::cmp::Reverse;
 use std::time::Instant;
@@ -18,85 +22,93 @@ use logmill_wire::PartitionDescription;
 use crate::Error;
 use crate::limits::{SEARCH_MATCHES_MAX, SEARCH_RECORDS_MAX};
 
-/// How much of a key or value a match keeps.
+/// The maximum number of bytes of a record's key, and of its value, that a match includes.
 const EXCERPT_BYTES_MAX: usize = 1024;
-/// The [`Position::newest`] of a partition that has not been read.
+/// The value of [`Position::newest`] for a partition that has not been read yet.
 const UNKNOWN: Timestamp = Timestamp(u64::MAX);
 
-/// The progress in one partition: the offsets `start..before` remain.
+/// The progress of a search in one partition: the offsets `start..before` have yet to be scanned.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Position {
     pub(super) partition: u32,
     pub(super) start: Offset,
     pub(super) before: Offset,
-    /// The end of the time range, until its offset has been looked up.
+    /// The end of the search's time range. `None` if it has none, or once it has been resolved to
+    /// an offset and applied to `before`.
     pub(super) to: Option<Timestamp>,
     pub(super) reader: BackwardReader,
-    /// No remaining record was appended later.
+    /// An upper bound for the append times of the records that have yet to be scanned.
     newest: Timestamp,
-    /// The offset after the newest match that is left to a later page.
+    /// The offset after the partition's newest deferred match, or 0 if there is none.
     deferred: Offset,
 }
 
 impl Position {
+    /// Returns whether all offsets of the partition have been scanned.
     pub(super) fn is_done(&self) -> bool {
         self.before <= self.start
     }
 }
 
-/// The positions in all partitions, by partition number.
+/// The positions of a search in all partitions of its topic, indexed by partition number.
 pub(super) struct Merge(Vec<Position>);
 
 impl Merge {
+    /// Sets the initial position in each of the topic's `partitions`: at the search's cursor, or at
+    /// the end for a first page. Fails if the cursor has more partitions than the topic.
     pub(super) fn new(partitions: &[PartitionDescription], search: &Search) -> Result<Self, Error> {
         let cursor = search.cursor.as_ref().map(|cursor| &cursor.0);
         if cursor.is_some_and(|offsets| offsets.len() > partitions.len()) {
             let text = "the cursor has more partitions than the topic; start the search again";
             return Err(Error::InvalidParameter(text.to_owned()));
         }
-        let position =
-            |&PartitionDescription { partition, start, end, .. }: &PartitionDescription| {
-                let before = match cursor {
-                    _ if search.partition.is_some_and(|only| only != partition) => start,
-                    // A partition that was added after the first page has only newer records.
-                    Some(offsets) => {
-                        offsets.get(partition as usize).map_or(start, |at| end.min(*at))
-                    }
-                    None => end,
-                };
-                Position {
-                    partition,
-                    start,
-                    before,
-                    to: search.to,
-                    reader: BackwardReader::default(),
-                    newest: UNKNOWN,
-                    deferred: Offset(0),
-                }
+
+        let mut positions = Vec::with_capacity(partitions.len());
+        for &PartitionDescription { partition, start, end, .. } in partitions {
+            let before = if search.partition.is_some_and(|only| only != partition) {
+                start
+            } else if let Some(offsets) = cursor {
+                // A partition that was added after the first page has only newer records.
+                offsets.get(partition as usize).map_or(start, |offset| end.min(*offset))
+            } else {
+                end
             };
-        Ok(Self(partitions.iter().map(position).collect()))
+            positions.push(Position {
+                partition,
+                start,
+                before,
+                to: search.to,
+                reader: BackwardReader::default(),
+                newest: UNKNOWN,
+                deferred: Offset(0),
+            });
+        }
+        Ok(Self(positions))
     }
 
-    /// The position whose remaining records may be the newest.
+    /// Returns the position whose remaining records may be the newest, or `None` if all partitions
+    /// are done.
     fn newest(&self) -> Option<Position> {
         let open = self.0.iter().filter(|position| !position.is_done());
         open.max_by_key(|position| position.newest).copied()
     }
 
-    /// The position to scan next; None if no remaining record can belong on the page.
+    /// Returns the position to scan next, or `None` if no remaining record can belong on the page.
     pub(super) fn next_position(&self, page: &SearchPage) -> Option<Position> {
         let last = page.matches.get(SEARCH_MATCHES_MAX - 1);
         self.newest().filter(|position| last.is_none_or(|last| last.append_ts < position.newest))
     }
 
-    /// Stores the position after a window, and keeps only the newest matches.
+    /// Stores a partition's `position` after a window was scanned, and defers all but the newest
+    /// [`SEARCH_MATCHES_MAX`] matches of the page.
     pub(super) fn advance(&mut self, position: Position, page: &mut SearchPage) {
         self.0[position.partition as usize] = position;
         page.matches.sort_by_key(|found| Reverse((found.append_ts, found.partition, found.offset)));
         self.defer(page, SEARCH_MATCHES_MAX);
     }
 
-    /// Leaves all but the first `kept` matches to later pages.
+    /// Removes all but the first `kept` matches from the page, and notes that later pages must find
+    /// them again.
     fn defer(&mut self, page: &mut SearchPage, kept: usize) {
         for found in page.matches.split_off(kept.min(page.matches.len())) {
             let position = &mut self.0[found.partition as usize];
@@ -104,7 +116,8 @@ impl Merge {
         }
     }
 
-    /// Sets the cursor, and defers the matches that a remaining record may precede.
+    /// Completes a page: defers the matches that an unscanned record may be newer than, and sets
+    /// the cursor for the next page.
     pub(super) fn finish(mut self, mut page: SearchPage) -> SearchPage {
         match self.newest().map(|position| position.newest) {
             // Deferring every match would repeat this page forever.
@@ -115,6 +128,7 @@ impl Merge {
             }
             None => {}
         }
+
         let offset = |position: &Position| {
             if position.is_done() {
                 position.deferred
@@ -129,21 +143,26 @@ impl Merge {
     }
 }
 
-/// The conditions and the limit of a request.
+/// The conditions that a record must meet to match a search, and the search's limit on bytes.
 pub(super) struct Scanner {
     pub(super) topic: TopicName,
     pub(super) expression: Option<Expression>,
+    /// The key that a record must have, if any.
     pub(super) key: Option<Bytes>,
+    /// The earliest append time that a record may have, if any.
     pub(super) from: Option<Timestamp>,
+    /// The maximum number of bytes of records to scan for one page.
     pub(super) bytes_max: u64,
 }
 
 impl Scanner {
+    /// Returns whether the scan for `page` has reached its limit on records or bytes.
     pub(super) fn is_at_limit(&self, page: &SearchPage) -> bool {
         page.records >= SEARCH_RECORDS_MAX || page.bytes >= self.bytes_max
     }
 
-    /// Scans backward from a position to `from`. Blocks; stops early at a limit or after a time slice, but
+    /// Scans the records of `batches` backward, from `position.before` down to the offset `from`,
+    /// and adds the matches to `page`. Blocks. Stops early at a limit or after a time slice, but
     /// always moves the position.
     pub(super) fn scan(
         &self,
@@ -166,6 +185,7 @@ impl Scanner {
                 position.before = position.start;
                 return;
             }
+
             let Ok(plain) = stored.batch.decompressed() else {
                 page.corrupt += offsets.start.distance_to(offsets.end);
                 continue;
@@ -187,6 +207,7 @@ impl Scanner {
         position.before = from;
     }
 
+    /// Tests one record, and adds it to the page's matches or failures, and to its counts.
     fn visit(
         &self,
         record: RecordRef<'_>,
