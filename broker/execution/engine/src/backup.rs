@@ -1,4 +1,5 @@
-//! Backups: the log copies itself and its modules up to one entry, while the broker runs.
+//! Creates backups while the broker runs: the log copies itself, up to its last durable entry, and
+//! its modules to a directory.
 
 mod cluster;
 
@@ -18,22 +19,33 @@ use parking_lot::Mutex;
 
 use crate::{Error, StateError};
 
-/// Creates backups, one at a time.
+/// The handle for creating backups, of which only one runs at a time.
 pub struct Backups {
     db: Arc<Database>,
     stopping: CancelFlag,
+    /// Whether a backup is running.
     running: AtomicBool,
+    /// The bytes that the running backup has finished.
     done_bytes: AtomicU64,
+    /// The total bytes of the running backup, as far as they are known.
     total_bytes: AtomicU64,
-    /// The number of backups of the cluster that this engine has begun.
+    /// The number of cluster backups that this engine has begun, from which their IDs are made.
     coordinated: AtomicU64,
+    /// The hold that a cluster backup has on this shard's gate.
     lease: Mutex<cluster::Lease>,
 }
 
 impl Backups {
     pub(crate) fn new(db: Arc<Database>, stopping: CancelFlag) -> Self {
-        let (running, done_bytes, total_bytes, coordinated, lease) = Default::default();
-        Self { db, stopping, running, done_bytes, total_bytes, coordinated, lease }
+        Self {
+            db,
+            stopping,
+            running: AtomicBool::new(false),
+            done_bytes: AtomicU64::new(0),
+            total_bytes: AtomicU64::new(0),
+            coordinated: AtomicU64::new(0),
+            lease: Mutex::default(),
+        }
     }
 
     /// The progress of the current backup, if there is one.
@@ -44,33 +56,32 @@ impl Backups {
         })
     }
 
-    /// Copies everything that is durable now to a directory of this machine, and verifies it. Files of an
-    /// earlier backup in the same directory are not copied again.
+    /// Copies everything that is durable now to the directory `to` on this machine, and verifies
+    /// it. Files of an earlier backup in the same directory are not copied again.
     ///
     /// # Errors
-    /// [`StateError::Backup`] if the directory holds other files, or another backup is running.
-    /// [`StateError::OtherShard`] outside the controller shard, which copies all shards. [`StateError::Log`] if
-    /// a file of the log is damaged, or the directory cannot be written: the backup is then marked as
-    /// incomplete, and the next one continues it.
+    /// - [`StateError::Backup`] if the directory holds other files, or another backup is running.
+    /// - [`StateError::OtherShard`] outside the controller shard, which copies all shards.
+    /// - [`StateError::Log`] if a file of the log is damaged, or the directory cannot be written.
+    ///   The backup is then flagged as incomplete, and the next one continues it.
     pub async fn create(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
         self.db.directory.require_controller()?;
         // The guard lives until the copy finishes, even if the caller is canceled.
         let running = Running::begin(Arc::clone(self))?;
-        if let Some(cluster) =
-            self.db.directory.cluster.clone().filter(|cluster| cluster.shard_count() > 1)
+        if let Some(cluster) = self.db.directory.cluster.clone()
+            && cluster.shard_count() > 1
         {
             let backups = Arc::clone(self);
+            let backup = async move { backups.coordinate(cluster, to, Arc::new(running)).await };
             // Spawned, so that gates and checkpoints are released even if the caller is canceled.
-            let backup =
-                tokio::spawn(
-                    async move { backups.coordinate(cluster, to, Arc::new(running)).await },
-                );
-            return backup.await.map_err(cluster::panicked)?;
+            return tokio::spawn(backup).await.map_err(cluster::panicked)?;
         }
         let request = self.request(to, move |done, total| running.report_progress(done, total));
         Ok(self.db.log.back_up(request).await?)
     }
 
+    /// Builds the log's request to back up one shard, with its modules, to `to`. `on_progress` gets
+    /// the finished and the total bytes, and returns whether to continue.
     fn request(
         &self,
         to: PathBuf,
@@ -87,23 +98,23 @@ impl Backups {
     }
 }
 
-/// A guard that marks a backup as running until it is dropped.
+/// A guard that flags a backup as running until it is dropped.
 struct Running(Arc<Backups>);
 
 impl Running {
+    /// Flags a backup as running, and resets the progress. Fails if another one is running.
     fn begin(backups: Arc<Backups>) -> Result<Self, Error> {
         if backups.running.swap(true, Relaxed) {
-            return Err(StateError::Backup(
-                "another backup is running; try again later".to_owned(),
-            )
-            .into());
+            let why = "another backup is running; try again later".to_owned();
+            return Err(StateError::Backup(why).into());
         }
         backups.total_bytes.store(0, Relaxed);
         backups.done_bytes.store(0, Relaxed);
         Ok(Self(backups))
     }
 
-    /// Reports the progress; returns whether the backup may continue.
+    /// Stores the backup's progress for the status. Returns whether the backup may continue, which
+    /// it may not during a shutdown.
     fn report_progress(&self, done_bytes: u64, total_bytes: u64) -> bool {
         let backups = &self.0;
         backups.total_bytes.store(total_bytes, Relaxed);

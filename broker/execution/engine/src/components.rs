@@ -1,4 +1,6 @@
-//! Uploads and downloads modules, and removes those that no version uses.
+//! Uploads and downloads modules, and removes those that no version of any deployment uses.
+//!
+//! A module is stored as a WebAssembly *component*, under the *digest* (hash) of its bytes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,14 +25,14 @@ use crate::{Backups, Error, StateError};
 #[cfg(doc)]
 use crate::{CatalogError, RuntimeError};
 
-/// The stored WebAssembly components.
+/// The handle for the uploaded WebAssembly components of modules.
 #[derive(Clone)]
 pub struct Components {
     pub(crate) db: Arc<Database>,
     pub(crate) supervisor: Arc<Supervisor>,
     pub(crate) backups: Arc<Backups>,
-    /// The compilations that the controller shard has requested. Each channel closes when its
-    /// compilation ends.
+    /// The compilations in progress that another shard has requested, by module. Each channel
+    /// closes when its compilation ends.
     pub(crate) requested: Arc<Mutex<HashMap<ModuleDigest, watch::Receiver<()>>>>,
 }
 
@@ -54,24 +56,27 @@ impl Components {
         Ok(module.description().clone())
     }
 
-    /// A broker that fails to respond compiles the module once it is deployed.
+    /// Has each other healthy broker of the cluster compile a module, and waits up to
+    /// [`COMPILE_WAIT_MAX`] for them. A broker that fails to respond compiles the module once it is
+    /// deployed.
     async fn compile_on_other_brokers(&self, digest: ModuleDigest) {
         let Some(cluster) = &self.db.directory.cluster else { return };
         let brokers = cluster.brokers().borrow().clone();
         let others = brokers.iter().filter(|broker| !broker.is_self && !broker.is_suspect);
         let shards = others.filter_map(|broker| broker.shards.first().copied());
         let compiling = Vec::from_iter(shards.map(|shard| async move {
-            while let Ok(Ok(false)) = timeout(
-                COMPILE_POLL_DEADLINE,
-                self.db.peers.call(shard, PeerRequest::compile(digest)),
-            )
-            .await
-            {}
+            // The response is `false` while the compilation is still running.
+            let poll = || {
+                let request = self.db.peers.call(shard, PeerRequest::compile(digest));
+                timeout(COMPILE_POLL_DEADLINE, request)
+            };
+            while let Ok(Ok(false)) = poll().await {}
         }));
         let _ = timeout(COMPILE_WAIT_MAX, join_all(compiling)).await;
     }
 
-    /// Responds to [`crate::PeerRequest::Compile`].
+    /// Starts to compile a module unless that has begun, and returns whether it has finished, or
+    /// failed, within [`COMPILE_POLL`]. Serves [`crate::PeerRequest::Compile`].
     pub(crate) async fn poll_compiled(&self, digest: ModuleDigest) -> bool {
         if self.supervisor.modules.is_compiled(digest) {
             return true;
@@ -80,7 +85,7 @@ impl Components {
             let (running, ended) = watch::channel(());
             let this = self.clone();
             spawn_logged("compilation", async move {
-                // An activation reports the error.
+                // If this fails, activating the module reports the error.
                 let _ = this.supervisor.modules.get(digest).await;
                 this.requested.lock().remove(&digest);
                 drop(running);
@@ -91,11 +96,12 @@ impl Components {
         timeout(COMPILE_POLL, ended.changed()).await.is_ok()
     }
 
-    /// Reads the component of a deployment's active version, from byte `offset`. The caller verifies the digest.
+    /// Reads a chunk of the component of a deployment's active version, from the byte `offset` on.
+    /// The caller verifies the digest of the whole.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`]; [`Error::InvalidParameter`] if the active version has another module or
-    /// none, or the offset is beyond the end.
+    /// [`CatalogError::UnknownDeployment`]; [`Error::InvalidParameter`] if the active version's
+    /// module is not `digest`, or `offset` is beyond the end.
     pub async fn download(
         &self,
         name: &DeploymentName,
@@ -108,6 +114,7 @@ impl Components {
                 "the active version of {name} does not have module {digest}; `logmill module describe {name}` shows its module"
             )));
         }
+
         let component = self.supervisor.modules.read(digest).await?;
         let size = component.len() as u64;
         let Some(rest) = usize::try_from(offset).ok().and_then(|start| component.get(start..))

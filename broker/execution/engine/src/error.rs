@@ -7,12 +7,14 @@ use logmill_wire::{ErrorCode, Fault};
 
 use crate::{CatalogError, HistoryError, RuntimeError, StateError};
 
-/// Why a request has failed. Its message is for operators; [`redacted`](Self::redacted) is for all others.
+/// Why a request to the engine has failed. Its `Display` text is for operators; all other clients
+/// get [`redacted`](Self::redacted).
 ///
-/// The conversion flattens nested errors, so an unknown topic is always [`Error::Catalog`].
+/// Converting a lower layer's error flattens nested errors, so an unknown topic is always
+/// [`Error::Catalog`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A definition is missing, or does not allow the request.
+    /// A topic, deployment or token is missing, or its definition does not allow the request.
     #[error(transparent)]
     Catalog(CatalogError),
     /// A read or a commit has failed.
@@ -30,65 +32,68 @@ pub enum Error {
     /// The request requires a cluster, but the broker is standalone.
     #[error("this is a standalone broker; use `logmill serve --store URL` to run a cluster")]
     NoCluster,
-    /// Another shard has rejected a request, and would do so again. Clients get its code.
+    /// Another shard has rejected a request, and would do so again. Clients get that shard's error
+    /// code.
     #[error("shard {shard} has rejected the request: {cause}")]
     ShardRejected {
-        /// The shard.
+        /// The shard that has rejected the request.
         shard: ShardId,
-        /// The code of its error.
+        /// The code of that shard's error.
         code: ErrorCode,
-        /// Its error.
+        /// The text of that shard's error.
         cause: String,
     },
-    /// A change of the catalog is committed, but not in effect everywhere yet.
+    /// A change of the catalog is committed, but the listed shards have not applied it yet.
     #[error(
         "the change is committed, but these shards have not applied it yet: {0}; they do so once they are reachable, so do not repeat it"
     )]
     NotReplicated(String),
-    /// A group membership error.
+    /// A request of a consumer group's member was rejected.
     #[error(transparent)]
     Member(#[from] MemberError),
-    /// An offset was given for several partitions.
+    /// A consumer group was to be reset to an offset, but the topic has several partitions and none
+    /// was chosen.
     #[error(
         "topic {topic} has {partitions} partitions; specify the offset's partition with `logmill group reset --partition`"
     )]
     AmbiguousOffset {
-        /// The topic.
+        /// The topic in which the group was to be reset.
         topic: TopicName,
         /// The topic's partition count.
         partitions: u32,
     },
-    /// The group has neither members nor committed offsets.
+    /// The consumer group has neither members nor committed offsets.
     #[error("group {0} does not exist; list groups with `logmill group ls`")]
     UnknownGroup(GroupName),
-    /// The group has members.
+    /// The consumer group has members, so it cannot be reset or deleted.
     #[error("group {0} has members; stop them first (see `logmill group describe {0}`)")]
     GroupInUse(GroupName),
-    /// A record had no final outcome when the wait for it ended.
+    /// A client has waited for a deployment to process a record, and the record had no final
+    /// outcome when the wait timed out.
     #[error(
         "{deployment} has not processed {record} yet; try again, or see `logmill module describe {deployment}` for its lag and status"
     )]
     NotProcessed {
-        /// The deployment.
+        /// The deployment that was waited for.
         deployment: DeploymentName,
-        /// The record.
+        /// The source record that was waited for.
         record: logmill_wire::SourceOffset,
     },
-    /// An awaited record has failed, so it has not changed the state.
+    /// A record that a client has waited for has failed, so it has not changed the module's state.
     #[error(
         "{deployment} has {outcome} {record} (reason: {reason}), so its state does not include that record; see `logmill trace {record}`"
     )]
     RecordFailed {
-        /// The deployment.
+        /// The deployment that was waited for.
         deployment: DeploymentName,
-        /// The record.
+        /// The source record that has failed.
         record: logmill_wire::SourceOffset,
-        /// `dead-lettered`, `dropped`, `lost` or `skipped`.
+        /// The record's outcome: `dead-lettered`, `dropped`, `lost` or `skipped`.
         outcome: &'static str,
-        /// Why it has failed.
+        /// Why the record has failed.
         reason: String,
     },
-    /// The limit on requests that wait for a deployment is reached.
+    /// Too many requests are already waiting for this deployment to process a record.
     #[error("too many requests are waiting for {0} to process a record; try again later")]
     TooManyWaiters(DeploymentName),
     /// The deployment has no watermark to advance.
@@ -97,23 +102,23 @@ pub enum Error {
     /// The deployment's cursors cannot be moved as requested. Nothing was changed.
     #[error("cannot reset deployment {deployment}: {what}")]
     ResetRejected {
-        /// The deployment.
+        /// The deployment that was to be reset.
         deployment: DeploymentName,
-        /// The reason.
+        /// Why the reset was rejected.
         what: String,
     },
     /// A worker's request is invalid for the queue.
     #[error("queue request rejected: {0}")]
     QueueRejected(String),
-    /// The request is invalid for these dead letters. Nothing was changed.
+    /// A request to list or change dead letters is invalid. Nothing was changed.
     #[error("dead-letter request rejected: {0}")]
     LettersRejected(String),
-    /// A subscription's expression needs too many steps for a record.
+    /// Evaluating a subscription's filter expression on a record takes too many steps.
     #[error("filter failed at offset {offset}: {why}")]
     TooCostly {
         /// The record's offset.
         offset: Offset,
-        /// Details.
+        /// The message of the evaluator.
         why: String,
     },
     /// The Wasm runtime could not be set up.
@@ -125,7 +130,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The cause, if the error is about a transaction.
+    /// Returns the cause if a Kafka transaction was rejected, and `None` for any other error.
     #[must_use]
     pub fn transaction_error(&self) -> Option<&TransactionError> {
         match self {
@@ -134,12 +139,13 @@ impl Error {
         }
     }
 
-    /// See [`StateError::is_conflict`].
+    /// Returns whether a commit was rejected because of a concurrent change, so that planning it
+    /// again may succeed; see [`StateError::is_conflict`].
     pub(crate) fn is_conflict(&self) -> bool {
         matches!(self, Self::State(error) if error.is_conflict())
     }
 
-    /// Whether it is certain that nothing was changed.
+    /// Returns whether it is certain that the failed request has changed nothing.
     #[must_use]
     pub fn has_no_side_effects(&self) -> bool {
         match self {
@@ -149,7 +155,8 @@ impl Error {
         }
     }
 
-    /// See [`StateError::redacted`].
+    /// Returns the error's text for clients other than operators, without internal details such as
+    /// file locations; see [`StateError::redacted`].
     #[must_use]
     pub fn redacted(&self) -> String {
         match self {
@@ -214,7 +221,8 @@ impl From<Error> for Fault {
     }
 }
 
-/// A membership error, which clients handle according to the group protocol.
+/// Why a request of a consumer group's member was rejected. Clients handle these errors according
+/// to the group protocol.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MemberError {
     /// The member is not in the group and must rejoin as a new member.
@@ -240,10 +248,11 @@ pub enum MemberError {
     /// The session timeout is too short or too long.
     #[error("session timeout must be between 500ms and 30m")]
     Session,
-    /// The group has too many members.
+    /// The group already has the maximum number of members, or a member's metadata or assignment is
+    /// too large.
     #[error("the group is full")]
     Full,
-    /// The member's token has used its share of the budget for clients.
+    /// The member's token has used up its share of the memory budget for clients.
     #[error(
         "this token has reached its share of the memory for group members; stop some consumers, or raise `logmill serve --client-memory`"
     )]

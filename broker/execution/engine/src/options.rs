@@ -1,4 +1,4 @@
-//! The options of an engine.
+//! The options with which an [`Engine`](crate::Engine), which serves one shard, is opened.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -25,60 +25,64 @@ use crate::{BeforeCall, Error, HttpClient, SecretsKey, StateBudget, StateError, 
 /// Options for opening an engine.
 #[derive(Clone)]
 pub struct Options {
-    /// Holds the log, its modules and its snapshots.
+    /// The storage that holds the log, its modules and its snapshots.
     pub log: Arc<dyn LogStore>,
     /// The data directory. Its cache of compiled modules and module state (`cache/`) can be rebuilt.
     pub data_dir: PathBuf,
-    /// Whether `deploy` creates the topics that a deployment needs.
+    /// Whether a deploy creates the missing topics that its deployment needs.
     pub create_topics: bool,
     /// Whether producing to or reading from a missing topic creates it.
     pub topics_on_demand: bool,
-    /// Whether clients without a token have all rights, unless a token `anonymous` is stored. For single-user
-    /// brokers.
+    /// Whether clients without a token have all rights, unless a token named `anonymous` is stored.
+    /// Meant for single-user brokers.
     pub allow_anonymous: bool,
     /// The partition count of a topic that a client creates by using it.
     pub default_partitions: u32,
     /// Whether modules are compiled in separate processes. The program must then begin with
     /// `logmill_wasm::run_if_compiler_process`.
     pub compile_in_subprocess: bool,
-    /// A cache of compiled modules that other processes of this user share. If `None`, it is in the data directory.
+    /// The directory of a cache of compiled modules that other processes of this user share. If
+    /// `None`, the cache is in the data directory.
     pub shared_code_cache: Option<PathBuf>,
-    /// The compiler that the shards of a broker share, set by [`in_cluster`](Self::in_cluster). If
-    /// `None`, the engine has its own.
+    /// The WebAssembly runtime that all shards of a broker share, as set by
+    /// [`in_cluster`](Self::in_cluster). If `None`, the engine creates its own.
     pub runtime: Option<Runtime>,
-    /// The clock.
+    /// The broker's source of the current time.
     pub clock: Clock,
-    /// How often retention runs.
+    /// How often records are checked against retention limits, and other periodic maintenance runs.
     pub retention_interval: Duration,
     /// How long module state history is retained for replays, unless a deployment has its own setting.
     pub state_history: Duration,
-    /// The memory for module state, and when it is written to disk. The shards of a process share it.
+    /// The memory limit for module state, and the threshold at which that state is written to disk.
+    /// All shards of a process share it.
     pub state_budget: Arc<StateBudget>,
-    /// The memory that grows with traffic. The shards of a process share it.
+    /// The budgets for memory that grows with traffic. All shards of a process share them.
     pub budgets: Budgets,
-    /// The cluster that the log is a shard of.
+    /// The cluster that the log is a shard of; `None` for a standalone broker.
     pub cluster: Option<Arc<dyn Cluster>>,
-    /// Encrypts the secrets stored in the log. If `None`, secrets are rejected.
+    /// The key that encrypts the secrets in the log. If `None`, requests with secrets are rejected.
     pub secrets_key: Option<Arc<SecretsKey>>,
-    /// Sends outgoing HTTP requests. If `None`, none are sent.
+    /// The client for outgoing HTTP requests. If `None`, none are sent.
     pub http_client: Option<Arc<dyn HttpClient>>,
-    /// The formats that webhooks can have.
+    /// The formats, such as that of SNS, in which webhooks can render their requests.
     pub webhook_formats: Vec<Arc<dyn WebhookFormatFactory>>,
-    /// Parses the access policies of queues. If `None`, queues cannot have one.
+    /// The parser for the access policies of queues. If `None`, queues cannot have such a policy.
     pub queue_policy_parser: Option<QueuePolicyParser>,
-    /// How the protocols name the readers of their topics.
+    /// The rules by which the protocols name the queues and other readers of their topics.
     pub reader_namings: &'static [ReaderNaming],
-    /// Receives tracing spans. If `None`, tracing is disabled.
+    /// The receiver of tracing spans. If `None`, tracing is disabled.
     pub tracer: Option<Arc<dyn Tracer>>,
-    /// For tests and benchmarks: called before each call of a consumer, on the same thread.
+    /// A hook for tests and benchmarks, which is called before each call of a consumer module, on
+    /// the same thread.
     pub before_call: Option<BeforeCall>,
-    /// For tests: called before the task of a lane is polled, so that it can panic there.
+    /// A hook for tests, which is called before the task of a lane is polled, so that a test can
+    /// make it panic there.
     pub before_lane_poll: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
 impl Options {
-    /// The options of a standalone engine without secrets, outgoing HTTP or tracing, which compiles
-    /// modules in this process.
+    /// Returns the options of a standalone engine without secrets, outgoing HTTP or tracing, which
+    /// compiles modules in this process.
     #[must_use]
     pub fn new(log: Arc<dyn LogStore>, data_dir: PathBuf) -> Self {
         Self {
@@ -111,8 +115,8 @@ impl Options {
         }
     }
 
-    /// The options that all shards of a broker have in common: they share one compiler, and one cache
-    /// of compiled modules in this data directory.
+    /// Makes these the options that all shards of a broker in `cluster` have in common: they share
+    /// one WebAssembly runtime, and one cache of compiled modules in this data directory.
     ///
     /// # Errors
     /// [`Error::Wasm`] if this machine cannot run modules, or the cache cannot be created.
@@ -139,6 +143,9 @@ impl Options {
         .map_err(|error| Error::Wasm(error.into()))
     }
 
+    /// Builds the services that all lanes of the engine share. `in_flight` records which module
+    /// calls are running, in case one crashes the process, and `pauses` receives requests to pause
+    /// a failing deployment.
     pub(crate) fn lane_services(
         &self,
         in_flight: InFlightFile,
@@ -159,7 +166,8 @@ impl Options {
         }
     }
 
-    /// Creates the directory of local files, which a further shard of a cluster does not have yet.
+    /// Creates the data directory if it is missing, as it is for a shard that a broker of a cluster
+    /// opens for the first time.
     pub(crate) fn create_data_dir(&self) -> Result<(), Error> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.data_dir);
         let what = format!("failed to create {}", self.data_dir.display());

@@ -11,22 +11,27 @@ use tokio::time::sleep;
 
 use crate::{Options, RuntimeError};
 
-/// How long to wait after a module could not be read.
+/// How long to wait before retrying after a module could not be read or compiled for a temporary
+/// reason.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
+/// Returns the modules of all active versions, as the controller shard has published them in the
+/// cluster's `contents`.
 fn active(contents: &Contents) -> BTreeSet<ModuleDigest> {
-    contents.get(&ShardId::CONTROLLER).map(|its| its.modules.clone()).unwrap_or_default()
+    let controller = contents.get(&ShardId::CONTROLLER);
+    controller.map(|controller| controller.modules.clone()).unwrap_or_default()
 }
 
-/// Keeps the modules of all active versions in the broker's cache, for as long as it is polled.
-/// Returns at once unless the options are those of [`Options::in_cluster`].
+/// Keeps the modules of all active versions compiled in this broker's cache, for as long as the
+/// future is polled. Returns at once unless `options` come from [`Options::in_cluster`].
 pub async fn compile_ahead(options: Options) {
     let Some((cluster, runtime)) = options.cluster.zip(options.runtime) else { return };
     let objects = cluster.store(ShardId::CONTROLLER).objects();
     let mut contents = cluster.contents();
     loop {
         let modules = active(&contents.borrow_and_update());
-        // This also marks the cached ones as used, so that new code evicts inactive versions.
+        // The lookup also counts as a use of the cached modules, so that new code evicts inactive
+        // versions first.
         let missing = Vec::from_iter(modules.iter().filter(|digest| !runtime.is_cached(**digest)));
         let mut must_retry = false;
         for digest in missing {
@@ -35,6 +40,7 @@ pub async fn compile_ahead(options: Options) {
                 must_retry |= !matches!(error, RuntimeError::ModuleRejected(_));
             }
         }
+
         let changed = async { contents.wait_for(|all| active(all) != modules).await.is_ok() };
         tokio::select! {
             true = changed => {}

@@ -1,9 +1,13 @@
-//! Delivers delayed records, and produces those of cron entries, when they are due.
+//! Delivers delayed records, and produces the records of cron entries, when they are due.
 //!
-//! A single task groups the due records of each topic and produces each group as a client would,
-//! with routers and idempotency keys. **The same commit deletes them from `_schedules`**, so each
-//! is delivered exactly once, even across crashes. Topics are served concurrently, so one that
-//! rejects records, or whose copies take long, does not block others.
+//! Both are stored in the internal topic `_schedules`. A single task collects the due records of
+//! each topic into *groups*, and produces each group as a client would, with routers and
+//! idempotency keys. **The same commit deletes the records from `_schedules`**, so each is
+//! delivered exactly once, even across crashes.
+//!
+//! Topics are served concurrently, so one that rejects records, or whose copies take long, does not
+//! block others. After a rejection, a topic's groups are halved until the record that causes it is
+//! alone, and can be skipped for a while.
 
 mod cron;
 pub(crate) mod crons;
@@ -35,13 +39,13 @@ use group::Group;
 
 pub(crate) use logmill_catalog::planner::crons::expression::Expression;
 
-/// Manages and delivers delayed records and cron entries.
+/// The handle for creating, listing and canceling delayed records, and for describing cron entries.
 pub struct Schedules {
     pub(crate) db: Arc<Database>,
     pub(crate) topics: Topics,
 }
 
-/// Delivers due records until the engine stops.
+/// Delivers due records and produces due cron entries, until the engine stops.
 pub(crate) async fn run(topics: Topics, stop: CancellationToken) {
     let mut changes = topics.db.views.watch(PartitionId::SCHEDULES);
     let mut deliverer = Deliverer::default();
@@ -51,6 +55,7 @@ pub(crate) async fn run(topics: Topics, stop: CancellationToken) {
         // A due record is passed over while it is locked. Its creator holds that lock until after it is visible.
         let lock_freed = topics.db.schedule_ids.locks.freed();
         let wait = deliverer.start_due(&topics, &in_flight);
+
         let mut next = tokio::select! {
             Some(done) = in_flight.next() => Some(done),
             () = tokio::time::sleep(wait) => None,
@@ -58,21 +63,26 @@ pub(crate) async fn run(topics: Topics, stop: CancellationToken) {
             () = lock_freed => None,
             () = stop.cancelled() => break,
         };
+        // Handle all deliveries that have finished.
         while let Some(done) = next {
             // An error means that the broker is shutting down.
             let Ok(()) = deliverer.finish(done, topics.db.clock.now()) else { return };
             next = in_flight.next().now_or_never().flatten();
         }
     }
-    // Their records stay locked until their commits have an outcome.
+    // Finish the deliveries in flight: their records must stay locked until their commits have an
+    // outcome.
     while in_flight.next().await.is_some() {}
 }
 
+/// The deliveries that are in flight.
 type Deliveries<'a> = FuturesUnordered<BoxFuture<'a, Delivered>>;
 
-/// The outcome of a delivery.
+/// The outcome of a delivery of delayed records, or of a cron entry's record.
 enum Delivered {
+    /// The groups of one topic, each with its result.
     Groups(TopicId, Vec<(Group, Result<(), Error>)>),
+    /// A cron entry, with the result of producing its record.
     Entry(DueEntry, Result<(), Error>),
 }
 
@@ -81,20 +91,24 @@ enum Delivered {
 struct Deliverer {
     /// The topics with groups in flight.
     busy: HashSet<TopicId>,
+    /// The retry state of each topic whose deliveries have recently failed.
     topics: HashMap<TopicId, TopicBackoff>,
-    /// Single records and cron entries.
+    /// The single delayed records and cron entries that have failed, each with the time until which
+    /// it is skipped.
     skipped: HashMap<ScheduleId, Timestamp>,
 }
 
 /// The retry state of a topic whose deliveries have failed.
 struct TopicBackoff {
     retry_at: Timestamp,
-    /// A reduced group size, to isolate a rejected record.
+    /// The topic's reduced group size, which isolates a rejected record. It doubles with each
+    /// success.
     records_max: usize,
 }
 
 impl Deliverer {
-    /// Starts to deliver the due records, and returns how long to wait for the next.
+    /// Starts to deliver the records and cron entries that are due, and returns how long to wait
+    /// before the next check.
     fn start_due<'a>(&mut self, topics: &'a Topics, in_flight: &Deliveries<'a>) -> Duration {
         let db = &topics.db;
         let now = db.clock.now();
@@ -110,18 +124,21 @@ impl Deliverer {
         self.wait(&db.views, now)
     }
 
+    /// Returns whether a delayed record or cron entry has failed, and its retry is not due yet.
     fn is_skipped(&self, id: ScheduleId, now: Timestamp) -> bool {
         self.skipped.get(&id).is_some_and(|until| now < *until)
     }
 
-    /// The next records of each topic that are due, locked.
+    /// Locks the next due records of each topic that is neither busy nor backing off, and returns
+    /// them in groups. All records of a deleted topic count as due, so that they are removed.
     fn due_groups(&mut self, db: &Database, now: Timestamp) -> Vec<(TopicId, Vec<Group>)> {
         let held = topics_held_by_repairs(&db.views);
         let view = db.views.schedules();
-        // Read after the view, so a topic that is missing here was deleted.
+        // Read the catalog after the view, so that a topic which is missing from it was deleted.
         let catalog = db.views.catalog();
         let mut groups = Vec::new();
-        // The longest due first, in case there are more than may be in flight.
+
+        // Serve the longest due first, in case there are more topics than may be in flight.
         let first_due = |topic| Some((view.pending(topic).next()?.due, topic));
         let due = view.topics().filter_map(first_due);
         let due = due.filter(|(due, topic)| *due <= now || catalog.topic_name(*topic).is_none());
@@ -138,6 +155,7 @@ impl Deliverer {
             if name.as_ref().is_some_and(|name| held.contains(name)) {
                 continue;
             }
+
             let is_due = |place: &ScheduleLocation| name.is_none() || place.due <= now;
             let due = view.pending(topic).take_while(is_due);
             let due = due.filter(|place| !self.is_skipped(place.id, now));
@@ -155,7 +173,8 @@ impl Deliverer {
         groups
     }
 
-    /// Notes the outcome of a delivery. Fails only at shutdown.
+    /// Notes the outcome of a delivery, and schedules the retries of its failures. Fails only at
+    /// shutdown, or if the outcome of a commit is unknown.
     fn finish(&mut self, done: Delivered, now: Timestamp) -> Result<(), Error> {
         let (topic, groups) = match done {
             Delivered::Groups(topic, groups) => (topic, groups),
@@ -178,6 +197,8 @@ impl Deliverer {
         Ok(())
     }
 
+    /// Counts the records of a delivered group. If its topic was backing off, doubles the topic's
+    /// group size.
     fn on_delivered(&mut self, group: &Group) {
         metrics::counter!("logmill_delayed_delivered_total").increment(group.places.len() as u64);
         let Some(backoff) = self.topics.get_mut(&group.topic) else { return };
@@ -188,6 +209,9 @@ impl Deliverer {
         }
     }
 
+    /// Schedules the retry of a group that has failed. If its records are the cause, retries at
+    /// once with half as many, or skips a single record for a while. Otherwise pauses the whole
+    /// topic briefly.
     fn on_failed(&mut self, group: &Group, error: &Error, now: Timestamp) {
         let topic = group.name();
         let records = group.places.len();
@@ -198,21 +222,28 @@ impl Deliverer {
             self.skipped.insert(id, now.plus_ms(SCHEDULE_SKIP_MS));
             return;
         }
-        let records_max =
-            if is_record_error { (records / 2).max(1) } else { SCHEDULE_GROUP_MAX / 2 };
-        let retry_at = if is_record_error { now } else { now.plus_ms(SCHEDULE_RETRY_MS) };
-        if self.topics.insert(group.topic, TopicBackoff { retry_at, records_max }).is_none() {
+
+        let backoff = if is_record_error {
+            TopicBackoff { retry_at: now, records_max: (records / 2).max(1) }
+        } else {
+            let retry_at = now.plus_ms(SCHEDULE_RETRY_MS);
+            TopicBackoff { retry_at, records_max: SCHEDULE_GROUP_MAX / 2 }
+        };
+        if self.topics.insert(group.topic, backoff).is_none() {
             tracing::warn!(topic, %error, "failed to deliver a topic's delayed records; will retry");
         }
     }
 
-    /// The time until the next record is due, capped because the wall clock may be adjusted.
+    /// Returns the time until the next record, retry or cron entry is due, but at most
+    /// [`SCHEDULE_CHECK`], because the wall clock may be adjusted. Also forgets obsolete retry
+    /// state.
     fn wait(&mut self, views: &Views, now: Timestamp) -> Duration {
         let view = views.schedules();
         self.skipped.retain(|_, until| now < *until);
         if view.is_empty() {
             self.topics.clear();
         }
+
         let next_due = |topic| match self.topics.get(&topic) {
             Some(backoff) if now < backoff.retry_at => Some(backoff.retry_at),
             _ if self.busy.contains(&topic) => None,
@@ -220,10 +251,10 @@ impl Deliverer {
         };
         let records = view.topics().filter_map(next_due);
         let entries = view.crons().values().map(|cron| cron.next_ts).filter(|next| *next > now);
-        let next = records.chain(entries).min();
-        next.map_or(SCHEDULE_CHECK, |next| {
-            Duration::from_millis(now.ms_until(next)).min(SCHEDULE_CHECK)
-        })
+        match records.chain(entries).min() {
+            Some(next) => Duration::from_millis(now.ms_until(next)).min(SCHEDULE_CHECK),
+            None => SCHEDULE_CHECK,
+        }
     }
 }
 
@@ -234,7 +265,8 @@ fn topics_held_by_repairs(views: &Views) -> HashSet<TopicName> {
     unfinished.flat_map(|(_, repair)| repair.topics_with_delays.iter().cloned()).collect()
 }
 
-/// Delivers the groups of one topic, in order.
+/// Delivers the groups of one topic. Proposes all their commits in order, and then waits for the
+/// outcomes.
 async fn deliver(topics: &Topics, topic: TopicId, groups: Vec<Group>, now: Timestamp) -> Delivered {
     let mut sent = Vec::with_capacity(groups.len());
     for mut group in groups {
@@ -243,7 +275,11 @@ async fn deliver(topics: &Topics, topic: TopicId, groups: Vec<Group>, now: Times
     }
     let mut results = Vec::with_capacity(sent.len());
     for (group, durable) in sent {
-        results.push((group, async { durable?.await }.await));
+        let result = match durable {
+            Ok(durable) => durable.await,
+            Err(error) => Err(error),
+        };
+        results.push((group, result));
     }
     Delivered::Groups(topic, results)
 }

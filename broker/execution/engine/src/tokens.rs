@@ -1,4 +1,8 @@
-//! Lists tokens, and authenticates clients.
+//! Lists tokens, and authenticates clients by them.
+//!
+//! A *token* is a named set of rights. A client presents its secret, of which the broker stores
+//! only a hash, in the internal topic `_tokens`. A token can also have an AWS *access key*, whose
+//! secret is stored encrypted.
 
 use std::sync::Arc;
 
@@ -12,10 +16,10 @@ use tokio::time::{Duration, sleep};
 
 use crate::{Error, Token};
 
-/// How often a token that will expire is checked.
+/// How often a wait for a token's invalidation checks whether the token has expired.
 const EXPIRY_CHECK: Duration = Duration::from_secs(1);
 
-/// Looks up tokens.
+/// The handle for listing tokens, and for authenticating clients by them.
 pub struct Tokens {
     pub(crate) db: Arc<Database>,
     pub(crate) secrets: Secrets,
@@ -30,20 +34,24 @@ impl Tokens {
         self.db.views.tokens().by_name.contains_key(name)
     }
 
-    /// The tokens, by name.
+    /// Describes all stored tokens, sorted by name.
     #[must_use]
     pub fn list(&self) -> Vec<TokenDescription> {
         let tokens = self.db.views.tokens();
         tokens.by_name.iter().map(|(name, token)| describe(name, token)).collect()
     }
 
-    /// The token with this hash, or the anonymous one. None if it is missing or expired, and always
-    /// while part of `_tokens` is lost, since any token may have been revoked.
+    /// Returns the valid token whose secret has this `hash`, or the token for anonymous clients if
+    /// `hash` is `None`.
+    ///
+    /// Returns `None` if the token is missing or expired. It always does while part of `_tokens` is
+    /// lost, since any token may have been revoked.
     #[must_use]
     pub fn grant(&self, hash: Option<&[u8; 32]>) -> Option<Token> {
         if self.db.quarantine.tokens().is_some() {
             return None;
         }
+
         let tokens = self.db.views.tokens();
         let Some((name, token)) = tokens.find(hash) else {
             let is_allowed = hash.is_none() && self.allow_anonymous;
@@ -53,17 +61,15 @@ impl Tokens {
         is_valid.then(|| Token { name: name.clone(), token: Arc::clone(token) })
     }
 
-    /// The token and secret for an access key id. None as for [`grant`](Self::grant).
+    /// Returns the token that has the AWS access key `id`, and the key's decrypted secret. Returns
+    /// `None` if there is no such token, or [`grant`](Self::grant) does not accept it.
     ///
     /// # Errors
-    /// [`Secret`](crate::StateError::Secret).
+    /// [`StateError::Secret`](crate::StateError::Secret) if the secret cannot be decrypted.
     pub fn access_key(&self, id: &str) -> Result<Option<(Token, Secret)>, Error> {
         let tokens = self.db.views.tokens();
-        let found = tokens.find_access_key(id);
-        let Some((token, key)) = found.and_then(|token| Some((token, token.access_key.as_ref()?)))
-        else {
-            return Ok(None);
-        };
+        let Some(token) = tokens.find_access_key(id) else { return Ok(None) };
+        let Some(key) = &token.access_key else { return Ok(None) };
         let grant = self.grant(token.hash.as_ref());
         let secret = self.secrets.unseal(&access_key_purpose(id), &key.secret)?;
         Ok(grant.map(|grant| (grant, secret)))
@@ -82,13 +88,15 @@ impl Tokens {
         unreadable.map(|(name, _)| name.clone()).collect()
     }
 
-    /// The name of the token with this hash, even if it has expired or was recently revoked.
+    /// Returns the name of the token whose secret has this `hash`, even if it has expired or was
+    /// recently revoked. This does not authenticate a client.
     #[must_use]
     pub fn identify(&self, hash: &[u8; 32]) -> Option<TokenName> {
         self.db.views.tokens().identify(|token| token.hash.as_ref() == Some(hash))
     }
 
-    /// The same as [`identify`](Self::identify), for an access key id.
+    /// Returns the name of the token that has the AWS access key `id`, even if it has expired or
+    /// was recently revoked.
     #[must_use]
     pub fn identify_access_key(&self, id: &str) -> Option<TokenName> {
         let has_key =
@@ -106,7 +114,8 @@ impl Tokens {
         named.into_iter().filter_map(|token| token.hash.zip(token.scram.clone())).collect()
     }
 
-    /// Whether a token is still accepted, with the same rights.
+    /// Returns whether a token that a client has authenticated with is still accepted, and is
+    /// unchanged.
     #[must_use]
     pub fn is_valid(&self, token: &Token) -> bool {
         self.grant(token.token.hash.as_ref()).is_some_and(|current| current.token == token.token)
@@ -117,7 +126,7 @@ impl Tokens {
         self.grant(token.token.hash.as_ref()).is_some()
     }
 
-    /// Waits until a token was revoked or replaced, or has expired.
+    /// Waits until the token `grant` is revoked, replaced or expired.
     pub async fn token_invalidated(&self, grant: &Token) {
         let mut changes = self.db.views.watch(PartitionId::TOKENS);
         loop {
@@ -139,6 +148,7 @@ impl Tokens {
     }
 }
 
+/// Describes a stored token for clients, without its secrets.
 fn describe(name: &TokenName, token: &TokenRecord) -> TokenDescription {
     TokenDescription {
         name: name.clone(),

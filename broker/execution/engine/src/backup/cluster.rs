@@ -1,8 +1,10 @@
 //! The backup of all shards of a cluster, which the controller shard coordinates.
 //!
-//! No shard may be copied with records or definitions that the copy of their sender lacks. So the gates of all
-//! shards are held while each creates a checkpoint. The controller shard goes first, so that no group's offset is
-//! ahead of its partition. The checkpoints are then copied from the store, while all shards continue.
+//! No shard may be copied with records or definitions that the copy of their sender lacks. Each
+//! shard has a *gate*, a lock that stops changes of its catalog and appends from other shards. The
+//! backup holds all gates while each shard *fixes* a *checkpoint*, the point in its log up to which
+//! it is copied. The controller shard goes first, so that no group's offset is ahead of its
+//! partition. The checkpoints are then copied from the object store, while all shards continue.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -22,29 +24,35 @@ use tokio::time::{sleep, timeout};
 use super::{Backups, Running};
 use crate::{Error, StateError};
 
-/// The longest wait for the changes that are in progress. New ones wait meanwhile.
+/// How long a backup waits for a shard's gate, which the changes in progress hold. New changes wait
+/// meanwhile.
 const GATE_WAIT: Duration = Duration::from_secs(10);
 /// The longest time that a backup holds a gate, in case its coordinator fails.
 const LEASE: Duration = Duration::from_secs(30);
 
-/// A shard's point in time.
+/// A shard, with the checkpoint up to which the backup copies it.
 type Fixed = (ShardId, Checkpoint);
 
-/// The hold of backups on this shard's gate. A later backup has a higher ID.
+/// Tracks which backup holds this shard's gate. Backups are identified by IDs, and a later one has
+/// a higher ID.
 #[derive(Default)]
 pub(super) struct Lease {
+    /// The ID of the backup that holds the gate, and the gate's guard.
     held: Option<(u64, OwnedRwLockWriteGuard<()>)>,
-    /// No backup up to this one can hold the gate again, so a delayed request cannot renew its lease.
+    /// The highest ID of a backup that has ended. No backup up to it can hold the gate again, so a
+    /// delayed request cannot renew its lease.
     ended: u64,
 }
 
 impl Lease {
-    /// Ends all backups up to this one. Returns the one that held the gate.
+    /// Ends all backups with an ID up to `backup`. If one of them holds the gate, releases it and
+    /// returns that backup's ID.
     fn end_up_to(&mut self, backup: u64) -> Option<u64> {
         self.ended = self.ended.max(backup);
         self.held.take_if(|(holder, _)| *holder <= backup).map(|(holder, _)| holder)
     }
 
+    /// Lets `backup` hold the `gate`, unless that backup has already ended.
     fn begin(&mut self, backup: u64, gate: OwnedRwLockWriteGuard<()>) -> Result<(), Error> {
         if backup <= self.ended {
             return Err(lease_lost());
@@ -54,7 +62,8 @@ impl Lease {
     }
 }
 
-/// Sends a request to shards, and waits for all of them.
+/// Sends a request to all `shards` concurrently, waits for every response, and returns the first
+/// error.
 async fn on_all<F: Future<Output = Result<(), StateError>>>(
     shards: &BTreeSet<ShardId>,
     send: impl Fn(ShardId) -> F,
@@ -62,17 +71,21 @@ async fn on_all<F: Future<Output = Result<(), StateError>>>(
     join_all(shards.iter().copied().map(send).collect::<Vec<_>>()).await.into_iter().collect()
 }
 
+/// Returns the error for a backup that no longer holds a shard's gate.
 fn lease_lost() -> Error {
     Error::State(StateError::Backup(
         "the lease has expired, or the shard has another owner; try again".to_owned(),
     ))
 }
 
+/// Converts the panic of a backup's task into an error.
 pub(super) fn panicked(_: tokio::task::JoinError) -> Error {
     Error::State(StateError::Panicked("the backup panicked"))
 }
 
 impl Backups {
+    /// Backs up all shards of `cluster` to the directory `to`: fixes their checkpoints, copies
+    /// them, and deletes the checkpoints again, also after a failure.
     pub(super) async fn coordinate(
         &self,
         cluster: Arc<dyn Cluster>,
@@ -83,6 +96,7 @@ impl Backups {
         let created = self.db.clock.now();
         let dir = to.clone();
         spawn_blocking(move || ClusterBackup::begin(&dir)).await.map_err(panicked)??;
+
         let mut fixed = Vec::new();
         let number = self.coordinated.fetch_add(1, Relaxed) + 1;
         let backup = (self.db.directory.epoch.0 << 32) | number;
@@ -91,6 +105,7 @@ impl Backups {
             Err(error @ Error::State(StateError::Backup(_))) => Err(error),
             Err(error) => Err(StateError::Backup(error.to_string()).into()),
         };
+
         let mut shards = Vec::new();
         for (shard, checkpoint) in fixed {
             shards.push(shard);
@@ -99,6 +114,7 @@ impl Backups {
                 tracing::warn!(%error, "failed to delete the checkpoint of a backup; it will expire");
             }
         }
+
         let report = copied?;
         let count = cluster.shard_count();
         let finishing = spawn_blocking(move || ClusterBackup::finish(&to, created, count, &shards));
@@ -106,7 +122,8 @@ impl Backups {
         Ok(BackupReport { elapsed_ms: as_ms(begin.elapsed()), ..report })
     }
 
-    /// Creates a checkpoint of each shard while all gates are held. Adds them to `fixed`, even on failure.
+    /// Fixes a checkpoint in each shard while `backup` holds all gates, and then releases those.
+    /// Adds the checkpoints to `fixed` even on failure, so that the caller can delete them.
     async fn fix_all(
         &self,
         backup: u64,
@@ -132,6 +149,8 @@ impl Backups {
         Ok(done.and(released)?)
     }
 
+    /// Fixes a checkpoint in each of `shards` concurrently, and adds the successful ones to
+    /// `fixed`. Returns the last error.
     async fn fix(
         &self,
         shards: &BTreeSet<ShardId>,
@@ -153,7 +172,8 @@ impl Backups {
         done
     }
 
-    /// Copies the checkpoints. The report has the controller shard's commit, and the sums of all.
+    /// Copies each shard up to its checkpoint, into a subdirectory of `to`. The report has the
+    /// controller shard's commit number, and the sums of the files and bytes of all shards.
     async fn copy_all(
         &self,
         cluster: &Arc<dyn Cluster>,
@@ -172,7 +192,8 @@ impl Backups {
         };
         for (shard, checkpoint) in fixed {
             let dir = ClusterBackup::shard_directory(to, *shard);
-            let (running, before) = (Arc::clone(running), all.bytes);
+            let running = Arc::clone(running);
+            let before = all.bytes;
             let request = self.request(dir, move |done, total| {
                 running.report_progress(before + done, before + total)
             });
@@ -188,11 +209,13 @@ impl Backups {
         Ok(all)
     }
 
+    /// Returns whether the backup with this ID holds this shard's gate.
     fn is_held_by(&self, backup: u64) -> bool {
         self.lease.lock().held.as_ref().is_some_and(|(holder, _)| *holder == backup)
     }
 
-    /// See [`crate::PeerRequest::Hold`].
+    /// Locks this shard's gate for the backup with this ID, until it is released or [`LEASE`] has
+    /// passed. Serves [`crate::PeerRequest::Hold`].
     pub(crate) async fn hold(self: &Arc<Self>, backup: u64) -> Result<(), Error> {
         if self.is_held_by(backup) {
             return Ok(());
@@ -203,6 +226,7 @@ impl Backups {
         let busy = "a change has not finished in time; try again";
         let gate = gate.map_err(|_| StateError::Backup(busy.to_owned()))?;
         self.lease.lock().begin(backup, gate)?;
+
         let backups = Arc::downgrade(self);
         tokio::spawn(async move {
             sleep(LEASE).await;
@@ -215,7 +239,8 @@ impl Backups {
         Ok(())
     }
 
-    /// See [`crate::PeerRequest::Checkpoint`].
+    /// Fixes this shard's checkpoint for a backup, which must hold the gate. Serves
+    /// [`crate::PeerRequest::Checkpoint`].
     pub(crate) async fn checkpoint(&self, backup: u64) -> Result<Checkpoint, Error> {
         if !self.is_held_by(backup) {
             return Err(lease_lost());
@@ -223,10 +248,11 @@ impl Backups {
         Ok(self.db.log.checkpoint().await?)
     }
 
-    /// See [`crate::PeerRequest::Release`].
+    /// Ends a backup's hold on this shard's gate. Fails unless that backup still held it. Serves
+    /// [`crate::PeerRequest::Release`].
     pub(crate) fn release(&self, backup: u64) -> Result<(), Error> {
         let holder = self.lease.lock().end_up_to(backup);
-        (holder == Some(backup)).then_some(()).ok_or_else(lease_lost)
+        if holder == Some(backup) { Ok(()) } else { Err(lease_lost()) }
     }
 }
 

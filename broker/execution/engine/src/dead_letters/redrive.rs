@@ -56,7 +56,7 @@ pub struct RedriveOptions {
     pub reason: Option<FailureReason>,
     /// The risks that the user has accepted, such as repeating an HTTP call.
     pub accepted: BTreeSet<RepairImpact>,
-    /// What to do with the HTTP calls of dead letters that have the reason `call-changed`, or whose
+    /// How to treat the HTTP calls of dead letters that have the reason `call-changed`, or whose
     /// call history was deleted. If set, all other dead letters are skipped.
     pub changed_calls: Option<ChangedCalls>,
 }

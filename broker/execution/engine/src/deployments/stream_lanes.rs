@@ -119,7 +119,7 @@ impl Reports {
             let processing =
                 if is_current { clocks.processing.max(now) } else { clocks.processing };
             let status = status.stream.unwrap_or_default();
-            let idle_watermark = status.idle_watermark.filter(|_| is_current);
+            let idle_watermark = if is_current { status.idle_watermark } else { None };
             let watermark =
                 clocks.watermark.max(idle_watermark.map_or(Timestamp::ZERO, |idle| idle.at(now)));
             let clocks = match status.timers_held_by {

@@ -19,7 +19,8 @@ use crate::topics::produce::Produce;
 use crate::topics::produce::Source;
 use crate::{Error, StateError};
 
-/// A cron entry that is due, locked.
+/// A cron entry that is due, with the lock that keeps it from being changed or produced
+/// concurrently.
 pub(super) struct DueEntry {
     name: CronName,
     cron: Arc<CronRecord>,
@@ -27,20 +28,30 @@ pub(super) struct DueEntry {
 }
 
 impl Deliverer {
+    /// Locks and returns the cron entries that are due. Omits those that are already locked, or
+    /// await a retry.
     pub(super) fn due_entries(&self, db: &Database, now: Timestamp) -> Vec<DueEntry> {
         let view = db.views.schedules();
         let ids = &db.schedule_ids;
-        let due = view.crons().iter().filter(|(_, cron)| cron.next_ts <= now);
-        let entry = |(name, cron): (&CronName, &Arc<CronRecord>)| {
+        let mut entries = Vec::new();
+        for (name, cron) in view.crons() {
+            if cron.next_ts > now {
+                continue;
+            }
             let id = ids.for_cron(name);
-            let lock = (!self.is_skipped(id, now)).then(|| ids.locks.try_lock([id]))?;
-            let is_locked = !lock.ids().is_empty();
-            is_locked.then(|| DueEntry { name: name.clone(), cron: Arc::clone(cron), lock })
-        };
-        due.filter_map(entry).collect()
+            if self.is_skipped(id, now) {
+                continue;
+            }
+            let lock = ids.locks.try_lock([id]);
+            if !lock.ids().is_empty() {
+                entries.push(DueEntry { name: name.clone(), cron: Arc::clone(cron), lock });
+            }
+        }
+        entries
     }
 
-    /// Notes the outcome of an entry's record. Fails only at shutdown.
+    /// Notes the result of producing a cron entry's record, and schedules a retry after a failure.
+    /// Fails only at shutdown, or if the outcome of the commit is unknown.
     pub(super) fn finish_entry(
         &mut self,
         DueEntry { name, lock, .. }: &DueEntry,
@@ -65,11 +76,14 @@ impl Deliverer {
 }
 
 impl DueEntry {
+    /// Produces the entry's record, and waits until it is durable.
     pub(super) async fn produce(self, topics: &Topics, now: Timestamp) -> Delivered {
         let result = async { self.send(topics, now).await?.await.map(drop) }.await;
         Delivered::Entry(self, result)
     }
 
+    /// Proposes the commit that produces the record for the entry's latest occurrence up to `now`,
+    /// and advances the entry. Returns the future of its ack.
     async fn send(
         &self,
         topics: &Topics,
@@ -78,6 +92,7 @@ impl DueEntry {
         let entry = &self.cron.entry;
         // The topic may have been created again.
         logmill_catalog::planner::crons::check_cron_topic(&topics.db.views.catalog(), entry)?;
+
         let expression = Expression::new(entry)?;
         let time = expression.last(now).unwrap_or(self.cron.next_ts).max(self.cron.next_ts);
         // An expression that is limited to a certain year may have no next occurrence.
@@ -85,6 +100,7 @@ impl DueEntry {
         let next = CronRecord { entry: entry.clone(), last_ts: Some(time), next_ts };
         let change = SchedulesRecord::Cron(self.name.clone(), Some(Box::new(next))).encode();
         let change = Append::new(PartitionId::SCHEDULES, RecordBatch::from_records([&change])?);
+
         let record = Record { create_ts: time, ..entry.record.clone() };
         let topic = topics.db.topics.get(&entry.topic)?;
         let partition = topic.partition_for(record.key.as_deref()).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Describes cron entries.
+//! Describes cron entries, each of which produces a record to a topic on a recurring schedule.
 
 use logmill_catalog::planner::crons::unknown_cron;
 use logmill_model::{CronName, Timestamp, TopicName};
@@ -8,26 +8,28 @@ use logmill_wire::CronDescription;
 use crate::Error;
 use crate::schedules::{Expression, Schedules};
 
-/// Number of upcoming run times in a description.
+/// The number of upcoming run times that the description of a cron entry lists.
 const NEXT_TIMES: usize = 3;
 
 impl Schedules {
-    /// The topic of a cron entry.
+    /// Returns the topic that a cron entry produces to, or `None` if there is no such entry.
     #[must_use]
     pub fn topic_of_cron(&self, name: &CronName) -> Option<TopicName> {
         Some(self.db.views.schedules().crons().get(name)?.entry.topic.clone())
     }
 
-    /// One cron entry.
+    /// Describes a cron entry, with its last and next run times.
     ///
     /// # Errors
-    /// [`Error::InvalidParameter`] if it does not exist.
+    /// [`CatalogError::InvalidChange`](crate::CatalogError::InvalidChange) if the entry does not
+    /// exist.
     pub fn cron(&self, name: &CronName) -> Result<CronDescription, Error> {
         let cron = self.db.views.schedules().crons().get(name).cloned();
-        Ok(cron.map(|cron| describe(&cron)).ok_or_else(|| unknown_cron(name))?)
+        let cron = cron.ok_or_else(|| unknown_cron(name))?;
+        Ok(describe(&cron))
     }
 
-    /// The cron entries, by name.
+    /// Describes all cron entries, sorted by name.
     #[must_use]
     pub fn crons(&self) -> Vec<CronDescription> {
         let crons: Vec<_> = self.db.views.schedules().crons().values().cloned().collect();
@@ -35,11 +37,13 @@ impl Schedules {
     }
 }
 
+/// Describes a stored cron entry, with up to [`NEXT_TIMES`] upcoming run times.
 fn describe(cron: &CronRecord) -> CronDescription {
     let CronRecord { entry, last_ts, next_ts } = cron.clone();
     let expression = Expression::new(&entry).ok();
     let after = |time: &Timestamp| expression.as_ref()?.after(*time);
     let next = std::iter::successors(Some(next_ts), after).take(NEXT_TIMES);
+    // The highest timestamp stands for no further occurrence.
     let next = next.filter(|time| *time < Timestamp(u64::MAX)).collect();
     CronDescription { entry, last_ts, next }
 }

@@ -1,4 +1,5 @@
-//! Delays records, lists the delayed ones, and cancels them.
+//! Creates, lists and cancels delayed records. A delayed record waits in the internal topic
+//! `_schedules` until it is due, and is then produced to its topic.
 
 use std::sync::Arc;
 
@@ -19,12 +20,14 @@ use crate::schedules::Schedules;
 use crate::{Error, StateError};
 
 impl Schedules {
-    /// Durably schedules a record, which is produced to its topic when due, as if by a client.
-    /// Requests with the same idempotency key are deduplicated until ten minutes after delivery.
+    /// Durably schedules a record, which is produced to its topic when it is due, as if by a
+    /// client. Requests with the same idempotency key are deduplicated until ten minutes after the
+    /// delivery.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`]; [`StateError::Invalid`] if the record is invalid or the delay is
-    /// too long; [`Error::InvalidParameter`] if too many records are pending; [`StateError::DiskFull`], [`StateError::Quarantined`].
+    /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`]; [`StateError::Invalid`] if
+    /// the record is invalid or the delay is too long; [`Error::InvalidParameter`] if too many
+    /// records are pending; [`StateError::DiskFull`]; [`StateError::Quarantined`].
     pub async fn create(&self, request: ScheduleRequest) -> Result<ScheduleDescription, Error> {
         self.create_if(request, Vec::new()).await
     }
@@ -32,8 +35,8 @@ impl Schedules {
     /// Like [`create`](Self::create), for a record that is addressed to a queue of this shard.
     ///
     /// # Errors
-    /// As [`create`](Self::create); `Rejection::NoSuchDeployment` if the queue is deleted before the record is
-    /// sequenced, also if the topic has outlived it.
+    /// Any error of `create`; `Rejection::NoSuchDeployment` if the queue is deleted before the
+    /// record is sequenced, even if its topic still exists.
     pub async fn create_for_queue(
         &self,
         request: ScheduleRequest,
@@ -42,6 +45,7 @@ impl Schedules {
         self.create_if(request, vec![Precondition::Deployment(queue)]).await
     }
 
+    /// Validates and schedules a record, in a commit that has these `preconditions`.
     async fn create_if(
         &self,
         request: ScheduleRequest,
@@ -53,7 +57,8 @@ impl Schedules {
         db.committer.check_space(CommitClass::Produce)?;
         self.topics.open(&topic).await?;
         db.views.catalog().require_ordinary(&topic)?;
-        let id = db.topics.partition_or_queue(&topic, partition.unwrap_or(0))?;
+        let topic_id = db.topics.partition_or_queue(&topic, partition.unwrap_or(0))?.topic;
+
         let batch = RecordBatch::from_records([&record])?;
         let records = batch.decompressed()?;
         records.check_produced()?;
@@ -61,23 +66,24 @@ impl Schedules {
         records.check_values(definition.policy.value_bytes_max())?;
         let placed = partition.or_else(|| definition.partition_for(record.key.as_deref()));
         fingerprints::check(&records, &definition, placed.unwrap_or(0))?;
+
         let now = db.clock.now();
         let due = deliver.time(now)?;
         if record.create_ts == Timestamp::ZERO {
             record.create_ts = now;
         }
-        let key = record.control(Idempotency::HEADER);
+
+        // The ID of a record with an idempotency key is derived from that, so a retry gets the same.
         let ids = &db.schedule_ids;
-        let of_key = |key: &[u8]| {
-            let key = [&id.topic.0.to_be_bytes(), key].concat();
-            ids.for_key(fingerprints::in_scope(
-                definition.policy.dedupe_scope,
-                record.key.as_deref(),
-                &key,
-            ))
+        let id = match record.control(Idempotency::HEADER) {
+            Some(key) => {
+                let key = [&topic_id.0.to_be_bytes()[..], key].concat();
+                let scope = definition.policy.dedupe_scope;
+                ids.for_key(fingerprints::in_scope(scope, record.key.as_deref(), &key))
+            }
+            None => ids.next(),
         };
-        let schedule = ScheduleRecord { due, topic: id.topic, partition, hops: 0 };
-        let id = key.map_or_else(|| ids.next(), |key| of_key(key));
+        let schedule = ScheduleRecord { due, topic: topic_id, partition, hops: 0 };
         let lock = ids.locks.lock(id).await;
         {
             let view = db.views.schedules();
@@ -86,6 +92,7 @@ impl Schedules {
                 return Ok(ScheduleDescription { id, topic, deliver_ts, duplicate: true });
             }
         }
+
         db.delivery_meter.check_room(schedule.topic)?;
         let commit = Commit { preconditions, class: CommitClass::Produce, ..Commit::default() };
         self.commit_change(schedule.encode(id, &record), commit, lock).await?;
@@ -109,8 +116,8 @@ impl Schedules {
         Ok(true)
     }
 
-    /// Commits a change to `_schedules`, holding `lock` until it completes, even if the caller is
-    /// canceled.
+    /// Commits one `record` to `_schedules`. Holds `lock` until the commit completes, even if the
+    /// caller is canceled.
     pub(crate) async fn change_schedules(
         &self,
         record: Record,
@@ -120,7 +127,8 @@ impl Schedules {
         self.commit_change(record, Commit { class, ..Commit::default() }, lock).await
     }
 
-    /// Like [`change_schedules`](Self::change_schedules), with the class and preconditions of `commit`.
+    /// Adds `record` to `commit` as an append to `_schedules`, and commits it. Holds `lock` until
+    /// the commit completes, even if the caller is canceled.
     async fn commit_change(
         &self,
         record: Record,
@@ -135,11 +143,13 @@ impl Schedules {
             drop(lock);
             committed
         };
-        let changed = tokio::spawn(change).await;
-        Ok(changed.map_err(|_| StateError::Panicked("a change of delayed records"))?.map(drop)?)
+        let panicked = |_| StateError::Panicked("a change of delayed records");
+        tokio::spawn(change).await.map_err(panicked)??;
+        Ok(())
     }
 
-    /// The next delayed records of the topics that `is_visible` selects, at most `max`.
+    /// Lists the delayed records that are due next, for the topics that `is_visible` selects.
+    /// Returns at most `max`, capped at 1,000, and their total number.
     #[must_use]
     pub fn list(&self, max: usize, is_visible: impl Fn(&TopicName) -> bool) -> SchedulesPage {
         let view = self.db.views.schedules();
@@ -159,10 +169,11 @@ impl Schedules {
         SchedulesPage { schedules, total }
     }
 
-    /// A delayed record.
+    /// Returns a pending delayed record, with its topic and due time.
     ///
     /// # Errors
-    /// [`Error::InvalidParameter`] if it is no longer pending; [`StateError::OtherShard`]; [`StateError::Corrupt`] if it cannot be read.
+    /// [`Error::InvalidParameter`] if the record is no longer pending; [`StateError::OtherShard`];
+    /// [`StateError::Corrupt`] if it cannot be read.
     pub async fn describe(&self, id: ScheduleId) -> Result<DelayedRecord, Error> {
         let gone = || {
             let what = "is no longer pending; `logmill schedule ls` lists the pending ones";
@@ -171,6 +182,7 @@ impl Schedules {
         self.require_schedule_shard(id)?;
         let place = self.db.views.schedules().get(id).ok_or_else(gone)?;
         let schedule = describe(&self.db.views.catalog(), &place).ok_or_else(gone)?;
+
         let batches = self.db.reader.read(PartitionId::SCHEDULES, place.offset, 1).await?;
         for stored in &batches {
             let Some(records) = stored.batch.plain() else { continue };
@@ -184,13 +196,15 @@ impl Schedules {
         Err(gone())
     }
 
-    /// The topic of a delayed record.
+    /// Returns the topic of a delayed record, or `None` if the record is not pending or its topic
+    /// was deleted.
     #[must_use]
     pub fn topic_of_schedule(&self, id: ScheduleId) -> Option<TopicName> {
         let topic = self.db.views.schedules().get(id)?.topic;
         self.db.views.catalog().topic_name(topic).cloned()
     }
 
+    /// Fails with [`StateError::Quarantined`] if corruption may have lost records of `_schedules`.
     pub(crate) fn require_schedules(&self) -> Result<(), Error> {
         match self.db.quarantine.schedules() {
             Some(why) => Err(StateError::Quarantined(why.to_owned()).into()),
@@ -198,17 +212,18 @@ impl Schedules {
         }
     }
 
+    /// Fails with a redirect if another shard of the cluster stores the delayed record `id`.
     fn require_schedule_shard(&self, id: ScheduleId) -> Result<(), Error> {
         let shard = id.shard();
-        match shard != self.db.directory.shard && self.db.directory.cluster.is_some() {
-            true => {
-                Err(StateError::OtherShard { name: format!("delayed record {id}"), shard }.into())
-            }
-            false => Ok(()),
+        if shard != self.db.directory.shard && self.db.directory.cluster.is_some() {
+            let name = format!("delayed record {id}");
+            return Err(StateError::OtherShard { name, shard }.into());
         }
+        Ok(())
     }
 }
 
+/// Describes a pending delayed record, or returns `None` if its topic was deleted.
 fn describe(catalog: &Catalog, place: &ScheduleLocation) -> Option<ScheduleDescription> {
     let topic = catalog.topic_name(place.topic)?.clone();
     Some(ScheduleDescription { id: place.id, topic, deliver_ts: place.due, duplicate: false })

@@ -1,4 +1,5 @@
-//! A group: due records of one topic, which one commit delivers and deletes.
+//! Delivers one *group*: due delayed records of one topic, which one commit both produces and
+//! deletes from the internal topic `_schedules`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
@@ -20,25 +21,29 @@ use crate::topics::produce::Produce;
 use crate::topics::produce::Source;
 use crate::{Error, StateError};
 
-/// Records this close to each other are read at once.
+/// If another due record is within this many offsets in `_schedules`, a larger read fetches both at
+/// once.
 const NEAR: u64 = 64;
 
-/// Resolves when a group is delivered.
+/// A future that resolves when the commit that delivers a group is durable.
 pub(super) type Durable = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
+/// Due delayed records of one topic, locked so that they cannot be canceled or delivered twice.
 pub(super) struct Group {
     pub(super) topic: TopicId,
-    /// `None`: the topic was deleted.
+    /// The topic's name, or `None` if it was deleted.
     name: Option<TopicName>,
+    /// The ID, due time and offset in `_schedules` of each record.
     pub(super) places: Vec<ScheduleLocation>,
-    /// Records that the log cannot read, and why.
+    /// The records that could not be read from the log, each with the reason.
     pub(super) unreadable: Vec<(ScheduleId, String)>,
-    /// Held until the commit is visible.
+    /// The lock on the records, which is held until the commit is visible.
     _lock: Lock,
 }
 
 impl Group {
-    /// Locks those of these records that are free; `None` if there are none.
+    /// Makes a group of those records in `places` that are not locked yet, and locks them. Returns
+    /// `None` if there are none.
     pub(super) fn lock(
         locks: &Arc<Locks>,
         topic: TopicId,
@@ -48,21 +53,20 @@ impl Group {
         let lock = locks.try_lock(places.iter().map(|place| place.id));
         let mut locked = lock.ids().iter().peekable();
         places.retain(|place| locked.next_if_eq(&&place.id).is_some());
-        (!places.is_empty()).then(|| Self {
-            topic,
-            name,
-            places,
-            unreadable: Vec::new(),
-            _lock: lock,
-        })
+        if places.is_empty() {
+            return None;
+        }
+        Some(Self { topic, name, places, unreadable: Vec::new(), _lock: lock })
     }
 
-    /// The name of its topic, for messages.
+    /// Returns the name of the group's topic, for log messages.
     pub(super) fn name(&self) -> &str {
         self.name.as_ref().map_or("a deleted topic", TopicName::as_str)
     }
 
-    /// Proposes the commit that delivers the records, as many as fit.
+    /// Proposes the commit that delivers the group's records, and returns the future of its
+    /// outcome. Records that do not fit or cannot be read are dropped from the group, and stay
+    /// scheduled. If the topic was deleted, only deletes the records.
     pub(super) async fn send(&mut self, topics: &Topics, now: Timestamp) -> Result<Durable, Error> {
         let db = &topics.db;
         let Some(name) = self.name.clone() else {
@@ -75,6 +79,7 @@ impl Group {
             db.committer.commit(Commit { appends, class, ..Commit::default() }).await?;
             return Ok(Box::pin(async { Ok(()) }));
         };
+
         let topic = db.topics.get(&name)?;
         let partitions = topic.partitions;
         let mut found = self.read(&db.reader).await?;
@@ -82,6 +87,8 @@ impl Group {
         if self.places.is_empty() {
             return Ok(Box::pin(async { Ok(()) }));
         }
+
+        // The records by their number of hops and their partition.
         let mut parts = BTreeMap::<(u8, u32), Vec<Record>>::new();
         for ScheduleLocation { id, .. } in &self.places {
             let Some((schedule, record)) = found.remove(id) else { continue };
@@ -95,6 +102,7 @@ impl Group {
                 .unwrap_or_else(|| u32::try_from(id.number() % u64::from(partitions)).unwrap_or(0));
             parts.entry((schedule.hops, partition)).or_default().push(record);
         }
+
         let mut produced = Vec::new();
         let mut others = Vec::new();
         for ((hops, partition), records) in parts {
@@ -108,16 +116,21 @@ impl Group {
                 })),
             }
         }
-        let completions = self.places.iter().map(|place| match place.id.has_key() {
-            true => SchedulesRecord::Delivered(place.id, place.topic, now).encode(),
-            false => SchedulesRecord::Deleted(place.id).encode(),
+        // A record with an idempotency key is remembered for a while, to recognize duplicates.
+        let completions = self.places.iter().map(|place| {
+            if place.id.has_key() {
+                SchedulesRecord::Delivered(place.id, place.topic, now).encode()
+            } else {
+                SchedulesRecord::Deleted(place.id).encode()
+            }
         });
         others.push(deletion(completions)?);
         let durable = topics.produce_with(&name, produced.into(), Source::Schedule(others)).await?;
         Ok(Box::pin(async move { durable.await.map(drop) }))
     }
 
-    /// Reads the records from the log, in the order of their offsets.
+    /// Reads the group's records from `_schedules` in the order of their offsets, until about
+    /// [`SCHEDULE_GROUP_BYTES`] are read. Adds those that are corrupt or missing to `unreadable`.
     async fn read(
         &mut self,
         reader: &Reader,
@@ -144,6 +157,7 @@ impl Group {
                 }
                 Err(error) => return Err(error.into()),
             };
+
             for stored in &batches {
                 let Some(records) = stored.batch.plain() else { continue };
                 for record in &records {
@@ -154,6 +168,8 @@ impl Group {
                     found.insert(id, ScheduleRecord::delayed(record.to_record(records.bytes()))?);
                 }
             }
+
+            // Any record that is still wanted before the end of this read does not exist.
             let end =
                 batches.last().map_or_else(|| next.next(), |stored| stored.envelope.end_offset());
             while let Some(missing) = wanted.first_entry().filter(|entry| *entry.key() < end) {
@@ -165,6 +181,7 @@ impl Group {
     }
 }
 
+/// Packs the records that end schedules into one append to `_schedules`.
 fn deletion(records: impl Iterator<Item = Record>) -> Result<Append, Error> {
     let records: Vec<Record> = records.collect();
     Ok(Append::new(PartitionId::SCHEDULES, RecordBatch::from_records(&records)?))

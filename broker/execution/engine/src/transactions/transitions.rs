@@ -49,7 +49,7 @@ pub(super) fn new_id(
     }
 }
 
-/// What the coordinator must do next to register a producer under an existing transactional ID.
+/// The coordinator's next step in registering a producer under an existing transactional ID.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Registration {
     /// The request is a retry, and the record already has its result.
