@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
-use logmill_platform::{AtomicWrite, TemporaryName};
+use logmill_platform::{AtomicFile, TemporaryName};
 
 use crate::{Error, limits};
 
@@ -40,7 +40,7 @@ pub(crate) fn create_directory(path: &Path) -> Result<(), Error> {
 /// broker must be able to start.
 pub(crate) fn write(path: &Path, content: &[u8]) -> Result<(), Error> {
     let temporary_name = TemporaryName::WithExtension("new");
-    let options = AtomicWrite { mode: FILE_MODE, is_durable: true, temporary_name };
+    let options = AtomicFile { mode: FILE_MODE, is_durable: true, temporary_name };
     let written = match options.write(path, &[content]) {
         Err(cause) if is_full(&cause) && path.exists() => overwrite(path, content),
         written => written,

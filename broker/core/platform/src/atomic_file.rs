@@ -11,7 +11,7 @@ use tempfile::{NamedTempFile, TempPath};
 /// The options for writing a file atomically, so that a reader sees the old or the new content,
 /// never a part.
 #[derive(Debug, Clone, Copy)]
-pub struct AtomicWrite {
+pub struct AtomicFile {
     /// The Unix permission bits of the new file, before the umask is applied.
     pub mode: u32,
     /// Whether the file and its directory are synced, so that the new content survives a power
@@ -21,7 +21,7 @@ pub struct AtomicWrite {
     pub temporary_name: TemporaryName,
 }
 
-/// The name of the temporary file of an [`AtomicWrite`].
+/// The name of the temporary file of an [`AtomicFile`].
 #[derive(Debug, Clone, Copy)]
 pub enum TemporaryName {
     /// A random name. Several processes may write the same file at once, but a crash leaves the
@@ -33,7 +33,7 @@ pub enum TemporaryName {
     WithExtension(&'static str),
 }
 
-impl AtomicWrite {
+impl AtomicFile {
     /// Creates or replaces the file at `path`. Its content is the concatenation of `parts`. The
     /// directory must exist.
     ///
@@ -41,7 +41,11 @@ impl AtomicWrite {
     /// Any file system error. The temporary file is then removed, and `path` is unchanged unless
     /// only the sync of the directory failed.
     pub fn write(self, path: &Path, parts: &[&[u8]]) -> io::Result<()> {
-        let directory = path.parent().unwrap_or_else(|| Path::new("."));
+        // The parent of a bare file name is the empty path, which cannot be opened for the sync.
+        let directory = match path.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            _ => Path::new("."),
+        };
         let mut temporary = match self.temporary_name {
             TemporaryName::Random => {
                 tempfile::Builder::new().make_in(directory, |random| self.create(random))?

@@ -6,7 +6,7 @@
 //!
 //! Calls that work on both systems need no wrapper here. For example, [`File::sync_data`] is
 //! `fdatasync` on Linux and `F_FULLFSYNC` on macOS, which are both durable. The one portable helper
-//! is [`AtomicWrite`], which the crates of the broker share to replace small files.
+//! is [`AtomicFile`], which the crates of the broker share to replace small files.
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-pub use atomic_file::{AtomicWrite, TemporaryName};
+pub use atomic_file::{AtomicFile, TemporaryName};
 pub use counters::{CpuTicks, OomKills};
 pub use memory::MemoryUse;
 pub use resources::ProcessLimits;

@@ -28,7 +28,7 @@ use std::time::SystemTime;
 
 use crc32c::crc32c;
 use logmill_model::ModuleDigest;
-use logmill_platform::{AtomicWrite, TemporaryName};
+use logmill_platform::{AtomicFile, TemporaryName};
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, futimens};
 use sha2::{Digest, Sha256};
 use wasmtime::Engine;
@@ -197,7 +197,7 @@ fn mark_used(file: &File) -> io::Result<()> {
 /// Atomically writes a cache file: the header, followed by the compiled code.
 fn write_code(path: &Path, code: &[u8]) -> io::Result<()> {
     let temporary_name = TemporaryName::WithExtension(UNFINISHED);
-    let options = AtomicWrite { mode: 0o600, is_durable: false, temporary_name };
+    let options = AtomicFile { mode: 0o600, is_durable: false, temporary_name };
     options.write(path, &[MAGIC, &crc32c(code).to_le_bytes(), code])
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use logmill_log::storage::{DiskStorage, Storage as _};
 use logmill_log::{CLUSTER_FILE, Cluster, FORMAT_VERSION, has_journal};
-use logmill_platform::{AtomicWrite, TemporaryName};
+use logmill_platform::{AtomicFile, TemporaryName};
 use logmill_state::split::ListImports;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -49,7 +49,7 @@ impl Identity {
         let broker = getrandom::u32()? >> 1;
         let identity = Self { format: FORMAT_VERSION, cluster: cluster.to_owned(), broker };
         let temporary_name = TemporaryName::WithExtension("new");
-        let options = AtomicWrite { mode: 0o666, is_durable: true, temporary_name };
+        let options = AtomicFile { mode: 0o666, is_durable: true, temporary_name };
         options.write(&path, &[&serde_json::to_vec(&identity)?])?;
         Ok(identity)
     }

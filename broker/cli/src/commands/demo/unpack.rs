@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use flate2::read::GzDecoder;
-use logmill_platform::{AtomicWrite, TemporaryName};
+use logmill_platform::{AtomicFile, TemporaryName};
 
 use crate::{Result, embedded};
 
@@ -48,7 +48,7 @@ fn create_if_missing(path: &Path, text: &str) -> io::Result<()> {
     let dir = path.parent().expect("every path is inside the root");
     fs::create_dir_all(dir)?;
     let options =
-        AtomicWrite { mode: 0o600, is_durable: false, temporary_name: TemporaryName::Random };
+        AtomicFile { mode: 0o600, is_durable: false, temporary_name: TemporaryName::Random };
     options.write(path, &[text.as_bytes()])
 }
 
