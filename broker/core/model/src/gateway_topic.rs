@@ -2,7 +2,7 @@
 //!
 //! A *gateway* serves the API of another product, such as Amazon SNS, on top of Logmill's topics and deployments.
 
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
@@ -50,14 +50,20 @@ impl GatewayTopic {
         serde_json::from_str(json).unwrap_or_default()
     }
 
-    /// Checks the size limit.
+    /// Checks the size limit, and that the settings are JSON.
     ///
     /// # Errors
-    /// [`Error::GatewayTopicSize`] if the name and the settings together exceed 16 KiB.
+    /// [`Error::GatewayTopicSize`] if the name and the settings together exceed 16 KiB;
+    /// [`Error::GatewaySettings`] if the settings are not valid JSON.
     pub fn check(&self) -> Result<(), Error> {
         let bytes = self.name.len() + self.settings.as_ref().map_or(0, String::len);
         if bytes > BYTES_MAX {
             return Err(Error::GatewayTopicSize { bytes, max: BYTES_MAX });
+        }
+        if let Some(json) = &self.settings
+            && let Err(error) = serde_json::from_str::<IgnoredAny>(json)
+        {
+            return Err(Error::GatewaySettings(error.to_string()));
         }
         Ok(())
     }
@@ -72,6 +78,12 @@ mod tests {
         assert_eq!(GatewayTopic::with_settings("t", &0_u32), GatewayTopic::new("t"));
         assert_eq!(GatewayTopic::with_settings("t", &7_u32).decode_settings::<u32>(), 7);
         assert_eq!(GatewayTopic::with_settings("t", &true).decode_settings::<u32>(), 0);
+    }
+
+    #[test]
+    fn settings_that_are_not_json_are_rejected() {
+        let topic = GatewayTopic { name: "t".to_owned(), settings: Some("{".to_owned()) };
+        assert!(matches!(topic.check(), Err(Error::GatewaySettings(_))));
     }
 
     #[test]

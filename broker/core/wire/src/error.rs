@@ -87,6 +87,7 @@ impl From<ModelError> for Fault {
             | ModelError::TopicPolicy(_)
             | ModelError::TopicLabels(_)
             | ModelError::GatewayTopicSize { .. }
+            | ModelError::GatewaySettings(_)
             | ModelError::Backoff(_)
             | ModelError::Rate(_)
             | ModelError::OutputGrant(_)
