@@ -29,7 +29,7 @@ pub enum InvalidHeaders {
     Repeated(String),
     /// A subscription's [`Header::SUBSCRIBER`] cannot be built.
     #[error(
-        "a mark requires exactly one source, and must have at most {SUBSCRIBER_BYTES_MAX} bytes"
+        "a subscriber header requires exactly one source, and must have at most {SUBSCRIBER_BYTES_MAX} bytes"
     )]
     Subscriber,
 }
