@@ -113,7 +113,6 @@ pub(super) struct ReplayedOutcome {
     /// The module's reason for dropping the record.
     pub(super) drop_reason: Option<String>,
     /// Why the record is withheld, if it is. The outcome then has no effect.
-    #[serde(rename = "standing")]
     pub(super) withhold_reason: Option<WithholdReason>,
     /// The value of the version's own timer, if this is the outcome of a timer that has failed or
     /// is withheld.
