@@ -1,4 +1,9 @@
-//! Messages: CBOR maps (RFC 8949) with stable keys.
+//! Encodes and decodes *messages*: the structured payloads of frames, such as a request or a
+//! response.
+//!
+//! A message is one CBOR item (RFC 8949), usually a map with stable keys. Serde recurses as deep
+//! and reserves as much memory as the sender claims, and the sender may be hostile. So
+//! [`check_shape`] validates the nesting and all lengths before serde sees the bytes.
 
 use std::fmt::Display;
 
@@ -8,34 +13,46 @@ use serde::de::DeserializeOwned;
 
 use crate::{Error, Impact, Request, limits};
 
-/// A message of the protocol.
+// The major types of CBOR items (RFC 8949, section 3.1). Type 6 is a tag, which no message has.
+const UNSIGNED: u8 = 0;
+const NEGATIVE: u8 = 1;
+const BYTE_STRING: u8 = 2;
+const TEXT_STRING: u8 = 3;
+const ARRAY: u8 = 4;
+const MAP: u8 = 5;
+/// The major type of floats, booleans, null and the *break* that ends an array or map of
+/// indefinite length.
+const SIMPLE: u8 = 7;
+
+/// A value that is sent as CBOR in the body of a frame, and has a size limit.
 pub trait Message: Serialize + DeserializeOwned {
-    /// The message name, for errors.
+    /// The name by which errors refer to the message, such as `request`.
     const NAME: &'static str;
-    /// Maximum size, in bytes.
+    /// The maximum size of the encoded message, in bytes.
     const BYTES_MAX: usize;
 
-    /// Encodes the message.
+    /// Encodes the message as CBOR.
     ///
     /// # Errors
-    /// [`Error::MessageTooLong`].
+    /// [`Error::MessageTooLong`] if the result exceeds the message's size limit.
     fn to_bytes(&self) -> Result<Bytes, Error> {
         encode(self)
     }
 
-    /// Decodes the message from all of these bytes. Ignores unknown keys, so later versions can add
-    /// some.
+    /// Decodes a message that fills all of `bytes`. Unknown keys are ignored, so that later
+    /// versions can add some, except among the parameters of a request.
     ///
     /// # Errors
-    /// [`Error::Message`], [`Error::MessageTooLong`].
+    /// [`Error::Message`] if the bytes are malformed, and [`Error::MessageTooLong`] if they exceed
+    /// the message's size limit.
     fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
         decode(bytes)
     }
 
-    /// Rejects a message that is too long.
+    /// Checks that an encoded length of `bytes` is within [`BYTES_MAX`](Self::BYTES_MAX).
     ///
     /// # Errors
-    /// [`Error::MessageTooLong`].
+    /// [`Error::MessageTooLong`] if it is not.
     fn check_length(bytes: usize) -> Result<(), Error> {
         if bytes <= Self::BYTES_MAX {
             return Ok(());
@@ -44,13 +61,15 @@ pub trait Message: Serialize + DeserializeOwned {
     }
 }
 
+/// Implements [`Message`] for each row: the type, its name in errors, and its limit in [`limits`].
 macro_rules! messages {
     ($($message:ident $name:literal $max:ident;)*) => {$(
         impl Message for crate::$message {
             const NAME: &'static str = $name;
             const BYTES_MAX: usize = limits::$max;
 
-            // Compiled here, and not again in each crate that calls it: large messages take seconds.
+            // `inline(never)` compiles the serde code once, here, and not again in each calling
+            // crate. That takes seconds for a large message.
             #[inline(never)]
             fn to_bytes(&self) -> Result<Bytes, Error> {
                 encode(self)
@@ -94,6 +113,8 @@ impl Message for Request {
     }
 }
 
+/// Applies the lower size limit of all requests other than `catalog.apply`. `bytes` is the
+/// request's encoded length.
 fn check_request_length(request: &Request, bytes: usize) -> Result<(), Error> {
     let max = limits::REQUEST_BYTES_MAX;
     if bytes <= max || matches!(request, Request::CatalogApply(_)) {
@@ -123,7 +144,8 @@ fn malformed(message: &'static str, what: impl Display) -> Error {
     Error::Message { message, what: what.to_string() }
 }
 
-/// Why bytes are not the CBOR of any message.
+/// The reason why [`check_shape`] rejects some bytes, regardless of the message that they should
+/// be.
 #[derive(Debug, thiserror::Error)]
 enum ShapeError {
     #[error("unexpected end of input")]
@@ -142,44 +164,55 @@ enum ShapeError {
     TrailingBytes,
 }
 
-/// Walks over one item without recursion, because serde would recurse as deep and reserve as much
-/// as the sender claims. Rejects what no message contains: deep nesting, wrong counts, tags,
-/// chunked strings, trailing bytes.
+/// Checks that `bytes` are exactly one CBOR item that is safe to deserialize, without recursing
+/// or allocating.
+///
+/// Rejects deep nesting, lengths and counts that exceed the input, tags, chunked strings and
+/// trailing bytes. No valid message has any of these.
 fn check_shape(bytes: &[u8]) -> Result<(), ShapeError> {
     let mut rest = bytes;
-    // How many items each open array or map still needs; None: until a break.
+    // A stack of the arrays and maps that enclose the current item, each with the number of items
+    // that it still needs. `None` is one of indefinite length, which ends with a break.
     let mut open = [Some(0); limits::NESTING_MAX];
     let mut depth = 0;
+
     loop {
-        let (major, argument) = head(&mut rest)?;
-        let items = match (major, argument) {
-            (0 | 1, Some(_)) => 0,
-            (2 | 3, Some(length)) => {
+        let Head { major_type, argument } = read_head(&mut rest)?;
+        let nested_items = match (major_type, argument) {
+            (UNSIGNED | NEGATIVE | SIMPLE, Some(_)) => 0,
+            (BYTE_STRING | TEXT_STRING, Some(length)) => {
                 let length = usize::try_from(length).map_err(|_| ShapeError::Length)?;
                 rest = rest.get(length..).ok_or(ShapeError::Length)?;
                 0
             }
-            (4 | 5, Some(count)) => count.saturating_mul(if major == 5 { 2 } else { 1 }),
-            (4 | 5, None) => u64::MAX,
-            (7, Some(_)) => 0,
-            (7, None) if depth > 0 && open[depth - 1].is_none() => {
+            (ARRAY, Some(count)) => count,
+            (MAP, Some(pairs)) => pairs.saturating_mul(2),
+            (ARRAY | MAP, None) => u64::MAX,
+            // A break completes the innermost container, if that has an indefinite length.
+            (SIMPLE, None) if depth > 0 && open[depth - 1].is_none() => {
                 depth -= 1;
                 0
             }
             _ => return Err(ShapeError::Unsupported),
         };
-        if items > 0 {
-            if argument.is_some() && items > rest.len() as u64 {
+
+        if nested_items > 0 {
+            let is_definite = argument.is_some();
+            // Each item takes at least one byte.
+            if is_definite && nested_items > rest.len() as u64 {
                 return Err(ShapeError::ItemCount);
             }
-            *open.get_mut(depth).ok_or(ShapeError::TooDeep)? = argument.map(|_| items);
+            let slot = open.get_mut(depth).ok_or(ShapeError::TooDeep)?;
+            *slot = is_definite.then_some(nested_items);
             depth += 1;
             continue;
         }
+
+        // An item is complete, which may in turn complete the containers around it.
         while depth > 0 {
-            let Some(left) = &mut open[depth - 1] else { break };
-            *left -= 1;
-            if *left > 0 {
+            let Some(missing) = &mut open[depth - 1] else { break };
+            *missing -= 1;
+            if *missing > 0 {
                 break;
             }
             depth -= 1;
@@ -190,23 +223,34 @@ fn check_shape(bytes: &[u8]) -> Result<(), ShapeError> {
     }
 }
 
-/// The major type of the next item, and its argument; None for an indefinite length or a break.
-fn head(rest: &mut &[u8]) -> Result<(u8, Option<u64>), ShapeError> {
+/// The first bytes of a CBOR item, which give its type and its value or length.
+struct Head {
+    major_type: u8,
+    /// An integer's value, a string's length in bytes, or the number of an array's items or a
+    /// map's pairs. `None` for an indefinite length or a break.
+    argument: Option<u64>,
+}
+
+/// Reads the head of the next CBOR item, and advances `rest` past it.
+fn read_head(rest: &mut &[u8]) -> Result<Head, ShapeError> {
     let (&first, tail) = rest.split_first().ok_or(ShapeError::Truncated)?;
-    let major = first >> 5;
+    let major_type = first >> 5;
+    // The low five bits are the argument itself, or give its width, or mean "indefinite" (31).
     let info = first & 0x1f;
     let width = match info {
         0..=23 | 31 => 0,
         24..=27 => 1 << (info - 24),
         _ => return Err(ShapeError::NotCbor),
     };
-    let (argument, tail) = tail.split_at_checked(width).ok_or(ShapeError::Truncated)?;
+    let (big_endian, tail) = tail.split_at_checked(width).ok_or(ShapeError::Truncated)?;
     *rest = tail;
-    Ok(match info {
-        0..=23 => (major, Some(u64::from(info))),
-        31 => (major, None),
-        _ => (major, Some(argument.iter().fold(0, |n, byte| n << 8 | u64::from(*byte)))),
-    })
+
+    let argument = match info {
+        0..=23 => Some(u64::from(info)),
+        31 => None,
+        _ => Some(big_endian.iter().fold(0, |value, byte| value << 8 | u64::from(*byte))),
+    };
+    Ok(Head { major_type, argument })
 }
 
 #[cfg(test)]

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+/// Declares [`ErrorCode`] from rows of a variant, its number, its name, whether a retry may succeed
+/// (`retry` or `no_retry`), and whether the request may have had an effect (`unknown` or
+/// `no_effect`). The doc comment of a row is also the code's description for users.
 macro_rules! codes {
     ($($(#[doc = $doc:literal])* $name:ident = $number:literal $text:literal $retry:ident $effects:ident;)*) => {
         /// The reason for a fault. Numbers are stable and never reused.

@@ -1,4 +1,8 @@
 //! Flow control of subscriptions.
+//!
+//! A subscriber grants the broker *credit*: the number of bytes that may be in flight to it. The
+//! body of each data frame uses credit, and is *outstanding* until the subscriber returns that
+//! credit.
 
 /// The credit of one subscription, tracked by the broker, in bytes of data frames' bodies.
 ///
@@ -6,17 +10,20 @@
 /// larger than the whole credit is sent alone, so the subscription can always continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Credit {
+    /// The maximum number of outstanding bytes, as requested by the subscriber.
     window: u64,
+    /// The bytes that were sent and for which the subscriber has not yet returned credit.
     outstanding: u64,
 }
 
 impl Credit {
-    /// Starts with this credit and nothing outstanding.
+    /// Starts with a credit of `window` bytes, capped at
+    /// [`CREDIT_BYTES_MAX`](crate::limits::CREDIT_BYTES_MAX), and nothing outstanding.
     pub fn new(window: u64) -> Self {
         Self { window: window.min(crate::limits::CREDIT_BYTES_MAX), outstanding: 0 }
     }
 
-    /// The remaining credit, in bytes; 0 until the client returns credit.
+    /// Returns the unused credit, in bytes.
     pub fn available(&self) -> u64 {
         self.window.saturating_sub(self.outstanding)
     }
@@ -26,12 +33,13 @@ impl Credit {
         self.outstanding == 0 || body_bytes <= self.available()
     }
 
-    /// Accounts for a sent data frame.
+    /// Uses the credit for a sent frame whose body has this size.
     pub fn spend(&mut self, body_bytes: u64) {
         self.outstanding = self.outstanding.saturating_add(body_bytes);
     }
 
-    /// Returns credit. More than is outstanding has no effect.
+    /// Restores credit that the subscriber has returned. Any amount beyond the outstanding bytes is
+    /// ignored.
     pub fn give_back(&mut self, bytes: u64) {
         self.outstanding = self.outstanding.saturating_sub(bytes);
     }

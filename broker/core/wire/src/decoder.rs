@@ -1,37 +1,40 @@
-//! Decodes the bytes of a stream to frames.
+//! Decodes the bytes of a stream into frames, as they arrive.
+//!
+//! A frame is a fixed-size header, which has its type and length, followed by a body.
 
 use bytes::{Buf, Bytes};
 
 use crate::frame_type::HEADER_BYTES;
 use crate::{Error, Frame, FrameType};
 
-/// How much memory a body may reserve before its bytes arrive: the length is unverified.
+/// The number of bytes that the decoder may allocate for a body at first. The header's length is
+/// only the sender's claim, so the buffer grows further only as bytes arrive.
 const STEP_BYTES: usize = 8 * 1024;
 
-/// The frame types that a stream accepts. Others are rejected at their header, so a client cannot
-/// make a broker buffer frames that only a broker may send.
+/// The set of frame types that a stream accepts. Others are rejected at their header, so a client
+/// cannot make a broker buffer frames that only a broker may send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Accepts(u64);
 
 impl Accepts {
-    /// Client to broker, on the connection's first stream.
+    /// The frames that a broker accepts on a connection's first stream.
     pub const HELLO: Self = Self::new(&[FrameType::Hello]);
-    /// Client to broker, at the start of every other stream.
+    /// The frames that a broker accepts at the start of every stream but the first.
     pub const OPENINGS: Self = Self::new(&[
         FrameType::Request,
         FrameType::ProduceOpen,
         FrameType::SubscribeOpen,
         FrameType::Upload,
     ]);
-    /// Client to broker, after the opening of a produce stream.
+    /// The frames that a broker accepts on a produce stream, after its first frame.
     pub const PRODUCER: Self = Self::new(&[FrameType::Produce, FrameType::Append]);
-    /// Client to broker, after the opening of a subscribe stream.
+    /// The frames that a broker accepts on a subscribe stream, after its first frame.
     pub const SUBSCRIBER: Self = Self::new(&[FrameType::Credit]);
-    /// Broker to client: the reply to an opening, a request or an upload.
+    /// The frames that a client accepts in response to a stream's first frame or to an upload.
     pub const REPLY: Self = Self::new(&[FrameType::Reply, FrameType::Page, FrameType::Fault]);
-    /// Broker to client, on a produce stream after its reply.
+    /// The frames that a client accepts on a produce stream, after the broker's reply.
     pub const ACKS: Self = Self::new(&[FrameType::Ack, FrameType::Fault]);
-    /// Broker to client, on a subscribe stream after its reply.
+    /// The frames that a client accepts on a subscribe stream, after the broker's reply.
     pub const DATA: Self = Self::new(&[
         FrameType::Data,
         FrameType::Progress,
@@ -39,7 +42,7 @@ impl Accepts {
         FrameType::Fault,
     ]);
 
-    /// Accepts these frame types.
+    /// Creates the set of these frame types.
     pub const fn new(frames: &[FrameType]) -> Self {
         let mut bits = 0;
         let mut index = 0;
@@ -60,16 +63,18 @@ impl Accepts {
 pub enum Decoded {
     /// All bytes were consumed, and the frame is incomplete.
     Incomplete,
-    /// A frame; the bytes after it remain.
+    /// A complete frame. The bytes after it remain in the input.
     Frame(Frame),
-    /// Not a frame: the stream is unusable, because the start of the next frame is unknown.
+    /// The bytes are not a valid frame. The stream is unusable, because the start of the next frame
+    /// is unknown.
     Malformed(Error),
 }
 
 /// Decodes the frames of one direction of a stream, from chunks of any size.
 ///
-/// Any input has a result. A frame allocates at most its checked length, and only as its bytes
-/// arrive. Each frame has its own allocation, so keeping a small batch never keeps a large buffer.
+/// No input makes the decoder panic. It allocates at most a frame's checked length, and only as
+/// the bytes arrive. Each frame has its own allocation, so keeping a small batch never keeps a
+/// large buffer.
 ///
 /// ```
 /// use bytes::Bytes;
@@ -88,14 +93,16 @@ pub enum Decoded {
 pub struct Decoder {
     accepts: Accepts,
     header: [u8; HEADER_BYTES],
+    /// The number of bytes of `header` that have arrived.
     header_bytes: usize,
+    /// The part of the current frame's body that has arrived.
     body: Vec<u8>,
-    /// Set once a header is complete and checked.
+    /// The current frame's type and body length, once its header is complete and checked.
     expected: Option<(FrameType, usize)>,
 }
 
 impl Decoder {
-    /// Starts at the beginning of a stream.
+    /// Creates a decoder for the beginning of a stream.
     pub fn new(accepts: Accepts) -> Self {
         Self {
             accepts,
@@ -116,14 +123,15 @@ impl Decoder {
         self.header_bytes == 0
     }
 
-    /// Returns the bytes allocated for the current frame and the bytes still missing.
+    /// Returns the number of bytes allocated for the current frame's body, and the number that the
+    /// body still lacks. Both are 0 until a header is complete.
     pub fn incomplete(&self) -> (usize, usize) {
         let length = self.expected.map_or(0, |(_, length)| length);
         (self.body.capacity(), length - self.body.len())
     }
 
-    /// Consumes bytes until a frame is complete or none are left. If bytes remain after a frame,
-    /// call again.
+    /// Consumes `bytes` until a frame is complete or none are left. If bytes remain after a frame,
+    /// call this again.
     pub fn feed(&mut self, bytes: &mut Bytes) -> Decoded {
         match self.step(bytes) {
             Ok(Some(frame)) => Decoded::Frame(frame),
@@ -132,14 +140,16 @@ impl Decoder {
         }
     }
 
+    /// Consumes `bytes` up to the end of the current frame. Returns `None` if they end first.
     fn step(&mut self, bytes: &mut Bytes) -> Result<Option<Frame>, Error> {
-        let missing = (HEADER_BYTES - self.header_bytes).min(bytes.len());
+        let taken = (HEADER_BYTES - self.header_bytes).min(bytes.len());
         let start = self.header_bytes;
-        bytes.copy_to_slice(&mut self.header[start..start + missing]);
-        self.header_bytes += missing;
+        bytes.copy_to_slice(&mut self.header[start..start + taken]);
+        self.header_bytes += taken;
         if self.header_bytes < HEADER_BYTES {
             return Ok(None);
         }
+
         let (frame, length) = match self.expected {
             Some(expected) => expected,
             None => self.check_header()?,
@@ -148,11 +158,14 @@ impl Decoder {
         if self.body.len() < length {
             return Ok(None);
         }
+
         let body = Bytes::from(std::mem::take(&mut self.body));
-        (self.header_bytes, self.expected) = (0, None);
+        self.header_bytes = 0;
+        self.expected = None;
         Frame::from_body(frame, body).map(Some)
     }
 
+    /// Validates the complete header, and stores and returns the frame's type and body length.
     fn check_header(&mut self) -> Result<(FrameType, usize), Error> {
         let (frame, length) = FrameType::from_header(self.header)?;
         if !self.accepts.has(frame) {
@@ -162,6 +175,8 @@ impl Decoder {
         Ok((frame, length))
     }
 
+    /// Moves input into the body, until that has `length` bytes. The buffer doubles as needed, but
+    /// never exceeds `length`.
     fn take_body(&mut self, bytes: &mut Bytes, length: usize) {
         let taken = bytes.split_to((length - self.body.len()).min(bytes.len()));
         let needed = self.body.len() + taken.len();

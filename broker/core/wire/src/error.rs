@@ -1,14 +1,16 @@
-//! Errors in bytes received from the peer.
+//! The error for malformed frames and messages, and the conversion of errors to the [`Fault`] that
+//! a client receives.
 
 use logmill_model::Error as ModelError;
 
 use crate::{ErrorCode, Fault, FrameType};
 
-/// Why bytes are not a valid frame or message. The receiver returns `bad request` and closes the
-/// stream, because the start of the next frame is unknown.
+/// The reason why bytes are not a valid frame or message. The receiver returns `bad request` and
+/// closes the stream, because the start of the next frame is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A frame does not begin with the magic number.
+    /// A frame's header has a wrong magic number, an unknown type or nonzero reserved bytes. Holds
+    /// its first four bytes.
     #[error("malformed frame: it begins with {0:02x?}; is this the protocol logmill/1?")]
     Header([u8; 4]),
     /// This stream does not accept frames of this type.
@@ -17,37 +19,37 @@ pub enum Error {
     /// A frame's length exceeds the limit of its type.
     #[error("a {frame} frame of {bytes} bytes, at most {max} are allowed")]
     TooLong {
-        /// The frame.
+        /// The frame's type.
         frame: FrameType,
-        /// The length in its header.
+        /// The length of the frame's body, in bytes.
         bytes: u32,
-        /// The limit.
+        /// The maximum length of a body of this type, in bytes.
         max: usize,
     },
     /// A frame's body has an invalid layout.
     #[error("malformed {frame} frame: {what}")]
     Layout {
-        /// The frame.
+        /// The frame's type.
         frame: FrameType,
-        /// What is invalid.
+        /// A description of the defect in the body.
         what: String,
     },
     /// A message is not valid CBOR, or not the expected map.
     #[error("malformed {message}: {what}")]
     Message {
-        /// The message.
+        /// The message's name, such as `request`.
         message: &'static str,
-        /// What is invalid.
+        /// A description of the defect in the message.
         what: String,
     },
     /// A message exceeds the limit of its kind.
     #[error("a {message} of {bytes} bytes, at most {max} are allowed")]
     MessageTooLong {
-        /// The message.
+        /// The message's name, such as `request`.
         message: &'static str,
-        /// Its size.
+        /// The size of the encoded message, in bytes.
         bytes: usize,
-        /// The limit.
+        /// The maximum size of such a message, in bytes.
         max: usize,
     },
 }

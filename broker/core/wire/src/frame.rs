@@ -1,5 +1,12 @@
-//! Frames: everything sent on a stream except the bytes of an upload. Integers are little-endian;
-//! the layouts of bodies are in the docs of their types, and as tables in `PROTOCOL.md`.
+//! Frames, and the encoding of their bodies. Everything on a stream is a frame, except the bytes of
+//! an upload.
+//!
+//! A body consists of a *head*, which is encoded field by field with little-endian integers, and a
+//! *payload* that is sent unchanged: a CBOR message or record batches. Either may be empty.
+//! `PROTOCOL.md` has the layouts as tables.
+//!
+//! A *fault* is the frame for an error. A partition's *durable end* is the offset after its last
+//! record on disk. *Credit* is the number of bytes that a subscriber allows to be in flight.
 
 mod append;
 
@@ -14,31 +21,37 @@ use crate::{Error, ErrorCode, FrameType, Impact, Message as _, StreamKind, limit
 
 pub use append::{Ack, Append, AppendBatch};
 
+/// The flag for [`Fault::retryable`].
 const RETRYABLE: u8 = 1;
+/// The flag for [`Fault::no_side_effects`].
 const NO_SIDE_EFFECTS: u8 = 2;
+/// The flag of a fault whose body includes [`Fault::impacts`].
 const HAS_IMPACTS: u8 = 4;
+/// The encoding of a [`Fault::index`] that is `None`.
 const NO_INDEX: u32 = u32::MAX;
 
-/// A frame.
+/// The unit that a client and a broker exchange on a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
     /// A client opens a stream; the bytes are the CBOR message for that kind of stream.
     Open(StreamKind, Bytes),
     /// The broker replies to an opening or an upload; the bytes are the CBOR message.
     Reply(Bytes),
-    /// A part of such a message. The next part follows, and the last one is a reply.
+    /// A part of a reply that is too long for one frame. More parts follow, and the last one is a
+    /// [`Reply`](Self::Reply).
     Page(Bytes),
     /// The broker rejects a request, or ends the stream.
     Fault(Fault),
-    /// A client sends a batch.
+    /// A client sends one batch to append to a partition.
     Produce(Produce),
-    /// A client sends several batches, or one with a sequence or expected end.
+    /// A client sends several batches to append atomically, or one that has a sequence number or an
+    /// expected end offset.
     Append(Append),
     /// The broker confirms that a batch is durable.
     Ack(Ack),
     /// A subscriber returns this many bytes of credit.
     Credit(u64),
-    /// The broker sends a batch.
+    /// The broker sends a batch to a subscriber.
     Data(Data),
     /// The broker reports the progress of a subscription.
     Progress(Progress),
@@ -46,17 +59,19 @@ pub enum Frame {
     Unevaluated(Unevaluated),
 }
 
-/// A batch to append. Body, 16 bytes and the batch: request u64, partition u32, CRC-32C of the
-/// batch u32, then the batch as stored on disk. Batch and checksum are not checked here.
+/// A frame with one batch to append to a partition.
+///
+/// The body has the request ID (u64), the partition (u32) and the checksum (u32), followed by the
+/// batch. Decoding the frame validates neither the batch nor its checksum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Produce {
     /// Request ID chosen by the client, starting at 1; echoed in the response.
     pub request: u64,
-    /// The partition.
+    /// The partition of the stream's topic to append to.
     pub partition: u32,
-    /// The batch's checksum.
+    /// The CRC-32C of the batch.
     pub crc: u32,
-    /// The batch.
+    /// The encoded record batch, as it is stored on disk.
     pub batch: Bytes,
 }
 
@@ -67,25 +82,31 @@ impl Produce {
     }
 }
 
-/// An error. Body, 16 bytes and the text: request u64, code u16, flags u8 (bit 0: a retry may
-/// succeed, bit 1: no side effects, bit 2: impacts), 0 u8, index u32 of the record (0xffffffff: none),
-/// with bit 2 the length u32 and the CBOR of the impacts, then UTF-8.
+/// An error that the broker sends to a client.
+///
+/// The body has the request ID (u64), the code (u16), flags (u8), a zero byte, and the index (u32,
+/// `0xffffffff` for none). Bit 0 of the flags is `retryable`, and bit 1 `no_side_effects`. With bit
+/// 2, the impacts follow as a length (u32) and CBOR. The rest is the text, as UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// The request ID of the rejected produce frame; the stream continues. 0 means that the stream
-    /// ends here, and every frame that the broker accepted has had its response.
+    /// The request ID of the rejected produce or append frame; the stream then continues. 0 means
+    /// that the stream ends here, and that every frame that the broker accepted has had its
+    /// response.
     pub request: u64,
-    /// The error.
+    /// The kind of error, by which a client decides what to do.
     pub code: ErrorCode,
     /// Whether the same request may succeed later, unchanged.
     pub retryable: bool,
     /// Whether the request certainly had no effect.
     pub no_side_effects: bool,
-    /// The record or change that caused it, if any. For [`ErrorCode::OtherShard`], the shard.
+    /// The index of the record in its batch, or of the change in its request, that caused the
+    /// error, if there is one. For [`ErrorCode::OtherShard`], the number of the shard to use
+    /// instead.
     pub index: Option<u32>,
     /// Human-readable text: what failed, why, and what to do.
     pub text: String,
-    /// For [`ErrorCode::ConfirmationRequired`], all impacts of the request. A frame omits them if they exceed
+    /// For [`ErrorCode::ConfirmationRequired`], all destructive effects that the request would
+    /// have. A frame omits them if they exceed
     /// [`FAULT_IMPACTS_BYTES_MAX`](limits::FAULT_IMPACTS_BYTES_MAX).
     pub impacts: Vec<Impact>,
 }
@@ -106,69 +127,77 @@ impl Fault {
         }
     }
 
-    /// An [`ErrorCode::BadRequest`].
+    /// Creates a fault with the code [`ErrorCode::BadRequest`].
     pub fn bad_request(text: impl Into<String>) -> Self {
         Self::new(ErrorCode::BadRequest, text)
     }
 
-    /// An [`ErrorCode::ShuttingDown`].
+    /// Creates a fault with the code [`ErrorCode::ShuttingDown`].
     pub fn shutting_down() -> Self {
         Self::new(ErrorCode::ShuttingDown, "the broker is shutting down; connect again later")
     }
 
-    /// Makes this fault the response to a produce frame.
+    /// Makes this fault the response to the produce or append frame with this request ID, so that
+    /// it does not end the stream.
     #[must_use]
     pub fn for_request(self, request: u64) -> Self {
         Self { request, ..self }
     }
 
-    /// Attributes this fault to a record of the batch.
+    /// Attributes this fault to the record at this index of the batch, or with `None` to no record.
     #[must_use]
     pub fn at_record(self, index: Option<u32>) -> Self {
         Self { index, ..self }
     }
 }
 
-/// A batch of a partition. Body, 64 bytes and the batch: the envelope, then the batch as stored on
-/// disk. The reader checks the checksum in the envelope.
+/// A frame that delivers one batch to a subscriber.
+///
+/// The body has the envelope (64 bytes), followed by the batch. The subscriber verifies the batch
+/// against the checksum in the envelope.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Data {
-    /// The broker's metadata.
+    /// The metadata that the broker has added to the batch, such as its base offset and append
+    /// time.
     pub envelope: Envelope,
-    /// The batch.
+    /// The encoded record batch, as it is stored on disk.
     pub batch: Bytes,
 }
 
 impl Data {
-    /// The size of the body, which is what it costs in credit.
+    /// Returns the size of the frame's body in bytes, which is the credit that it uses.
     pub fn body_bytes(&self) -> u64 {
         (ENVELOPE_BYTES + self.batch.len()) as u64
     }
 }
 
-/// The progress of a subscription. Body, 16 bytes: next offset u64, durable end u64.
+/// A frame that reports how far a subscription has read. The body has `next` and `end`, each as a
+/// u64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// All earlier records were sent or filtered out.
+    /// The offset that the subscription reads next. All earlier records were sent or filtered out.
     pub next: Offset,
     /// The partition's durable end; equal to `next` if all existing records were sent.
     pub end: Offset,
 }
 
-/// The records of one batch that a subscription omits because its expression failed on them. Body:
-/// append time u64, count u32, that many offsets u64, then UTF-8.
+/// A frame that lists the records of one batch that a subscription omits because its filter
+/// expression failed on them.
+///
+/// The body has the append time (u64), the number of records (u32) and their offsets (u64 each),
+/// followed by the error as UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unevaluated {
     /// The append time of the batch.
     pub append_ts: Timestamp,
     /// The offsets of the records, ascending.
     pub offsets: Vec<Offset>,
-    /// The error for the first of them, at most 1 KiB.
+    /// The expression's error for the first omitted record, at most 1 KiB.
     pub first_error: String,
 }
 
 impl Unevaluated {
-    /// The size of the body, which is what it costs in credit.
+    /// Returns the size of the frame's body in bytes, which is the credit that it uses.
     pub fn body_bytes(&self) -> usize {
         UNEVALUATED_HEAD_BYTES + size_of::<u64>() * self.offsets.len() + self.first_error.len()
     }
@@ -215,7 +244,8 @@ impl Frame {
         }
     }
 
-    /// The part of the body that is sent unchanged: a message, or a batch.
+    /// Returns the end of the body that is sent unchanged: a message, or batches. It is empty for
+    /// the other frames.
     pub fn payload(&self) -> Bytes {
         match self {
             Self::Open(_, bytes) | Self::Reply(bytes) | Self::Page(bytes) => bytes.clone(),
@@ -230,13 +260,16 @@ impl Frame {
         }
     }
 
+    /// Returns the size of the body without its payload, in bytes.
     fn head_bytes(&self) -> usize {
         match self {
             Self::Open(..) | Self::Reply(_) | Self::Page(_) => 0,
             Self::Fault(fault) => {
-                let impacts =
-                    fault.encoded_impacts().map_or(0, |bytes| size_of::<u32>() + bytes.len());
-                FAULT_HEAD_BYTES + impacts + fault.text.len()
+                let impacts_bytes = match fault.encoded_impacts() {
+                    Some(impacts) => size_of::<u32>() + impacts.len(),
+                    None => 0,
+                };
+                FAULT_HEAD_BYTES + impacts_bytes + fault.text.len()
             }
             Self::Produce(_) => PRODUCE_HEAD_BYTES,
             Self::Append(append) => append.head_bytes(),
@@ -255,12 +288,13 @@ impl Frame {
     /// [`Error::TooLong`] if the body exceeds the limit of the frame's type; nothing is written.
     pub fn encode_head(&self, out: &mut impl BufMut) -> Result<(), Error> {
         let frame = self.frame_type();
-        let max = self.frame_type().body_bytes_max();
+        let max = frame.body_bytes_max();
         let length = self.head_bytes() + self.payload().len();
         let bytes = u32::try_from(length).unwrap_or(u32::MAX);
         if length > max {
             return Err(Error::TooLong { frame, bytes, max });
         }
+
         out.put_slice(&[MAGIC, frame.number(), 0, 0]);
         out.put_u32_le(bytes);
         match self {
@@ -285,17 +319,18 @@ impl Frame {
         Ok(())
     }
 
-    /// Writes the whole frame.
+    /// Writes the whole frame, including a copy of its payload.
     ///
     /// # Errors
-    /// As [`encode_head`](Self::encode_head).
+    /// [`Error::TooLong`] if the body exceeds the limit of the frame's type; nothing is written.
     pub fn encode(&self, out: &mut impl BufMut) -> Result<(), Error> {
         self.encode_head(out)?;
         out.put_slice(&self.payload());
         Ok(())
     }
 
-    /// Decodes a body whose length was checked.
+    /// Decodes the body of a frame of this type. The caller has checked its length against the
+    /// type's limit.
     pub(crate) fn from_body(frame: FrameType, body: Bytes) -> Result<Self, Error> {
         let decoded = match frame {
             FrameType::Reply => return Ok(Self::Reply(body)),
@@ -305,7 +340,7 @@ impl Frame {
             FrameType::Append => Append::decode(body).map(Self::Append),
             FrameType::Ack => Ack::decode(body).map(Self::Ack),
             FrameType::Credit => {
-                exactly(body, CREDIT_BYTES).map(|mut b| Self::Credit(b.get_u64_le()))
+                exactly(body, CREDIT_BYTES).map(|mut body| Self::Credit(body.get_u64_le()))
             }
             FrameType::Data => Data::decode(body).map(Self::Data),
             FrameType::Progress => exactly(body, PROGRESS_BYTES).map(|mut body| {
@@ -327,7 +362,7 @@ impl Frame {
     }
 }
 
-/// Why a frame's body is invalid.
+/// The reason why a frame's body is invalid.
 #[derive(Debug, thiserror::Error)]
 enum LayoutError {
     #[error("body must be {0} bytes")]
@@ -358,10 +393,12 @@ enum LayoutError {
     DuplicateOrder,
 }
 
+/// Returns `body` if it has exactly `length` bytes.
 fn exactly(body: Bytes, length: usize) -> Result<Bytes, LayoutError> {
     if body.len() == length { Ok(body) } else { Err(LayoutError::Length(length)) }
 }
 
+/// Returns `body` if it has at least `length` bytes, so that reading them cannot panic.
 fn at_least(body: Bytes, length: usize) -> Result<Bytes, LayoutError> {
     if body.len() >= length { Ok(body) } else { Err(LayoutError::TooShort(length)) }
 }
@@ -379,15 +416,24 @@ impl Produce {
 }
 
 impl Fault {
+    /// Returns the impacts as CBOR, or `None` if there are none or they exceed their size limit.
     fn encoded_impacts(&self) -> Option<Bytes> {
         if self.impacts.is_empty() { None } else { self.impacts.to_bytes().ok() }
     }
 
     fn encode(&self, out: &mut impl BufMut) {
         let impacts = self.encoded_impacts();
-        let flags = if self.retryable { RETRYABLE } else { 0 }
-            | if self.no_side_effects { NO_SIDE_EFFECTS } else { 0 }
-            | if impacts.is_some() { HAS_IMPACTS } else { 0 };
+        let mut flags = 0;
+        if self.retryable {
+            flags |= RETRYABLE;
+        }
+        if self.no_side_effects {
+            flags |= NO_SIDE_EFFECTS;
+        }
+        if impacts.is_some() {
+            flags |= HAS_IMPACTS;
+        }
+
         out.put_u64_le(self.request);
         out.put_u16_le(self.code.number());
         out.put_slice(&[flags, 0]);
@@ -409,6 +455,7 @@ impl Fault {
             return Err(LayoutError::UnknownFlags);
         }
         let index = body.get_u32_le();
+
         let mut impacts = Vec::new();
         if flags & HAS_IMPACTS != 0 {
             body = at_least(body, size_of::<u32>())?;
@@ -416,6 +463,7 @@ impl Fault {
             body = at_least(body, length)?;
             impacts = Vec::from_bytes(&body.split_to(length))?;
         }
+
         let text = std::str::from_utf8(&body).map_err(|_| LayoutError::NotUtf8)?;
         Ok(Self {
             request,

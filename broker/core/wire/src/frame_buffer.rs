@@ -1,4 +1,4 @@
-//! Frames that are about to be written to a stream.
+//! A buffer of encoded frames that are about to be written to a stream.
 
 use bytes::{Bytes, BytesMut};
 
@@ -8,19 +8,23 @@ use crate::{Error, Frame};
 /// unacknowledged chunks, so many small chunks cost more than the copy.
 const COPIED_PAYLOAD_MAX: usize = 4096;
 
-/// Encoded frames in order. Large payloads are not copied.
+/// Encoded frames that wait to be written to a stream, in order. Large payloads are shared instead
+/// of copied.
 #[derive(Debug, Default)]
 pub struct FrameBuffer {
+    /// The finished chunks of the output. Each is a large payload, or the copied bytes between two
+    /// of these.
     chunks: Vec<Bytes>,
-    /// The bytes that follow `chunks`.
+    /// The unfinished chunk that follows `chunks`, to which headers and small payloads are
+    /// appended.
     last: BytesMut,
 }
 
 impl FrameBuffer {
-    /// Adds a frame.
+    /// Encodes a frame at the end of the buffer.
     ///
     /// # Errors
-    /// As [`Frame::encode_head`]; nothing was added.
+    /// [`Error::TooLong`] if the frame exceeds the limit of its type. The buffer is then unchanged.
     pub fn push(&mut self, frame: &Frame) -> Result<(), Error> {
         frame.encode_head(&mut self.last)?;
         let payload = frame.payload();
@@ -32,12 +36,13 @@ impl FrameBuffer {
         Ok(())
     }
 
-    /// The size of all frames, in bytes.
+    /// Returns the size of all buffered frames, in bytes.
     pub fn bytes(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum::<usize>() + self.last.len()
     }
 
-    /// All frames, for the caller to write and remove.
+    /// Returns the bytes of all buffered frames. The caller writes the chunks in order, and removes
+    /// them.
     pub fn chunks(&mut self) -> &mut Vec<Bytes> {
         if !self.last.is_empty() {
             self.chunks.push(self.last.split().freeze());

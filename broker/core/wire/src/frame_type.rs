@@ -1,5 +1,9 @@
 //! Frame types and the frame header.
 //!
+//! A frame is a header and a *body*. The *head* of a body is its fixed part, before the batch or
+//! text. A *fault* frame reports an error, an *unevaluated* frame the records on which a filter
+//! expression failed, and a *credit* frame allows the broker to send more bytes to a subscriber.
+//!
 //! # Layout (little-endian)
 //!
 //! | at | bytes | frame header |
@@ -27,9 +31,9 @@ pub(crate) const APPEND_BATCH_HEAD_BYTES: usize = 32;
 /// Maximum body size of an append frame, in bytes.
 const APPEND_BODY_BYTES_MAX: usize =
     APPEND_HEAD_BYTES + limits::APPEND_BATCHES_MAX * APPEND_BATCH_HEAD_BYTES + BATCH_BYTES_MAX;
-/// Size of an ack's body without duplicates, in bytes.
+/// Size of an ack's body before its list of deduplicated records, in bytes.
 pub(crate) const ACK_BYTES: usize = 48;
-/// Size of each duplicate record in an ack, in bytes.
+/// Size of an ack's entry for one record that was dropped as a duplicate, in bytes.
 pub(crate) const DUPLICATE_RECORD_BYTES: usize = 16;
 /// Size of a fault's body before the text, in bytes.
 pub(crate) const FAULT_HEAD_BYTES: usize = 16;
@@ -43,18 +47,22 @@ pub(crate) const CREDIT_BYTES: usize = 8;
 /// The kind of a stream, determined by its first frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StreamKind {
-    /// The connection's first stream.
+    /// The connection's first stream, on which the client authenticates.
     Hello,
-    /// One request, one reply.
+    /// A stream for one request and its response.
     Control,
-    /// Batches, and a response to each.
+    /// A stream on which the client sends batches, and the broker acks or rejects each.
     Produce,
-    /// Batches of one partition, limited by credit.
+    /// A stream on which the broker sends the batches of one partition, as far as the client's
+    /// credit allows.
     Subscribe,
-    /// A module's bytes, one reply.
+    /// A stream on which the client sends a module or a large record value, and the broker replies
+    /// once.
     Upload,
 }
 
+/// Declares [`FrameType`] from rows of a variant, its number on the wire, its name in errors, and
+/// the maximum size of its body.
 macro_rules! frame_types {
     ($($(#[doc = $doc:literal])* $name:ident = $number:literal, $text:literal, $max:expr;)*) => {
         /// The type of a frame.
@@ -64,7 +72,7 @@ macro_rules! frame_types {
         }
 
         impl FrameType {
-            /// All types.
+            /// All frame types, by ascending number.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
             pub(crate) fn from_number(number: u8) -> Option<Self> {
@@ -81,7 +89,7 @@ macro_rules! frame_types {
                 }
             }
 
-            /// Maximum body size, in bytes.
+            /// Returns the maximum size of the body of such a frame, in bytes.
             pub const fn body_bytes_max(self) -> usize {
                 match self {
                     $(Self::$name => $max,)*
@@ -92,15 +100,16 @@ macro_rules! frame_types {
 }
 
 frame_types! {
-    /// Opens the hello stream: a [`Hello`](crate::Hello).
+    /// Opens the hello stream with a [`Hello`](crate::Hello).
     Hello = 1, "hello", limits::HELLO_BYTES_MAX;
-    /// Opens a control stream: a [`Request`](crate::Request).
+    /// Opens a control stream with a [`Request`](crate::Request).
     Request = 2, "request", limits::APPLY_BYTES_MAX;
-    /// Opens a produce stream: a [`ProduceOpen`](crate::ProduceOpen).
+    /// Opens a produce stream with a [`ProduceOpen`](crate::ProduceOpen).
     ProduceOpen = 3, "produce open", limits::OPEN_BYTES_MAX;
-    /// Opens a subscribe stream: a [`SubscribeOpen`](crate::SubscribeOpen).
+    /// Opens a subscribe stream with a [`SubscribeOpen`](crate::SubscribeOpen).
     SubscribeOpen = 4, "subscribe open", limits::OPEN_BYTES_MAX;
-    /// Opens an upload stream: an [`Upload`](crate::Upload); the module's bytes follow the frame.
+    /// Opens an upload stream with an [`Upload`](crate::Upload). The uploaded bytes follow the
+    /// frame.
     Upload = 5, "upload", limits::REQUEST_BYTES_MAX;
     /// The broker's response to the first frame of a stream, or to an upload.
     Reply = 16, "reply", limits::REPLY_BYTES_MAX;
@@ -110,13 +119,13 @@ frame_types! {
     Page = 18, "page", limits::REPLY_BYTES_MAX;
     /// A batch to append: a [`Produce`](crate::Produce).
     Produce = 32, "produce", PRODUCE_HEAD_BYTES + BATCH_BYTES_MAX;
-    /// A batch is durable: an [`Ack`](crate::Ack).
+    /// The confirmation that a batch is durable: an [`Ack`](crate::Ack).
     Ack = 33, "ack", ACK_BYTES + DUPLICATE_RECORD_BYTES * BATCH_RECORDS_MAX;
     /// Batches to append atomically: an [`Append`](crate::Append).
     Append = 34, "append", APPEND_BODY_BYTES_MAX;
-    /// Credit that a subscriber returns.
+    /// A number of bytes that a subscriber has consumed, so that the broker may send as many more.
     Credit = 48, "credit", CREDIT_BYTES;
-    /// A batch of a partition: a [`Data`](crate::Data).
+    /// A batch for a subscriber: a [`Data`](crate::Data).
     Data = 49, "data", limits::DATA_BODY_BYTES_MAX;
     /// The progress of a subscription: a [`Progress`](crate::Progress).
     Progress = 50, "progress", PROGRESS_BYTES;
@@ -139,10 +148,12 @@ impl FrameType {
 
     /// Checks a frame header. Returns the type and the length of the body.
     pub(crate) fn from_header(header: [u8; HEADER_BYTES]) -> Result<(Self, usize), Error> {
-        let [magic, number, zero, null, length @ ..] = header;
-        let (MAGIC, 0, 0, Some(frame)) = (magic, zero, null, Self::from_number(number)) else {
-            return Err(Error::Header([magic, number, zero, null]));
+        let [magic, number, reserved_1, reserved_2, length @ ..] = header;
+        let frame = match Self::from_number(number) {
+            Some(frame) if magic == MAGIC && reserved_1 == 0 && reserved_2 == 0 => frame,
+            _ => return Err(Error::Header([magic, number, reserved_1, reserved_2])),
         };
+
         let bytes = u32::from_le_bytes(length);
         let max = frame.body_bytes_max();
         match usize::try_from(bytes) {

@@ -1,4 +1,8 @@
-//! The first exchange of a connection.
+//! The first exchange of a connection: the client authenticates with a [`Hello`], and the broker
+//! replies with a [`Welcome`].
+//!
+//! A connection is for one *shard*, which is a part of a cluster's log that one broker owns. A
+//! standalone broker has only shard 0.
 
 use logmill_model::{Epoch, ShardId, TokenName};
 use serde::{Deserialize, Serialize};
@@ -12,7 +16,7 @@ pub struct Hello {
     /// The client's name for the broker's log, at most
     /// [`CLIENT_NAME_BYTES_MAX`](crate::limits::CLIENT_NAME_BYTES_MAX) bytes.
     pub client: String,
-    /// The client's token.
+    /// The secret token with which the client authenticates.
     pub token: String,
     /// The shard that the connection is for.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
@@ -24,13 +28,13 @@ pub struct Hello {
 pub struct Welcome {
     /// The protocol version of the connection.
     pub version: u32,
-    /// The broker's release.
+    /// The version of the broker's software, such as `0.1.0`.
     pub server: String,
-    /// The broker's shard.
+    /// The shard that the connection is for.
     pub shard: ShardId,
     /// The broker's epoch, which increases with each start.
     pub epoch: Epoch,
-    /// The limits for this client.
+    /// The limits that the broker enforces on this connection.
     pub limits: Limits,
     /// The shard's owner, if it is another broker: the client connects there, and this connection
     /// is closed.
@@ -42,7 +46,8 @@ pub struct Welcome {
     /// The other brokers of the cluster, for failover.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub brokers: Vec<BrokerName>,
-    /// The name of the client's token. None for an operator, and in a redirection.
+    /// The name of the client's token. `None` if the client is an operator, or is redirected to
+    /// another [`owner`](Self::owner).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_name: Option<TokenName>,
 }
@@ -50,9 +55,9 @@ pub struct Welcome {
 /// A broker's address and certificate fingerprint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerName {
-    /// `HOST:PORT`.
+    /// The broker's address for clients, as `HOST:PORT`.
     pub address: String,
-    /// The SHA-256 of its certificate, in hexadecimal.
+    /// The SHA-256 of the broker's TLS certificate, in hexadecimal.
     pub fingerprint: String,
 }
 
@@ -65,7 +70,7 @@ pub struct Limits {
     pub batch_bytes_max: u64,
     /// Maximum module size, in bytes.
     pub module_bytes_max: u64,
-    /// Maximum number of open streams.
+    /// Maximum number of streams that the connection may have open at once.
     pub streams_max: u32,
     /// Maximum size of unacknowledged batches on one produce stream, in bytes; above it the broker
     /// stops reading.

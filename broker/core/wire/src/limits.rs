@@ -1,20 +1,24 @@
-//! Limits of the protocol, and the relations between them.
+//! The size, count and time limits of the wire protocol. Compile-time assertions check the
+//! relations between them.
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{ENVELOPE_BYTES, limits as model};
 
 /// Maximum size of a [`Hello`](crate::Hello), in bytes: all that an unauthenticated client can send.
 pub const HELLO_BYTES_MAX: usize = 4 * 1024;
-/// Maximum size of the opening of a produce or subscribe stream, in bytes.
+/// Maximum size of the message that opens a produce or subscribe stream, and of its reply, in
+/// bytes.
 pub const OPEN_BYTES_MAX: usize = 4 * 1024;
 /// Maximum size of a [`CatalogApply`](crate::ops::CatalogApply), in bytes.
 pub const APPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum size of any other control [`Request`](crate::Request), and of the opening of an upload stream, in bytes.
+/// Maximum size of a [`Request`](crate::Request) other than `catalog.apply`, and of the message
+/// that opens an upload stream, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 256 * 1024;
-/// Maximum size of a reply frame or of a page of a [`Response`](crate::Response), in bytes.
+/// Maximum body size of a reply or page frame, in bytes. A longer [`Response`](crate::Response) is
+/// split into pages.
 pub const REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Maximum total size of a [`Response`](crate::Response), in bytes: it can list millions of
-/// partitions.
+/// Maximum total size of a [`Response`](crate::Response), in bytes. It is so high because a
+/// response can list millions of partitions.
 pub const RESPONSE_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// Maximum text length of a [`Fault`](crate::Fault), in bytes; longer ones are truncated.
 pub const FAULT_TEXT_BYTES_MAX: usize = 4 * 1024;
@@ -24,19 +28,20 @@ pub const FAULT_IMPACTS_BYTES_MAX: usize = 56 * 1024;
 pub const NESTING_MAX: usize = 16;
 /// Maximum client name length in a [`Hello`](crate::Hello), in bytes.
 pub const CLIENT_NAME_BYTES_MAX: usize = 200;
-/// Maximum wait of a request for log lines, in milliseconds.
+/// Maximum time that a request for a module's log waits for a new line, in milliseconds.
 pub const LOG_WAIT_MS_MAX: u64 = 30_000;
-/// Maximum size of a downloaded part of a component, in bytes.
+/// Maximum number of bytes of a WebAssembly component that one `module.download` returns.
 pub const COMPONENT_CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum log lines in one reply.
+/// Maximum number of lines of a module's log in one response.
 pub const LOG_LINES_MAX: u32 = 1000;
-/// Maximum keys of module state in one reply.
+/// Maximum number of keys of a module's state in one response.
 pub const STATE_ENTRIES_MAX: u32 = 1000;
-/// Maximum wait for the outcome of a record, in milliseconds.
+/// Maximum time that `state.wait` waits for a deployment to process a record, in milliseconds.
 pub const STATE_WAIT_MS_MAX: u64 = 30_000;
-/// How long clients wait for that by default, in milliseconds.
+/// The default time for which clients let `state.wait` wait, in milliseconds.
 pub const STATE_WAIT_MS_DEFAULT: u64 = 10_000;
-/// Maximum credit of a subscription, in bytes; larger ones are reduced to it.
+/// Maximum credit of a subscription, which is the number of bytes in flight to the subscriber. The
+/// broker reduces a larger request to this.
 pub const CREDIT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// Maximum batches in one append frame; their total size is limited like that of one batch.

@@ -1,4 +1,8 @@
-//! The first exchange of produce, subscribe and upload streams.
+//! The messages that open produce, subscribe and upload streams, and the broker's replies.
+//!
+//! A *repair* reprocesses records with a fixed module, and writes the outputs that differ as
+//! *corrections*. A partition's *corrected view* is its log with those corrections applied, and a
+//! *corrected read* is a subscription to that view.
 
 use logmill_model::{Offset, ProducerIdentity, RecordFilter, ShardId, StartPosition, TopicName};
 use serde::{Deserialize, Serialize};
@@ -10,11 +14,13 @@ use crate::DeadLetterEdit;
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProduceOpen {
-    /// The topic.
+    /// The topic that the stream writes to.
     pub topic: TopicName,
-    /// The partition, if the stream is for a single one; else each frame has its own.
+    /// The only partition that the stream writes to. With `None`, its frames may name any
+    /// partition.
     pub partition: Option<u32>,
-    /// The producer, if its batches have sequences.
+    /// The registered producer whose sequence numbers the batches carry, or `None` if they have
+    /// none.
     pub producer: Option<ProducerIdentity>,
 }
 
@@ -23,7 +29,8 @@ pub struct ProduceOpen {
 pub struct ProduceOpened {
     /// The topic's number of partitions.
     pub partitions: u32,
-    /// Set if the topic is spread: partition `p` needs a stream to `shards[p % shards.len()]`.
+    /// The shards that hold the topic's partitions: partition `p` needs a stream to
+    /// `shards[p % shards.len()]`. Empty unless the topic is spread over several shards.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardId>,
 }
@@ -32,20 +39,21 @@ pub struct ProduceOpened {
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscribeOpen {
-    /// The topic.
+    /// The topic to read.
     pub topic: TopicName,
-    /// The partition.
+    /// The partition to read.
     pub partition: u32,
-    /// The start position.
+    /// The position at which the subscription starts.
     pub from: StartPosition,
-    /// Selects the records to send.
+    /// The filter that selects the records to send. `None` sends all.
     pub filter: Option<RecordFilter>,
-    /// Initial credit in bytes of data frames' bodies: see [`Credit`](crate::Credit).
+    /// The number of bytes of data frames' bodies that may be in flight: see
+    /// [`Credit`](crate::Credit).
     pub credit: u64,
-    /// To resume a subscription: the ID of the topic read so far. The broker rejects a topic with
-    /// another ID.
+    /// When resuming a subscription, the ID of the topic that it has read so far. If the topic was
+    /// deleted and created again, its ID differs, and the broker rejects the subscription.
     pub topic_id: Option<u64>,
-    /// Set to read the corrected view of the partition instead of its log.
+    /// The extent of a read of the partition's corrected view. `None` reads the log as it is.
     pub corrected: Option<CorrectedRead>,
 }
 
@@ -57,11 +65,12 @@ pub struct SubscribeOpen {
 #[skip_serializing_none]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CorrectedRead {
-    /// The offset before which it ends at the latest.
+    /// The offset before which the read ends at the latest. `None` reads to the partition's end.
     pub to: Option<Offset>,
-    /// To resume a read: the snapshot from the broker's first reply.
+    /// When resuming a read, the snapshot from the broker's first reply.
     pub snapshot: Option<CorrectedSnapshot>,
-    /// With `snapshot`, the last offset of the last batch that was received, if any was.
+    /// When resuming a read, the last offset of the last batch that the client received, if it
+    /// received any.
     pub after: Option<Offset>,
 }
 
@@ -70,16 +79,18 @@ impl CorrectedRead {
     pub const END: Offset = Offset(u64::MAX);
 }
 
-/// Fixes the records of a corrected read, so that a later repair does not change them while it continues.
+/// The bounds that determine the records of a corrected read, so that a later repair does not
+/// change them, even if the read is resumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CorrectedSnapshot {
     /// The first offset to read.
     pub start: Offset,
-    /// Added and moved records from before this time are left out.
+    /// The read omits the records that a repair has added at, or moved to, a time before this.
     pub since: logmill_model::Timestamp,
-    /// The stable end of the partition.
+    /// The partition's stable end when the read began: the first offset of its oldest open
+    /// transaction, or else its end.
     pub end: Offset,
-    /// The end of the partition's corrections.
+    /// The end offset of the partition's corrections when the read began. Later ones are ignored.
     pub corrections_end: Offset,
 }
 
@@ -88,12 +99,13 @@ pub struct CorrectedSnapshot {
 pub struct SubscribeOpened {
     /// The first offset to read.
     pub start: Offset,
-    /// The partition's durable end.
+    /// The offset after the partition's last durable record, or [`CorrectedRead::END`] for a
+    /// corrected read.
     pub end: Offset,
-    /// The topic's ID, unique across names, time and brokers.
+    /// The topic's ID. No other topic has it, even with the same name or on another broker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic_id: Option<u64>,
-    /// Set for a corrected read.
+    /// For a corrected read, the snapshot with which the client can resume it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<CorrectedSnapshot>,
 }
@@ -103,16 +115,17 @@ pub struct SubscribeOpened {
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upload {
-    /// Number of bytes that follow.
+    /// The number of bytes that follow the frame.
     pub length: u64,
-    /// The dead letter whose value they replace.
+    /// The dead letter whose value the uploaded bytes replace.
     pub edit: Option<DeadLetterEdit>,
-    /// The delayed record whose value they are. With neither, they are a module.
+    /// The delayed record whose value the uploaded bytes are. If this and `edit` are `None`, the
+    /// bytes are a module.
     pub schedule: Option<Box<crate::ScheduleRequest>>,
 }
 
 impl Upload {
-    /// Opens the upload of a module of this size.
+    /// Creates the message for uploading a module of `length` bytes.
     pub fn for_module(length: u64) -> Self {
         Self { length, edit: None, schedule: None }
     }

@@ -1,32 +1,39 @@
 //! The traits of operations, and the macros that expand the tables in [`ops`](crate::ops).
+//!
+//! An *operation* is a type that holds the parameters of one kind of request, and names the type of
+//! its result. A *control* operation can be sent over the native protocol: it converts to a variant
+//! of [`Request`], and its result from a variant of [`Response`].
 
 use crate::{Request, Response, SkippedLane};
 
 /// A request with a typed response.
 pub trait Operation: Clone + Send + Sync + 'static {
-    /// The name on the wire, in metrics and in the audit log, such as `topic.delete`.
+    /// The operation's name on the wire, in metrics and in the audit log, such as `topic.delete`.
     const NAME: &'static str;
-    /// The result if it succeeds.
+    /// The result of the operation if it succeeds.
     type Response: Send + 'static;
-    /// The kind of change that it makes.
+    /// Returns the kind of change that the operation makes with these parameters.
     fn effect(&self) -> Effect;
 
-    /// Converts it for sending on a control stream; None if it is not a [`Control`] operation.
+    /// Converts the operation for sending on a control stream. Returns `None` if it is not a
+    /// [`Control`] operation.
     fn to_request(&self) -> Option<Request> {
         None
     }
 
-    /// Extracts its result from the response to [`to_request`](Self::to_request); None if that has another type.
+    /// Extracts the operation's result from the response to [`to_request`](Self::to_request).
+    /// Returns `None` if the response has another type.
     #[must_use]
     fn from_response(_response: Response) -> Option<Self::Response> {
         None
     }
 }
 
-/// The kind of change that an operation makes.
+/// The kind of change that an operation makes, which determines whether it is audited and may be
+/// retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// No change.
+    /// The operation changes nothing.
     Read,
     /// An application's change that is safe to retry.
     Idempotent,
@@ -43,11 +50,13 @@ impl<O: Operation<Response: TryFrom<Response>> + Into<Request>> Control for O {}
 
 /// An operation for which each shard returns a part of the result.
 pub trait Sharded: Operation {
-    /// Merges the response of another shard.
+    /// Merges `more`, the response of one shard, into `all`, the combined response of the earlier
+    /// shards.
     fn merge(&self, all: &mut Self::Response, more: Self::Response);
 }
 
-/// Declares a struct with named fields, one unnamed field or none. A None is not serialized.
+/// Declares the struct of an operation, with named fields, one unnamed field or none. Named fields
+/// that are `None` are not serialized, and unknown ones are rejected.
 macro_rules! parameters {
     ($(#[$meta:meta])* $name:ident { $($fields:tt)* }) => {
         #[serde_with::skip_serializing_none]
@@ -56,12 +65,17 @@ macro_rules! parameters {
     ($(#[$meta:meta])* $name:ident $($field:tt)?) => { $(#[$meta])* pub struct $name $($field)?; };
 }
 
+/// Declares [`Request`], and a struct that implements [`Operation`] for each row.
+///
+/// A row is `"wire.name" Type { fields } -> Result, Effect;`. If the effect depends on the
+/// parameters, as in a dry run, it is followed by `, unless |op| condition => OtherEffect`.
 macro_rules! operations {
     ($(
         $(#[$doc:meta])* $op:literal $name:ident $({ $($named:tt)* })? $(( $($unnamed:tt)* ))?
         -> $response:ty, $effect:ident $(, unless |$this:ident| $condition:expr => $other:ident)?;
     )*) => {
-        /// Any control operation: `{"op": …}` and its parameters.
+        /// Any control operation. It is encoded as one map, with its name under the key `op` and
+        /// its parameters.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(tag = "op")]
         pub enum Request { $($(#[$doc])* #[serde(rename = $op)] $name($name),)* }
@@ -103,19 +117,22 @@ macro_rules! operations {
     };
 }
 
+/// Declares [`Response`], and the conversions between it and each result type. A row is
+/// `Variant(Type),`, or `Variant(Type) in Box,` for a large type.
 macro_rules! responses {
     (@type $value:ty) => { $value };
     (@type $value:ty, Box) => { Box<$value> };
     (@unbox $value:ident) => { $value };
     (@unbox $value:ident, Box) => { *$value };
     ($($(#[$meta:meta])* $name:ident($value:ty) $(in $boxed:ident)?,)*) => {
-        /// Any response: `"done"`, or `{RESULT: VALUE}`. An error is a [`Fault`](crate::Fault) instead.
+        /// The result of any control operation. It is encoded as the text `"done"`, or as a map
+        /// from the variant's name to its value. An error is a [`Fault`](crate::Fault) instead.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(rename_all = "lowercase")]
         pub enum Response {
             /// Success, without a value.
             Done,
-            /// The lanes that skipped lost records.
+            /// The lanes of a resumed deployment that skipped records which retention had removed.
             Skipped(Vec<SkippedLane>),
             /// The offset of an edited dead letter, after an [`Upload`](crate::Upload) of its value.
             Edited(Offset),
@@ -149,7 +166,10 @@ impl From<()> for Response {
 impl TryFrom<Response> for () {
     type Error = ();
     fn try_from(response: Response) -> Result<Self, ()> {
-        matches!(response, Response::Done).then_some(()).ok_or(())
+        match response {
+            Response::Done => Ok(()),
+            _ => Err(()),
+        }
     }
 }
 
@@ -164,7 +184,8 @@ impl TryFrom<Response> for Option<Vec<SkippedLane>> {
     fn try_from(response: Response) -> Result<Self, ()> {
         match response {
             Response::Skipped(lanes) => Ok(Some(lanes)),
-            response => response.try_into().map(|()| None),
+            Response::Done => Ok(None),
+            _ => Err(()),
         }
     }
 }

@@ -1,5 +1,22 @@
-//! The control operations. A row has the name on the wire, the parameters, the response type and the
+//! The control operations: every request that a client can send on a control stream, and every
+//! response.
+//!
+//! A row of the table has the operation's name on the wire, its parameters, its result type and its
 //! [`Effect`]. The broker does not compile until each row has a handler.
+//!
+//! # Terms
+//!
+//! - A *deployment* is a named, versioned handler of records: a WebAssembly module, a queue, a
+//!   binding or a webhook. The `module.*` operations apply to deployments.
+//! - A *lane* processes one partition for a deployment, and its *cursor* is its position there.
+//! - An *impact* is a destructive effect, such as deleted records. A request's [`Mode`] lists the
+//!   impacts that the client accepts, and the request fails if it has any other.
+//! - An *owner* is the project and environment whose `logmill.toml` created a resource.
+//! - A *gateway* serves another system's protocol, such as SNS, Pub/Sub or Redis.
+//! - A *replay* runs a module again on past records and compares the outcomes. A *repair* is a
+//!   replay whose result is applied.
+//! - A *dead letter* is a record that a deployment gave up on. To *redrive* it is to send it back.
+//! - A *shard* is a part of a cluster's log that one broker owns.
 
 use crate::{Change, ChangeReport, Mode};
 use logmill_model::{
@@ -22,17 +39,19 @@ use crate::{
 };
 
 operations! {
-    /// Makes several changes, each after those that it depends on, and reports each. If one is rejected, none is
-    /// made, and the fault has its index.
+    /// Makes several changes of definitions, each after those that it depends on, and returns a
+    /// report for each. If one is rejected, none is made, and the fault has its index.
     ///
-    /// Topics and deployments change in one commit, up to about 1 MiB of definitions. Cron entries and tokens follow.
+    /// Topics and deployments change in one commit, up to about 1 MiB of definitions. Cron entries
+    /// and tokens are changed after that commit.
     "catalog.apply" CatalogApply {
-        /// The changes.
+        /// The changes to make, in any order.
         pub changes: Vec<Change>,
-        /// Whether to make them, and with which impacts.
+        /// Whether this is a dry run, or else the impacts that the client accepts.
         #[serde(default)]
         pub mode: Mode,
-        /// For a dry run: checks the changes as if they were the first in a cluster of this many shards.
+        /// For a dry run, the number of shards of an empty cluster against which to check the
+        /// changes. `None` checks them against this broker.
         pub shards: Option<u16>,
     } -> Vec<ChangeReport>, Write, unless |op| op.mode == Mode::DryRun => Read;
     /// Creates a topic.
@@ -41,62 +60,66 @@ operations! {
         pub topic: TopicName,
         /// The partition count.
         pub partitions: u32,
-        /// The retention policy; the default if absent.
+        /// The topic's retention and other policies; the defaults if absent.
         #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
         pub policy: TopicPolicy,
-        /// Topic settings by Kafka's names, apart from those that the policy expresses.
+        /// The topic's settings that have Kafka's names, apart from those that the policy
+        /// expresses.
         #[serde(default, skip_serializing_if = "KafkaChange::is_empty")]
         pub kafka_settings: KafkaChange,
-        /// Its labels.
+        /// The topic's labels: names and values that the broker stores for clients.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub labels: TopicLabels,
         /// The name and the settings that a gateway keeps for the topic, if the topic is for a gateway's clients.
         pub gateway: Option<logmill_model::GatewayTopic>,
-        /// Its settings as an AMQP exchange.
+        /// The topic's settings as an AMQP exchange, if it is one.
         pub exchange: Option<Exchange>,
-        /// Its placement in a cluster. The broker derives what is absent.
+        /// The assignment of the topic's partitions to shards. The broker chooses what is absent.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub placement: PlacementRequest,
-        /// The project and environment that create it, if any.
+        /// The project and environment that own the new topic, if any.
         pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
-    /// Changes a topic's policy.
+    /// Changes a topic's policy, labels or other settings, or adds partitions.
     "topic.alter" TopicAlter {
         /// The topic name.
         pub topic: TopicName,
-        /// The changes; other settings are kept.
+        /// The changes of the topic's policy. Settings that it omits are kept.
         #[serde(default)]
         pub change: PolicyChange,
         /// The changes of the settings that have Kafka's names.
         #[serde(default, skip_serializing_if = "KafkaChange::is_empty")]
         pub kafka_settings: KafkaChange,
-        /// The change of its labels.
+        /// The labels to set or remove.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub labels: LabelChange,
         /// The name and the settings that a gateway keeps for the topic, which replace the stored ones. `None` keeps those.
         pub gateway: Option<logmill_model::GatewayTopic>,
-        /// Its new settings as an AMQP exchange; absent keeps them.
+        /// The topic's new settings as an AMQP exchange. `None` keeps the current ones.
         pub exchange: Option<Exchange>,
-        /// The new number of partitions; it can only grow.
+        /// The new number of partitions, which can only grow. `None` keeps the current number.
         pub partitions: Option<u32>,
-        /// Where the body of an incoming webhook has its record key; absent keeps the setting.
+        /// Sets or clears the JSON pointer to the record key in the body of an incoming webhook.
+        /// `None` keeps the setting.
         pub webhook_key: Option<logmill_model::Update<logmill_model::Pointer>>,
         /// The accepted impacts, such as deleted records or keys that move to other partitions.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
-        /// The project and environment of the request; another owner is an error.
+        /// The project and environment that send the request. It is rejected if the topic has
+        /// another owner.
         pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
     /// Sets the secret that verifies the signatures of webhooks sent to a topic over HTTP.
     "topic.webhook" TopicWebhook {
         /// The topic name.
         pub topic: TopicName,
-        /// The scheme and the secret; absent removes them.
+        /// The signature scheme and the secret. `None` removes them.
         pub webhook: Option<(WebhookScheme, Secret)>,
-        /// The accepted impacts. Replacing or removing another secret is an impact.
+        /// The accepted impacts. Replacing or removing an existing secret is an impact.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
-        /// The project and environment of the request; another owner is an error.
+        /// The project and environment that send the request. It is rejected if the topic has
+        /// another owner.
         pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
     /// Lists the topics.
@@ -110,36 +133,40 @@ operations! {
     "topic.delete" TopicDelete {
         /// The topic name.
         pub topic: TopicName,
-        /// If present, the owner that it must have.
+        /// If present, the topic is deleted only if it has exactly this owner.
         pub owner: Option<Owner>,
     } -> (), Admin;
-    /// Registers a producer.
+    /// Registers a producer, and returns the ID and epoch with which it can send sequence-numbered
+    /// batches.
     "producer.register" ProducerRegister {
-        /// A stable name for re-registering, if any.
+        /// A stable name for the producer. Registering it again returns the same ID with the next
+        /// epoch, which fences the earlier instance.
         pub name: Option<ProducerName>,
     } -> ProducerIdentity, Write;
     /// Returns the broker's status.
     "status" Status -> BrokerStatus, Read;
-    /// Accepts the system clock after a jump.
+    /// Makes the broker trust its system clock again after a jump of more than an hour.
     "clock.accept" ClockAccept {
         /// The accepted impacts. This operation always has one: retention and expiry act on the new time.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
     } -> (), Admin, unless |op| op.mode == Mode::DryRun => Read;
-    /// Copies all durable data to a directory on the broker's machine. Of several shards, each has a subdirectory.
+    /// Copies all durable data to a directory on the broker's machine. If there are several shards,
+    /// each gets a subdirectory.
     "backup" Backup {
         /// The absolute path of the directory.
         pub to: String,
     } -> BackupReport, Admin;
-    /// Deploys a module, or a new version.
+    /// Creates a deployment, or a new version of one.
     "module.deploy" ModuleDeploy(pub Box<DeployRequest>) -> Deployed, Admin;
-    /// Reads a part of the component of a deployment's active version.
+    /// Reads a part of the WebAssembly component of a deployment's active version.
     "module.download" ModuleDownload {
         /// The deployment name.
         pub name: DeploymentName,
-        /// The digest of the active version's module.
+        /// The digest of the module to read. The request is rejected unless the active version has
+        /// it.
         pub digest: ModuleDigest,
-        /// The first byte to return.
+        /// The position of the first byte to return.
         pub offset: u64,
     } -> ComponentChunk, Read;
     /// Lists the deployments.
@@ -154,14 +181,17 @@ operations! {
         /// The deployment name.
         pub name: DeploymentName,
     } -> (), Admin;
-    /// Resumes a deployment. With `skip_lost`, returns the lanes that skipped records.
+    /// Resumes a paused or halted deployment. With `skip_lost`, returns the lanes that skipped
+    /// records.
     "module.resume" ModuleResume {
         /// The deployment name.
         pub name: DeploymentName,
-        /// Whether lost lanes skip the lost records.
+        /// Whether lanes that halted because retention removed their next records skip those
+        /// records and continue.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub skip_lost: bool,
-        /// The project and environment of the request; another owner is an error.
+        /// The project and environment that send the request. It is rejected if the deployment has
+        /// another owner.
         pub owner: Option<Owner>,
     } -> Option<Vec<SkippedLane>>, Admin;
     /// Lists the versions of a deployment, newest first.
@@ -169,53 +199,56 @@ operations! {
         /// The deployment name.
         pub name: DeploymentName,
     } -> Vec<VersionDescription>, Read;
-    /// Compares two versions.
+    /// Lists the settings that differ between two versions of a deployment.
     "module.diff" ModuleDiff {
-        /// The deployment.
+        /// The deployment name.
         pub name: DeploymentName,
-        /// The old version.
+        /// The number of the old version.
         pub from: u32,
-        /// The new version.
+        /// The number of the new version.
         pub to: u32,
     } -> Vec<SettingChange>, Read;
-    /// Activates an earlier version.
+    /// Activates an earlier version of a deployment.
     "module.rollback" ModuleRollback {
-        /// The deployment.
+        /// The deployment name.
         pub name: DeploymentName,
-        /// The version; defaults to the one before the active one.
+        /// The version to activate; defaults to the one before the active one.
         pub to: Option<u32>,
         /// The accepted impacts, which are the same as for a [deploy](DeployRequest::mode).
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
     } -> Deployed, Admin;
-    /// Changes the limits of a deployment's instances.
+    /// Changes the resource limits of a deployment's module, and returns the resulting limits.
+    /// Without any new limit, it only reads them.
     "module.limits" ModuleLimits {
-        /// The deployment.
+        /// The deployment name.
         pub name: DeploymentName,
-        /// Memory limit per instance, in bytes; absent keeps it.
+        /// The memory limit per WebAssembly instance, in bytes. `None` keeps the current limit.
         pub memory_bytes: Option<u64>,
-        /// Time limit per call, in milliseconds; absent keeps it.
+        /// The time limit per call of the module, in milliseconds. `None` keeps the current limit.
         pub deadline_ms: Option<u64>,
-        /// Limit on the module state of a lane, in bytes; absent keeps it.
+        /// The limit on the module's state in each lane, in bytes. `None` keeps the current limit.
         pub max_state_bytes: Option<u64>,
         /// The accepted impacts. A state limit below the current state of a lane is an impact.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
     } -> logmill_model::ModuleLimits, Admin,
         unless |op| op.memory_bytes.or(op.deadline_ms).or(op.max_state_bytes).is_none() => Read;
-    /// Resets a deployment's cursors.
+    /// Moves a deployment's cursors, so that it skips or reprocesses records.
     "module.reset" ModuleReset(pub ResetRequest) -> Vec<MovedLane>, Admin, unless |op| op.0.mode == Mode::DryRun => Read;
-    /// Advances the watermark of a stream module, in each lane once it has read the records that it has now.
+    /// Advances the event-time watermark of a stream module. Each lane applies it after the records
+    /// that its partitions have now.
     "module.advance" ModuleAdvance {
-        /// The deployment.
+        /// The deployment name.
         pub name: DeploymentName,
         /// The new watermark. A lane that has passed it keeps its own.
         pub to: Timestamp,
-        /// Whether it takes effect, and with which impacts.
+        /// Whether this is a dry run, or else the impacts that the client accepts.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
     } -> (), Admin, unless |op| op.mode == Mode::DryRun => Read;
-    /// Traces a record.
+    /// Returns the lineage of a record: what it was derived from, and what each deployment did with
+    /// it.
     "trace" Trace {
         /// The record's topic.
         pub topic: TopicName,
@@ -224,18 +257,19 @@ operations! {
         /// The record's offset.
         pub offset: Offset,
     } -> crate::Trace, Read;
-    /// Lists decisions of a deployment, a page at a time.
+    /// Lists the outcomes of a deployment's attempts to process records, a page at a time.
     "trace.of" TraceOf(pub DecisionQuery) -> DecisionsPage, Read;
     /// Lists the events of a record key in all topics and deployments of a shard, a page at a time.
     "timeline" Timeline(pub crate::TimelineQuery) -> crate::TimelinePage, Read;
     /// Starts a replay.
     "replay.start" ReplayStart(pub ReplayRequest) -> ReplayDescription, Admin,
         unless |op| op.0.mode == ReplayMode::DryRun => Write;
-    /// Lists the stages that a repair of a deployment reaches, in the order in which they are repaired.
+    /// Lists the *stages* that a repair of a deployment affects: that deployment and those
+    /// downstream of it, in the order in which they must be repaired.
     "replay.stages" ReplayStages {
-        /// The deployment.
+        /// The first deployment to repair.
         pub name: DeploymentName,
-        /// The start of its repair.
+        /// The position at which the repair of that deployment starts.
         pub from: logmill_model::StartPosition,
     } -> Vec<crate::PipelineStage>, Read;
     /// Lists the replays.
@@ -244,7 +278,7 @@ operations! {
     "replay.show" ReplayShow {
         /// The replay ID.
         pub replay: ReplayId,
-        /// Whether to add the differences that were kept.
+        /// Whether to include the examples of differing outcomes that the replay has kept.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub examples: bool,
     } -> ReplayDescription, Read;
@@ -252,14 +286,15 @@ operations! {
     "replay.set" ReplaySet {
         /// The replay ID.
         pub replay: ReplayId,
-        /// Its new state: paused, running or canceled.
+        /// The replay's new state: paused, running or canceled, or previewed to end a repair that
+        /// is ready without applying it.
         pub state: ReplayState,
     } -> ReplayDescription, Admin;
-    /// Confirms a repair that is ready. Does nothing if it is confirmed already.
+    /// Applies a repair that is ready. Does nothing if it is confirmed already.
     "replay.confirm" ReplayConfirm {
         /// The replay ID.
         pub replay: ReplayId,
-        /// How to apply it.
+        /// The user's choices for applying the repair, such as the impacts to accept.
         #[serde(default)]
         pub choices: RepairChoices,
     } -> ReplayDescription, Admin;
@@ -267,30 +302,31 @@ operations! {
     "module.delete" ModuleDelete {
         /// The deployment name.
         pub name: DeploymentName,
-        /// If present, the owner that it must have.
+        /// If present, the deployment is deleted only if it has exactly this owner.
         pub owner: Option<Owner>,
         /// Whether a queue that an AMQP or SQS client creates later with this name skips the records of this one.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub discards_messages: bool,
     } -> (), Admin;
-    /// Reads a page of a module's state, including the entries of a stream module.
+    /// Reads a page of a module's durable state, including the per-key entries of a stream module.
     "state.read" StateRead(pub Box<crate::StateRequest>) -> crate::StatePage, Read;
-    /// Waits until a record has its final outcome in a deployment. Later reads of the state include its
-    /// changes. Fails with [`RecordFailed`](crate::ErrorCode::RecordFailed) if the record has failed.
+    /// Waits until a deployment has finished processing a record, so that later reads of its state
+    /// include the record's changes. Fails with [`RecordFailed`](crate::ErrorCode::RecordFailed) if
+    /// the record has failed.
     "state.wait" StateWait {
-        /// The deployment.
+        /// The deployment name.
         pub name: DeploymentName,
-        /// The record.
+        /// The position of the record to wait for, in a topic that the deployment reads.
         pub record: crate::SourceOffset,
         /// How long to wait, in milliseconds, up to
         /// [`STATE_WAIT_MS_MAX`](crate::limits::STATE_WAIT_MS_MAX).
         pub wait_ms: u64,
     } -> (), Read;
-    /// Reads a deployment's log.
+    /// Reads the lines that a deployment's module has logged.
     "module.logs" ModuleLogs {
-        /// The deployment.
+        /// The deployment name.
         pub name: DeploymentName,
-        /// Only lines after this sequence; None from the oldest one.
+        /// The sequence number after which to start. `None` starts at the oldest line.
         pub after: Option<u64>,
         /// Maximum number of lines, up to [`LOG_LINES_MAX`](crate::limits::LOG_LINES_MAX).
         pub max: u32,
@@ -299,38 +335,40 @@ operations! {
         #[serde(default)]
         pub wait_ms: u64,
     } -> Vec<ModuleLogLine>, Read;
-    /// A member's heartbeat. Returns its assignment when that changes, or after `wait_ms`.
+    /// Sends the heartbeat of a consumer group's member. Returns the member's assignment when that
+    /// changes, or after `wait_ms`.
     "group.poll" GroupPoll(pub crate::GroupPoll) -> GroupAssignment, Idempotent;
-    /// Commits offsets of a group.
+    /// Commits offsets of a consumer group.
     "group.commit" GroupCommit {
-        /// The group.
+        /// The group name.
         pub group: GroupName,
-        /// The member; absent for a client that doesn't poll.
+        /// The ID of the committing member. `None` is a client that has not joined, which may
+        /// commit only while the group has no members.
         pub member: Option<String>,
         /// The offset of the next record to process in each partition.
         pub offsets: Vec<(TopicPartition, Offset)>,
     } -> (), Idempotent;
-    /// Leaves a group.
+    /// Removes a member from a consumer group, so that the others get its partitions.
     "group.leave" GroupLeave {
-        /// The group.
+        /// The group name.
         pub group: GroupName,
-        /// The member.
+        /// The ID of the member that leaves.
         pub member: String,
     } -> (), Write;
-    /// Lists the groups.
+    /// Lists the consumer groups.
     "group.ls" GroupLs -> Vec<GroupDescription>, Read;
-    /// Describes a group.
+    /// Describes a consumer group.
     "group.describe" GroupDescribe {
         /// The group name.
         pub group: GroupName,
     } -> GroupDescription, Read;
-    /// Moves the offsets of a group without members.
+    /// Moves the committed offsets of a consumer group, which must have no members.
     "group.reset" GroupReset(pub crate::GroupReset) -> Vec<MovedOffset>, Admin, unless |op| op.0.mode == Mode::DryRun => Read;
-    /// Deletes a group without members.
+    /// Deletes a consumer group, which must have no members.
     "group.delete" GroupDelete {
         /// The group name.
         pub group: GroupName,
-        /// Whether it takes effect, and with which impacts.
+        /// Whether this is a dry run, or else the impacts that the client accepts.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
     } -> (), Admin, unless |op| op.mode == Mode::DryRun => Read;
@@ -340,49 +378,51 @@ operations! {
     "queue.ls" QueueLs -> Vec<DeploymentDescription>, Read;
     /// Lists the leased records of a queue by topic, partition and offset, a page at a time.
     "queue.pending" QueuePending {
-        /// The queue.
+        /// The queue name.
         pub queue: DeploymentName,
         /// The leases to list; all by default.
         #[serde(default)]
         pub only: LeaseFilter,
-        /// The [`next`](PendingPage::next) of the previous page.
+        /// The [`next`](PendingPage::next) of the previous page, or `None` for the first page.
         pub after: Option<(TopicPartition, Offset)>,
         /// Maximum number of records, from 1 to [`PendingPage::LEASES_MAX`].
         pub max: u32,
     } -> PendingPage, Read;
     /// Returns leased records to their queue, without counting an attempt.
     "queue.release" QueueRelease {
-        /// The queue.
+        /// The queue name.
         pub queue: DeploymentName,
         /// The leases to release; all by default.
         #[serde(default)]
         pub only: LeaseFilter,
-        /// Whether it takes effect, and with which impacts.
+        /// Whether this is a dry run, or else the impacts that the client accepts.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
     } -> ReleasedLeases, Admin, unless |op| op.mode == Mode::DryRun => Read;
-    /// Moves a queue: records before the position count as settled, and all later ones are delivered.
+    /// Moves a queue to a position: records before it count as settled, and all later ones are
+    /// delivered.
     "queue.seek" QueueSeek {
-        /// The queue.
+        /// The queue name.
         pub queue: DeploymentName,
         /// The new position. An offset requires a single partition.
         pub to: logmill_model::StartPosition,
-        /// Only this topic.
+        /// The only source topic in which to move the queue. `None` selects all.
         pub topic: Option<TopicName>,
-        /// Only this partition.
+        /// The only partition in which to move the queue. `None` selects all.
         pub partition: Option<u32>,
-        /// Whether it takes effect, and with which impacts.
+        /// Whether this is a dry run, or else the impacts that the client accepts.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
     } -> Vec<MovedLane>, Admin, unless |op| op.mode == Mode::DryRun => Read;
-    /// Creates a token, or replaces that of the same name.
+    /// Creates an access token. With `replace`, it may replace a valid token of the same name.
     "token.create" TokenCreate {
         /// The token name. `anonymous` stands for clients without a token.
         pub name: TokenName,
         /// The token's grants and quotas.
         #[serde(flatten)]
         pub rights: Rights,
-        /// The modules whose state it may read. The broker adds the grants that they need now.
+        /// The modules whose state the token may read. The broker adds the grants that this
+        /// requires at the time of the request.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub read_state: Vec<DeploymentName>,
         /// Time to live, in milliseconds; the token never expires if absent.
@@ -391,19 +431,19 @@ operations! {
         /// Whether to also create an access key for AWS-style request signing.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub aws: bool,
-        /// Whether it may replace a valid token of this name.
+        /// Whether the new token may replace a valid token of this name.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub replace: bool,
-        /// The project and environment that create it, if any.
+        /// The project and environment that own the new token, if any.
         pub owner: Option<Owner>,
     } -> CreatedToken, Admin;
-    /// Shows the brokers that share a log.
+    /// Describes the brokers of the cluster, and the shards that each owns.
     "cluster.status" ClusterStatus -> ClusterDescription, Read;
     /// Makes a broker hand off its shards and take no others. Responds before the shards move.
     "cluster.drain" ClusterDrain {
         /// The ID or an address of a live broker.
         pub broker: String,
-        /// Whether to let the broker take shards again instead.
+        /// Whether to end the drain instead, so that the broker takes shards again.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub undo: bool,
     } -> ClusterDescription, Admin;
@@ -413,16 +453,18 @@ operations! {
     "token.alter" TokenAlter {
         /// The token name.
         pub name: TokenName,
-        /// Its new grants and quotas.
+        /// The token's new grants and quotas.
         #[serde(flatten)]
         pub rights: Rights,
-        /// The modules whose state it may read. The broker adds the grants that they need now.
+        /// The modules whose state the token may read. The broker adds the grants that this
+        /// requires at the time of the request.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub read_state: Vec<DeploymentName>,
-        /// Whether to also revoke its AWS access key, if it has one.
+        /// Whether to also revoke the token's AWS access key, if it has one.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub remove_aws: bool,
-        /// The project and environment of the request; another owner is an error.
+        /// The project and environment that send the request. It is rejected if the token has
+        /// another owner.
         pub owner: Option<Owner>,
     } -> (), Admin;
     /// Reads the newest matching entries of the audit log, oldest first.
@@ -431,17 +473,17 @@ operations! {
     "token.revoke" TokenRevoke {
         /// The token name.
         pub name: TokenName,
-        /// If present, the owner that it must have.
+        /// If present, the token is revoked only if it has exactly this owner.
         pub owner: Option<Owner>,
     } -> (), Admin;
-    /// Delays a record.
+    /// Stores a record that the broker produces to its topic at a later time.
     "schedule.create" ScheduleCreate(pub Box<ScheduleRequest>) -> ScheduleDescription, Write,
         unless |op| op.0.record.control(Idempotency::HEADER).is_some() => Idempotent;
-    /// Lists the next delayed records.
+    /// Lists the delayed records that are due first.
     "schedule.ls" ScheduleLs {
-        /// Only those for this topic.
+        /// The only destination topic whose delayed records to list. `None` selects all.
         pub topic: Option<TopicName>,
-        /// Maximum number, up to 1000.
+        /// Maximum number of delayed records to return, up to 1000.
         pub max: u32,
     } -> SchedulesPage, Read;
     /// Shows a delayed record.
@@ -449,12 +491,12 @@ operations! {
         /// The schedule ID.
         pub id: ScheduleId,
     } -> DelayedRecord, Read;
-    /// Cancels a delayed record.
+    /// Cancels a delayed record. Returns whether it was canceled before its delivery.
     "schedule.cancel" ScheduleCancel {
         /// The schedule ID.
         pub id: ScheduleId,
     } -> bool, Admin;
-    /// Creates a cron entry.
+    /// Creates a cron entry, which produces a record on a recurring schedule.
     "cron.create" CronCreate(pub Box<CronEntry>) -> CronDescription, Admin;
     /// Lists the cron entries.
     "cron.ls" CronLs -> Vec<CronDescription>, Read;
@@ -462,120 +504,125 @@ operations! {
     "cron.delete" CronDelete {
         /// The cron entry's name.
         pub name: CronName,
-        /// If present, the owner that it must have.
+        /// If present, the entry is deleted only if it has exactly this owner.
         pub owner: Option<Owner>,
     } -> (), Admin;
-    /// Creates a webhook.
+    /// Creates an outgoing webhook, which sends each record of its topics to a URL. Returns its
+    /// signing secret.
     "webhook.create" WebhookCreate(pub Box<CreateWebhook>) -> WebhookSecret, Admin;
-    /// Changes the settings of a webhook, and keeps its secret.
+    /// Changes the settings of an outgoing webhook, and keeps its signing secret.
     "webhook.alter" WebhookAlter(pub Box<AlterWebhook>) -> Deployed, Admin;
-    /// Replaces the secret of a webhook.
+    /// Replaces the signing secret of an outgoing webhook.
     "webhook.rotate" WebhookRotate {
         /// The webhook name.
         pub name: DeploymentName,
-        /// Headers to set or remove at the same time. The others stay.
+        /// HTTP headers of the webhook's requests to set or remove at the same time. The others
+        /// stay.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub headers: Vec<WebhookHeader>,
     } -> WebhookSecret, Admin;
     /// Lists a deployment's dead letters in one partition.
     "dlq.ls" DlqLs {
-        /// The deployment.
+        /// The deployment name.
         pub name: DeploymentName,
-        /// The partition of its dead-letter topic.
+        /// The partition of the deployment's dead-letter topic.
         pub partition: u32,
-        /// The first offset.
+        /// The first offset to read in that partition of the dead-letter topic.
         pub from: Offset,
-        /// The offset after the last one; defaults to the durable end.
+        /// The offset before which to stop; defaults to the end of the partition.
         pub to: Option<Offset>,
         /// Maximum number of dead letters, up to 1000.
         pub max: u32,
     } -> DeadLettersPage, Read;
     /// Sends dead letters back to their deployment.
     "dlq.redrive" DlqRedrive {
-        /// The deployment.
+        /// The deployment name.
         pub name: DeploymentName,
-        /// The partition of its dead-letter topic.
+        /// The partition of the deployment's dead-letter topic.
         pub partition: u32,
-        /// Their offsets, at most 256.
+        /// The offsets of the dead letters to redrive, at most 256.
         pub offsets: Vec<Offset>,
-        /// Whether it takes effect, and with which impacts.
+        /// Whether this is a dry run, or else the impacts that the client accepts.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
-        /// Whether to redrive them even if their records were processed again after a reset.
+        /// Whether to redrive dead letters even if the deployment has processed their records again
+        /// after a reset.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub force: bool,
-        /// The reason by which the user has selected them. A request that a repair has withheld is skipped unless this
-        /// is its reason.
+        /// The failure reason by which the user has selected the dead letters. An HTTP request that
+        /// a repair has withheld as a dead letter is redriven only if this is its reason.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub reason: Option<logmill_model::FailureReason>,
-        /// The impacts that the user has accepted. A dead letter that has another one is skipped.
+        /// The risks of redriving that the user has accepted, such as repeated HTTP calls. A dead
+        /// letter with any other is skipped.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub accept: std::collections::BTreeSet<crate::RepairImpact>,
-        /// What to do about the HTTP calls that the module no longer repeats. With a choice, a dead letter is skipped unless
-        /// its latest reason is `call-changed`. `forget` needs the impact `repeated-calls`.
+        /// Whether to keep or forget the recorded HTTP calls that a changed module no longer
+        /// repeats. If this is set, a dead letter is skipped unless its latest reason is
+        /// `call-changed`. `forget` needs the impact `repeated-calls`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub changed_calls: Option<logmill_model::ChangedCalls>,
     } -> DeadLettersMarked, Admin, unless |op| op.mode == Mode::DryRun => Read;
-    /// Purges dead letters.
+    /// Discards dead letters, so that they no longer count as open.
     "dlq.purge" DlqPurge {
-        /// The deployment.
+        /// The deployment name.
         pub name: DeploymentName,
-        /// The partition of its dead-letter topic.
+        /// The partition of the deployment's dead-letter topic.
         pub partition: u32,
-        /// Their offsets, at most 256.
+        /// The offsets of the dead letters to purge, at most 256.
         pub offsets: Vec<Offset>,
     } -> DeadLettersMarked, Admin;
 }
 
 responses! {
-    /// A topic.
+    /// The description of one topic.
     Topic(TopicDescription) in Box,
     /// All topics, by name.
     Topics(Vec<TopicDescription>),
-    /// The producer's identity.
+    /// The ID and epoch of a producer that has registered.
     Producer(ProducerIdentity),
     /// The broker's status.
     Status(BrokerStatus) in Box,
-    /// The finished backup.
+    /// The report of a finished backup.
     Backup(BackupReport),
-    /// The deployed version.
+    /// The version that a deploy, a rollback or a change of a webhook has activated.
     Deployed(Deployed),
-    /// A deployment.
+    /// The description of one deployment.
     Deployment(DeploymentDescription) in Box,
     /// All deployments, by name.
     Deployments(Vec<DeploymentDescription>),
     /// The versions of a deployment, newest first.
     Versions(Vec<VersionDescription>),
-    /// Settings that differ.
+    /// The settings that differ between two versions of a deployment.
     Changes(Vec<SettingChange>),
-    /// The limits of a deployment's instances.
+    /// The resource limits of a deployment's module.
     Limits(logmill_model::ModuleLimits),
-    /// The trace of a record.
+    /// The lineage of a record, and each deployment's attempts to process it.
     Trace(crate::Trace),
     /// The lanes whose cursors were reset.
     Moved(Vec<MovedLane>),
-    /// Some decisions of a deployment.
+    /// A page of the outcomes of a deployment's attempts to process records.
     Decisions(DecisionsPage),
-    /// Some events of a key.
+    /// A page of the events of a record key.
     Timeline(crate::TimelinePage),
-    /// A replay.
+    /// The description of one replay.
     Replay(ReplayDescription) in Box,
     /// All replays, oldest first.
     Replays(Vec<ReplayDescription>),
-    /// The stages of a pipeline, in the order of their repair.
+    /// The deployments that a repair affects, in the order in which they must be repaired.
     Stages(Vec<crate::PipelineStage>),
     /// A page of module state, with the position of the next one.
     #[serde(rename = "state_page")]
     StatePage(crate::StatePage),
     /// Lines of a deployment's log, oldest first.
     Log(Vec<ModuleLogLine>),
-    /// A group member's assignment.
+    /// The partitions that a member of a consumer group may read.
     Assignment(GroupAssignment),
-    /// All groups, by name.
+    /// All consumer groups, by name.
     Groups(Vec<GroupDescription>),
-    /// A group.
+    /// The description of one consumer group.
     Group(GroupDescription),
-    /// The offsets that were moved.
+    /// The committed offsets of a consumer group that a reset has moved.
     #[serde(rename = "moved_offsets")]
     MovedOffsets(Vec<MovedOffset>),
     /// The response to a worker's poll.
@@ -588,32 +635,32 @@ responses! {
     Token(CreatedToken),
     /// All tokens, by name.
     Tokens(Vec<TokenDescription>),
-    /// The brokers that share a log.
+    /// The brokers of the cluster, and their shards.
     Cluster(ClusterDescription),
-    /// A record was delayed.
+    /// The ID and due time of a record that was just delayed.
     Schedule(ScheduleDescription),
-    /// The next delayed records.
+    /// The delayed records that are due first.
     Schedules(SchedulesPage),
-    /// A delayed record.
+    /// One delayed record, with its content.
     Delayed(DelayedRecord) in Box,
-    /// Whether a delayed record was canceled in time.
+    /// Whether a delayed record was canceled before its delivery.
     Canceled(bool),
-    /// A cron entry.
+    /// The description of one cron entry.
     Cron(CronDescription) in Box,
     /// All cron entries, by name.
     Crons(Vec<CronDescription>),
-    /// A webhook with its new secret.
+    /// The new signing secret of an outgoing webhook.
     Webhook(WebhookSecret),
-    /// Dead letters.
+    /// A page of a deployment's dead letters.
     #[serde(rename = "letters")]
     DeadLetters(DeadLettersPage),
-    /// The result of a redrive or purge.
+    /// The result of redriving or purging dead letters.
     Marked(DeadLettersMarked),
     /// Entries of the audit log.
     Audit(Vec<AuditEntry>),
-    /// The effects of changes, in their order.
+    /// The effect of each change of a [`CatalogApply`], in the order of the request.
     Reports(Vec<ChangeReport>),
-    /// A part of a component.
+    /// A part of a deployment's WebAssembly component.
     Component(ComponentChunk),
     /// The uploaded module: the reply to an [`Upload`](crate::Upload).
     Module(ModuleDescription),
@@ -635,24 +682,27 @@ pub struct CreatedToken {
     pub secret_key: Option<String>,
 }
 
-/// Selects leased records. All conditions that are present must hold.
+/// Selects leased records of a queue. All conditions that are present must hold.
 #[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LeaseFilter {
-    /// The worker, as in [`PendingLease::worker`].
+    /// The name of the worker that holds the lease, as in [`PendingLease::worker`].
     pub worker: Option<String>,
-    /// The topic.
+    /// The topic of the leased record.
     pub topic: Option<TopicName>,
-    /// The partition.
+    /// The partition of the leased record.
     pub partition: Option<u32>,
-    /// The offset. The queue, or `topic` and `partition`, must leave a single partition.
+    /// The offset of the leased record. This requires a single partition: the queue reads only one,
+    /// or `topic` and `partition` select one.
     pub offset: Option<Offset>,
-    /// The minimum [age](PendingLease::age_ms), in milliseconds. An unknown age matches.
+    /// The minimum [age](PendingLease::age_ms) of the lease, in milliseconds. An unknown age
+    /// matches.
     pub min_age_ms: Option<u64>,
 }
 
-/// A record that a worker has leased and not settled. It has no lease ID: only the worker settles it.
+/// A record that a worker has leased and not settled. It omits the lease ID, so that only the
+/// worker can settle it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingLease {
     /// The record's topic.
@@ -663,9 +713,10 @@ pub struct PendingLease {
     pub offset: Offset,
     /// The name that the worker gave, or else `PROTOCOL://ADDRESS`. None if the broker holds the lease itself.
     pub worker: Option<String>,
-    /// Milliseconds since the record was leased, including extensions. None if `worker` is.
+    /// Milliseconds since the record was leased, including extensions. `None` if the broker holds
+    /// the lease itself.
     pub age_ms: Option<u64>,
-    /// 1 for the first attempt.
+    /// The number of this delivery attempt, starting at 1.
     pub attempt: u32,
     /// When the lease expires; the end of the year 9999 if it lasts as long as a session.
     pub until_ts: Timestamp,
@@ -674,48 +725,47 @@ pub struct PendingLease {
 /// A page of leased records.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PendingPage {
-    /// The records, by topic, partition and offset.
+    /// The leased records, ordered by topic, partition and offset.
     pub leases: Vec<PendingLease>,
-    /// The position of the last one, if more follow.
+    /// The position of the page's last record, to send as `after` for the next page. `None` if this
+    /// is the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<(TopicPartition, Offset)>,
 }
 
 impl TopicCreate {
-    /// A request without Kafka settings, labels, a placement or an owner.
+    /// Creates a request without Kafka settings, labels, a placement or an owner.
     #[must_use]
     pub fn new(topic: TopicName, partitions: u32, policy: TopicPolicy) -> Self {
-        let (kafka_settings, labels, placement, owner) = Default::default();
         Self {
             topic,
             partitions,
             policy,
-            kafka_settings,
-            labels,
+            kafka_settings: KafkaChange::default(),
+            labels: TopicLabels::default(),
             gateway: None,
-            placement,
-            owner,
             exchange: None,
+            placement: PlacementRequest::default(),
+            owner: None,
         }
     }
 }
 
 impl TopicAlter {
-    /// A request that changes nothing.
+    /// Creates a request that changes nothing, as a base for the fields to change.
     #[must_use]
     pub fn new(topic: TopicName) -> Self {
-        let (change, kafka_settings, labels, exchange, partitions, owner) = Default::default();
         Self {
             topic,
-            change,
-            kafka_settings,
-            labels,
+            change: PolicyChange::default(),
+            kafka_settings: KafkaChange::default(),
+            labels: LabelChange::default(),
             gateway: None,
-            exchange,
-            partitions,
+            exchange: None,
+            partitions: None,
             webhook_key: None,
             mode: Mode::default(),
-            owner,
+            owner: None,
         }
     }
 }
@@ -742,6 +792,7 @@ impl Sharded for TopicLs {
     fn merge(&self, all: &mut Self::Response, more: Self::Response) {
         all.extend(more);
         all.sort_by(|a, b| a.name.cmp(&b.name));
+        // Several shards describe their parts of the same topic.
         all.dedup_by(|part, kept| {
             let is_same = part.name == kept.name;
             if is_same {
@@ -756,6 +807,7 @@ impl Sharded for ModuleLs {
     fn merge(&self, all: &mut Self::Response, more: Self::Response) {
         all.extend(more);
         all.sort_by(|a, b| a.name.cmp(&b.name));
+        // Several shards describe their lanes of the same deployment.
         all.dedup_by(|part, kept| {
             let is_same = part.name == kept.name;
             if is_same {
@@ -800,24 +852,30 @@ impl Sharded for Status {
         all.open_dead_letters += more.open_dead_letters;
         all.clock_jump = all.clock_jump.or(more.clock_jump);
         all.clock_unconfirmed = all.clock_unconfirmed.or(more.clock_unconfirmed);
+
         all.corrupt.extend(more.corrupt);
         all.unreadable_webhook_secrets.extend(more.unreadable_webhook_secrets);
+
         // Every shard has a copy of the tokens.
         all.unreadable_access_keys.extend(more.unreadable_access_keys);
         all.unreadable_access_keys.sort();
         all.unreadable_access_keys.dedup();
+
         all.stalled_shards.extend(more.stalled_shards);
+        // A replay that spans shards is listed once, and its hold with the earliest time.
         all.waiting_replays.extend(more.waiting_replays);
         all.waiting_replays.sort_by_key(|waiting| waiting.replay);
         all.waiting_replays.dedup_by_key(|waiting| waiting.replay);
         all.history_holds.extend(more.history_holds);
         all.history_holds.sort_by_key(|hold| (hold.replay, hold.since));
         all.history_holds.dedup_by_key(|hold| hold.replay);
+
         all.panics.extend(more.panics);
         all.forwarding.extend(more.forwarding);
         all.open_transactions.extend(more.open_transactions);
         OpenTransaction::keep_oldest(&mut all.open_transactions);
         all.budgets = crate::BudgetUsage::highest(all.budgets.drain(..).chain(more.budgets));
+
         TopicLs.merge(&mut all.topics, more.topics);
         ModuleLs.merge(&mut all.deployments, more.deployments);
     }
@@ -827,6 +885,8 @@ impl Sharded for AuditLs {
     fn merge(&self, all: &mut Self::Response, more: Self::Response) {
         all.extend(more);
         all.sort_by_key(|entry| entry.ts);
-        all.drain(..all.len().saturating_sub(self.0.max as usize));
+        // Keep the newest entries.
+        let excess = all.len().saturating_sub(self.0.max as usize);
+        all.drain(..excess);
     }
 }

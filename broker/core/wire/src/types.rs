@@ -1,5 +1,5 @@
-//! The parameters and results of operations, one file per resource. Field names are those of the wire
-//! format and of the CLI's JSON.
+//! The parameters and results of operations, one file per resource. Field names are those of the
+//! wire format and of the CLI's JSON, so renaming a field changes both.
 
 mod audit;
 mod cluster;

@@ -1,4 +1,9 @@
-//! Append frames, whose batches can have sequences and expected ends, and acks.
+//! Append frames, with which a client writes batches atomically, and ack frames, with which the
+//! broker confirms a batch.
+//!
+//! A batch can have two preconditions. Its *sequence* is the producer's number for its first
+//! record, by which the broker detects a batch that is sent twice. Its *expected end* is the offset
+//! at which the partition must end, for optimistic concurrency control.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use logmill_model::{Csn, DuplicateRecord, Epoch, Offset, RecordBatch, ShardId, Timestamp};
@@ -9,33 +14,42 @@ use crate::frame_type::{
 };
 use crate::limits::APPEND_BATCHES_MAX;
 
+/// The flag of a batch that has an [`AppendBatch::first_sequence`].
 const HAS_SEQUENCE: u32 = 1;
+/// The flag of a batch that has an [`AppendBatch::expected_end`].
 const HAS_EXPECTED_END: u32 = 2;
+/// The flag for [`Ack::is_duplicate`].
 const IS_DUPLICATE: u16 = 1;
 
-/// Batches to append atomically. Body, 16 bytes: request u64, batches u32, 0 u32; then 32 bytes
-/// for each batch, and then the batches, one after another. They are not checked here.
+/// A frame with batches to append atomically.
+///
+/// The body has the request ID (u64), the number of batches (u32) and a zero (u32), then a head of
+/// 32 bytes for each batch, and then the batches, one after another. Decoding the frame validates
+/// neither the batches nor their checksums.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append {
     /// Request ID chosen by the client, starting at 1; echoed in the responses.
     pub request: u64,
-    /// At least one, at most [`APPEND_BATCHES_MAX`].
+    /// The batches: from 1 to [`APPEND_BATCHES_MAX`], and at most one per partition.
     pub batches: Vec<AppendBatch>,
 }
 
-/// One batch of an [`Append`]. Its 32 bytes: partition u32, CRC-32C u32, length u32, flags u32 (bit 0
-/// has a sequence, bit 1 has an expected end), first sequence u64, expected end u64.
+/// One batch of an [`Append`].
+///
+/// Its head has the partition, checksum, length and flags (u32 each), then the first sequence and
+/// the expected end (u64 each). Bits 0 and 1 of the flags are set if these two are present.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppendBatch {
-    /// The partition.
+    /// The partition of the stream's topic to append to.
     pub partition: u32,
-    /// The batch's checksum.
+    /// The CRC-32C of the batch.
     pub crc: u32,
-    /// The sequence of its first record, if the stream has a producer.
+    /// The sequence number of the batch's first record, if the stream was opened with a producer.
     pub first_sequence: Option<u64>,
-    /// The offset at which the partition must end.
+    /// The offset at which the partition must end, or else the broker rejects the frame. `None`
+    /// appends at any offset.
     pub expected_end: Option<Offset>,
-    /// The batch as stored on disk.
+    /// The encoded record batch, as it is stored on disk.
     pub batch: Bytes,
 }
 
@@ -49,34 +63,41 @@ impl AppendBatch {
 }
 
 impl Append {
+    /// Returns the size of the frame's body before the first batch, in bytes.
     pub(super) fn head_bytes(&self) -> usize {
         APPEND_HEAD_BYTES + self.batches.len() * APPEND_BATCH_HEAD_BYTES
     }
 
-    /// The joined batches; a single one is not copied.
+    /// Returns the batches, concatenated. A single batch is not copied.
     pub(super) fn payload(&self) -> Bytes {
         if let [only] = &self.batches[..] {
             return only.batch.clone();
         }
-        let mut bytes =
-            BytesMut::with_capacity(self.batches.iter().map(|part| part.batch.len()).sum());
-        self.batches.iter().for_each(|part| bytes.extend_from_slice(&part.batch));
+        let total_bytes = self.batches.iter().map(|part| part.batch.len()).sum();
+        let mut bytes = BytesMut::with_capacity(total_bytes);
+        for part in &self.batches {
+            bytes.extend_from_slice(&part.batch);
+        }
         bytes.freeze()
     }
 
     pub(super) fn encode_head(&self, out: &mut impl BufMut) {
         out.put_u64_le(self.request);
-        out.put_u32_le(length(self.batches.len()));
+        out.put_u32_le(saturating_u32(self.batches.len()));
         out.put_u32_le(0);
         for batch in &self.batches {
-            let flag = |has: bool, flag: u32| if has { flag } else { 0 };
+            let mut flags = 0;
+            if batch.first_sequence.is_some() {
+                flags |= HAS_SEQUENCE;
+            }
+            if batch.expected_end.is_some() {
+                flags |= HAS_EXPECTED_END;
+            }
+
             out.put_u32_le(batch.partition);
             out.put_u32_le(batch.crc);
-            out.put_u32_le(length(batch.batch.len()));
-            out.put_u32_le(
-                flag(batch.first_sequence.is_some(), HAS_SEQUENCE)
-                    | flag(batch.expected_end.is_some(), HAS_EXPECTED_END),
-            );
+            out.put_u32_le(saturating_u32(batch.batch.len()));
+            out.put_u32_le(flags);
             out.put_u64_le(batch.first_sequence.unwrap_or(0));
             out.put_u64_le(batch.expected_end.map_or(0, |end| end.0));
         }
@@ -92,71 +113,84 @@ impl Append {
         if !(1..=APPEND_BATCHES_MAX).contains(&count) {
             return Err(LayoutError::BatchCount(count));
         }
-        let heads = count * APPEND_BATCH_HEAD_BYTES;
-        let mut body = at_least(body, heads)?;
-        let mut rest = body.split_off(heads);
+
+        let heads_bytes = count * APPEND_BATCH_HEAD_BYTES;
+        let mut heads = at_least(body, heads_bytes)?;
+        let mut payload = heads.split_off(heads_bytes);
         let mut batches = Vec::with_capacity(count);
         for _ in 0..count {
-            let partition = body.get_u32_le();
-            let crc = body.get_u32_le();
-            let length = body.get_u32_le() as usize;
-            let flags = body.get_u32_le();
-            let sequence = body.get_u64_le();
-            let end = body.get_u64_le();
-            let first_sequence = optional(flags & HAS_SEQUENCE != 0, sequence)?;
-            let expected_end = optional(flags & HAS_EXPECTED_END != 0, end)?.map(Offset);
+            let partition = heads.get_u32_le();
+            let crc = heads.get_u32_le();
+            let length = heads.get_u32_le() as usize;
+            let flags = heads.get_u32_le();
+            let sequence = heads.get_u64_le();
+            let end = heads.get_u64_le();
+
+            let first_sequence = optional_field(sequence, flags, HAS_SEQUENCE)?;
+            let expected_end = optional_field(end, flags, HAS_EXPECTED_END)?.map(Offset);
             if flags & !(HAS_SEQUENCE | HAS_EXPECTED_END) != 0 {
                 return Err(LayoutError::UnknownFlags);
             }
-            if length > rest.len() {
+            if length > payload.len() {
                 return Err(LayoutError::BatchLength);
             }
-            let batch = rest.split_to(length);
+            let batch = payload.split_to(length);
             batches.push(AppendBatch { partition, crc, first_sequence, expected_end, batch });
         }
-        if rest.is_empty() { Ok(Self { request, batches }) } else { Err(LayoutError::BatchLength) }
+
+        if !payload.is_empty() {
+            return Err(LayoutError::BatchLength);
+        }
+        Ok(Self { request, batches })
     }
 }
 
-fn length(length: usize) -> u32 {
+fn saturating_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
-fn optional(is_present: bool, value: u64) -> Result<Option<u64>, LayoutError> {
-    match (is_present, value) {
-        (true, value) => Ok(Some(value)),
-        (false, 0) => Ok(None),
-        (false, _) => Err(LayoutError::UnsetField),
+/// Decodes a field that is present only if `flags` includes `flag`. An absent field must be zero.
+fn optional_field(value: u64, flags: u32, flag: u32) -> Result<Option<u64>, LayoutError> {
+    if flags & flag != 0 {
+        Ok(Some(value))
+    } else if value == 0 {
+        Ok(None)
+    } else {
+        Err(LayoutError::UnsetField)
     }
 }
 
-/// A batch is durable and readable. Body, 48 bytes: request u64, base offset u64, append time u64,
-/// CSN u64, epoch u64, partition u32, shard u16, flags u16 (bit 0: duplicate); then 16 bytes for
-/// each record that was not stored: index u32, partition u32, offset u64.
+/// A frame that confirms that a batch is durable and readable.
+///
+/// The body has the request ID, base offset, append time, CSN and epoch (u64 each), the partition
+/// (u32), the shard (u16) and flags (u16, with `is_duplicate` in bit 0). Each of the `duplicates`
+/// follows as its index (u32), partition (u32) and offset (u64).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ack {
     /// The request ID of the frame that carried the batch.
     pub request: u64,
-    /// The offset of its first record.
+    /// The offset of the batch's first record.
     pub base_offset: Offset,
-    /// When it was sequenced.
+    /// The time at which the broker appended the batch.
     pub append_ts: Timestamp,
-    /// Its commit sequence number.
+    /// The commit sequence number: the position of the batch's commit in its shard's log.
     pub csn: Csn,
-    /// The epoch of the broker.
+    /// The broker's epoch, which increases with each start.
     pub epoch: Epoch,
     /// The batch's partition.
     pub partition: u32,
     /// The batch's shard.
     pub shard: ShardId,
-    /// Whether the producer had already appended it: this is the original position.
+    /// Whether the producer had already appended this batch. The ack then has the original
+    /// position.
     pub is_duplicate: bool,
-    /// Its records that were not stored because their idempotency keys exist, by ascending index.
-    /// The others follow the base offset without gaps.
+    /// The batch's records that were not stored because their idempotency keys already exist, by
+    /// ascending index. The other records follow the base offset without gaps.
     pub duplicates: Vec<DuplicateRecord>,
 }
 
 impl Ack {
+    /// Returns the size of the frame's body, in bytes.
     pub(super) fn bytes(&self) -> usize {
         ACK_BYTES + self.duplicates.len() * DUPLICATE_RECORD_BYTES
     }
@@ -195,6 +229,7 @@ impl Ack {
             return Err(LayoutError::UnknownFlags);
         }
         ack.is_duplicate = flags & IS_DUPLICATE != 0;
+
         if !body.len().is_multiple_of(DUPLICATE_RECORD_BYTES) {
             return Err(LayoutError::TruncatedDuplicate);
         }

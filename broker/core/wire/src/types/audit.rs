@@ -1,11 +1,12 @@
-//! Entries of the audit log. Field names are those of the CLI's JSON.
+//! Entries of the audit log, which records administrative changes and denied requests, and the
+//! query that selects them.
 
 use logmill_model::{Timestamp, named_enum};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
 named_enum! {
-    /// The protocol of a request.
+    /// The protocol over which a client sent a request.
     Protocol {
         /// The native protocol, which the command line uses.
         Quic = "quic",
@@ -28,28 +29,31 @@ named_enum! {
     }
 }
 
-/// An administrative change or a denied request. It holds no secrets, payloads or module configuration.
+/// The audit log's record of an administrative change or a denied request. It holds no secrets,
+/// payloads or module configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditEntry {
     /// When the request started.
     pub ts: Timestamp,
-    /// The token's name, `operator`, or `-` if the credentials are unknown.
+    /// The identity of the client: its token's name, `operator`, or `-` if the credentials are
+    /// unknown.
     pub principal: String,
     /// The client's protocol.
     pub protocol: Protocol,
-    /// The peer's `IP:PORT`; that of the proxy, if there is one.
+    /// The `IP:PORT` of the connection's peer, which is the proxy if the client uses one.
     pub address: String,
     /// The operation, such as `topic.delete`.
     pub operation: String,
-    /// Its target, such as `topic orders`.
+    /// The target of the operation, such as `topic orders`.
     pub resource: String,
-    /// Its main parameters.
+    /// The operation's main parameters, as text; may be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
-    /// `ok` or the name of an error code. It is `unknown` while the operation runs, and if the broker
-    /// stopped before it finished.
+    /// The operation's outcome: `ok` or the name of an error code. It is `unknown` while the
+    /// operation runs, and if the broker stopped before it finished.
     pub result: String,
-    /// The number of equal denials that the rate limit omitted before this one.
+    /// The number of identical denials before this one that were not logged because of the rate
+    /// limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suppressed: Option<u64>,
 }
@@ -67,11 +71,11 @@ impl AuditEntry {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuditQuery {
-    /// Only entries from this time on.
+    /// The earliest time of the entries to return, inclusive.
     pub from: Option<Timestamp>,
-    /// Only entries up to and including this time.
+    /// The latest time of the entries to return, inclusive.
     pub to: Option<Timestamp>,
-    /// Only entries of this principal.
+    /// The principal, such as a token's name, whose entries to return. `None` selects all.
     pub principal: Option<String>,
     /// The maximum number of entries, up to [`MAX`](Self::MAX).
     pub max: u32,
@@ -81,7 +85,7 @@ impl AuditQuery {
     /// Maximum number of entries in a response.
     pub const MAX: u32 = 10_000;
 
-    /// Whether the query selects an entry.
+    /// Whether the entry is in the query's time range and has its principal.
     pub fn matches(&self, entry: &AuditEntry) -> bool {
         self.from.is_none_or(|from| from <= entry.ts)
             && self.to.is_none_or(|to| entry.ts <= to)

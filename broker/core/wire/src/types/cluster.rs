@@ -1,12 +1,14 @@
-//! Cluster metadata for clients.
+//! The description of a cluster's brokers, as `cluster.status` returns it.
+//!
+//! The cluster's log is divided into *shards*, each of which one broker owns at a time.
 
 use logmill_model::ShardId;
 use serde::{Deserialize, Serialize};
 
-/// The brokers that share a log.
+/// The brokers of a cluster, and the shards that each owns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterDescription {
-    /// The cluster's id.
+    /// The cluster's ID.
     pub cluster: String,
     /// The live brokers.
     pub brokers: Vec<BrokerDescription>,
@@ -19,48 +21,51 @@ pub struct ClusterDescription {
 }
 
 impl ClusterDescription {
-    /// Finds a live broker by its ID, its address for clients or its HTTP address. If several match,
-    /// because one has just replaced another, there is no result.
+    /// Finds a live broker by its ID, its address for clients or its HTTP address. Returns `None`
+    /// if none matches, or if several do because one has just replaced another.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<&BrokerDescription> {
-        let mut found = self.brokers.iter().filter(|broker| {
+        let mut matching = self.brokers.iter().filter(|broker| {
             name.parse::<u32>() == Ok(broker.id) || broker.address == name || broker.http == name
         });
-        found.next().filter(|_| found.next().is_none())
+        let first = matching.next()?;
+        if matching.next().is_some() { None } else { Some(first) }
     }
 }
 
-/// A broker that has failed.
+/// A broker whose heartbeats stopped without a clean shutdown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadBrokerDescription {
-    /// The broker's id.
+    /// The broker's ID.
     pub id: u32,
-    /// Its last `HOST:PORT` for clients.
+    /// The broker's last `HOST:PORT` for clients.
     pub address: String,
-    /// Its last `HOST:PORT` for health checks and metrics.
+    /// The broker's last `HOST:PORT` for health checks and metrics.
     pub http: String,
-    /// How long the responding broker has seen no new heartbeat, in milliseconds.
+    /// The time for which the responding broker has seen no new heartbeat of this one, in
+    /// milliseconds.
     pub silent_ms: u64,
 }
 
-/// A broker of a cluster.
+/// A live broker of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerDescription {
-    /// The broker's id.
+    /// The broker's ID.
     pub id: u32,
-    /// `HOST:PORT` for clients.
+    /// The broker's `HOST:PORT` for clients of the native protocol.
     pub address: String,
-    /// `HOST:PORT` for health checks and metrics.
+    /// The broker's `HOST:PORT` for health checks and metrics.
     pub http: String,
-    /// `HOST:PORT` for Kafka clients.
+    /// The broker's `HOST:PORT` for Kafka clients, if it has a Kafka listener.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kafka: Option<String>,
-    /// The shards that it owns.
+    /// The shards that the broker owns.
     pub shards: Vec<ShardId>,
     /// Whether the broker is shutting down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_leaving: bool,
-    /// Whether the broker takes shards only if no other broker can.
+    /// Whether an operator has drained the broker, so that it takes shards only if no other broker
+    /// can.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_drained: bool,
 }

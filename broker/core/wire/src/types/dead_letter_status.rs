@@ -1,48 +1,54 @@
 //! The status of dead letters, and the results of redrive and purge requests.
+//!
+//! A *dead letter* is a copy of a record that a deployment failed to process, in that deployment's
+//! dead-letter topic. It is *open* until it is *redriven* (sent back to the deployment) or *purged*
+//! (discarded). It is *superseded* if the deployment has processed the original record again after
+//! its position was reset. A *lane* processes one partition for a deployment.
 
 use logmill_model::{DeploymentName, Offset, RecordSource, Timestamp, named_enum};
 use serde::{Deserialize, Serialize};
 
 named_enum! {
-    /// The status of a dead letter. Its index is its two-bit code in `_letters`.
+    /// The status of a dead letter. The internal topic `_letters` stores the index of the variant
+    /// in two bits, so their order must not change.
     #[derive(Default)]
     DeadLetterStatus {
-        /// Neither redriven nor purged.
+        /// The dead letter is neither redriven nor purged.
         #[default]
         Open = "open",
-        /// Sent back to its deployment.
+        /// The dead letter was sent back to its deployment.
         Redriven = "redriven",
-        /// Discarded by an operator, replaced by an edited one, or superseded.
+        /// The dead letter was discarded by an operator, replaced by an edited one, or superseded.
         Purged = "purged",
     }
 }
 
-/// A dead letter, without the record.
+/// The metadata of a dead letter, without its record's content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetterSummary {
-    /// Its offset in the dead-letter topic.
+    /// The dead letter's offset in the dead-letter topic.
     pub offset: Offset,
-    /// Its status.
+    /// Whether the dead letter is open, redriven or purged.
     pub status: DeadLetterStatus,
-    /// Why the record failed first.
+    /// The reason for the record's first failure.
     pub reason: String,
-    /// Why it failed after its last redrive, if that is another reason.
+    /// The reason for the record's failure after its last redrive, if that differs from `reason`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_reason: Option<String>,
-    /// The position of the record.
+    /// The topic, partition and offset of the original record.
     pub source: RecordSource,
     /// The event time of the record, if the deployment is a stream module with event time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub event_ts: Option<Timestamp>,
 }
 
-/// Dead letters of one partition, by offset.
+/// A page of a deployment's dead letters in one partition of its dead-letter topic.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DeadLettersPage {
-    /// The dead letters of one deployment.
+    /// The dead letters, by ascending offset.
     #[serde(rename = "letters")]
     pub dead_letters: Vec<DeadLetterSummary>,
-    /// Where the next page starts; None if this is the last one.
+    /// The offset at which the next page starts, or `None` if this is the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Offset>,
 }
@@ -50,18 +56,19 @@ pub struct DeadLettersPage {
 /// The result of a redrive or purge request.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DeadLettersMarked {
-    /// How many changed their status; in a dry run, how many would.
+    /// The number of dead letters that the request redrove or purged, or would in a dry run.
     pub marked: u64,
-    /// How many were already redriven or purged.
+    /// The number of dead letters that were already redriven or purged.
     pub not_open: u64,
-    /// How many a redrive purged instead, because their records were processed again after a reset; in a
-    /// dry run, how many it would. They are not counted in `marked`.
+    /// The number of superseded dead letters that a redrive purged instead, or would in a dry run.
+    /// They are not counted in `marked`.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub superseded: u64,
     /// Dead letters that cannot be redriven, by reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<SkippedDeadLetters>,
-    /// Dead letters whose lanes are full: retry them before any others.
+    /// Dead letters that were not redriven because their lanes are full. The client should retry
+    /// them before any others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub no_room: Vec<SkippedDeadLetters>,
     /// Dead letters whose record is already pending in its lane. They stay open.
@@ -69,17 +76,18 @@ pub struct DeadLettersMarked {
     pub busy: Vec<SkippedDeadLetters>,
 }
 
-/// Dead letters whose status did not change.
+/// Dead letters that a request left unchanged for the same reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedDeadLetters {
-    /// The reason.
+    /// The reason why the dead letters were skipped, as text for the user.
     pub why: String,
-    /// Their offsets, ascending.
+    /// The offsets of the skipped dead letters, ascending.
     pub offsets: Vec<Offset>,
 }
 
 impl SkippedDeadLetters {
-    /// Adds a dead letter to the group with the same reason.
+    /// Adds the dead letter at `offset` to the group with the reason `why`, which is created if
+    /// necessary.
     pub fn add(groups: &mut Vec<Self>, why: &str, offset: Offset) {
         match groups.iter_mut().find(|group| group.why == why) {
             Some(same) => same.offsets.push(offset),
@@ -91,11 +99,11 @@ impl SkippedDeadLetters {
 /// The dead letter to replace with an edited one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetterEdit {
-    /// The deployment.
+    /// The deployment whose dead letter it is.
     pub name: DeploymentName,
-    /// The partition of its dead-letter topic.
+    /// The dead letter's partition in the dead-letter topic.
     pub partition: u32,
-    /// The offset.
+    /// The dead letter's offset in the dead-letter topic.
     pub offset: Offset,
 }
 

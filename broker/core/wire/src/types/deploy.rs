@@ -1,4 +1,9 @@
-//! The deploy request and its result. Field names are those of the CLI's JSON.
+//! The request that creates or changes a deployment, and its result.
+//!
+//! A *deployment* is a named, versioned handler of records. Its *world* is its kind: a WebAssembly
+//! module (consumer, router or filter), a queue, a binding (which copies matching records to other
+//! topics) or a webhook. Its *sources* are the topics that it reads, and a *lane* processes one of
+//! their partitions. A *project file* is a `logmill.toml`.
 
 use std::collections::BTreeSet;
 
@@ -10,76 +15,85 @@ use logmill_model::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A deploy request. A setting that it does not change is inherited from the previous version, or else the defaults.
+/// A request to create a deployment, or a new version of one. A setting that it omits keeps its
+/// value from the previous version, or else has its default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeployRequest {
-    /// The deployment.
+    /// The name of the deployment to create or change.
     pub name: DeploymentName,
-    /// The module, already uploaded; None for a queue, binding or webhook.
+    /// The digest of a module that was already uploaded, or `None` for a queue, binding or webhook.
     pub digest: Option<ModuleDigest>,
-    /// The module's world; None if it exports only one.
+    /// The kind of deployment. May be `None` for a module that exports only one world.
     pub world: Option<World>,
     /// The settings to change.
     #[serde(flatten)]
     pub patch: DeploymentPatch,
-    /// Configuration keys to set after the patch is applied; others stay.
+    /// Keys and values to set in the module's configuration after the patch is applied. Other keys
+    /// stay.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub config_set: Vec<(String, String)>,
-    /// Configuration keys to remove; each must exist.
+    /// Keys to remove from the module's configuration. Each must exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub config_unset: Vec<String>,
-    /// Whether to deploy it paused.
+    /// Whether the deployment is paused after this request.
     pub paused: bool,
-    /// A note for `module versions`.
+    /// A note about the new version, which `logmill module versions` shows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// The accepted impacts, such as the loss of module state, unprocessed records, idempotency keys
-    /// or open dead letters.
+    /// The destructive effects that the client accepts, such as the loss of module state,
+    /// unprocessed records, idempotency keys or open dead letters.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub mode: Mode,
     /// The [names](DeploymentPatch::names) of the settings that a project file declares; None without a project
     /// file. A setting that the file declared before, and that is absent now, returns to its default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub declared: Option<BTreeSet<String>>,
-    /// Whether the request is the whole specification, so that an absent setting gets its default. An existing
-    /// deployment then keeps only its position (`from` applies to a new one), its pause, and the
-    /// predecessor of a queue.
+    /// Whether the request is the whole specification, so that an absent setting gets its default.
+    /// An existing deployment then keeps only its position (`from` applies to a new one), whether
+    /// it is paused, and for a queue the time at which an earlier one of its name was deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub complete: bool,
-    /// The owner of a new deployment. An existing one keeps its own, or none, and rejects another.
+    /// The project and environment that own a new deployment. An existing one keeps its owner, or
+    /// stays without one; the request is rejected if it has another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
-    /// Makes it the request for a client's new queue, which reads the topic of its name and skips the records of a deleted
-    /// queue. The same commit creates that topic with this policy, or gives its retention to a
-    /// [vacant](logmill_model::TopicLifetime::Vacant) one that nothing reads. Needs `admin` on the topic.
+    /// For a client's new queue, the policy of its topic. The queue then reads the topic of its own
+    /// name, and skips the records that a deleted queue has left there.
+    ///
+    /// The same commit creates that topic, or gives the policy's retention to a
+    /// [vacant](logmill_model::TopicLifetime::Vacant) one that nothing reads. Needs the right
+    /// `admin` on the topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_topic: Option<Box<TopicPolicy>>,
-    /// The shard offset of the topics that it creates, if none of its sources exists. Otherwise they inherit
-    /// that of the sources.
+    /// The shard of the first partition of each topic that the request creates. It applies only if
+    /// none of the sources exists; otherwise new topics are placed like the sources.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard_offset: Option<u16>,
 }
 
 impl DeployRequest {
-    /// Deploys this module under this name, without changing any setting.
+    /// Creates a request that deploys a module under this name, without changing any setting.
     pub fn new(name: DeploymentName, digest: ModuleDigest) -> Self {
         Self { digest: Some(digest), ..Self::from_patch(name, None, DeploymentPatch::default()) }
     }
 
-    /// Creates or changes a queue. None keeps its lease duration.
+    /// Creates a request that creates or changes a queue. `lease_ms` overrides the lease duration
+    /// in `patch`; if neither has one, the queue keeps its own.
     pub fn queue(name: DeploymentName, lease_ms: Option<u64>, patch: DeploymentPatch) -> Self {
         let lease_ms = lease_ms.or(patch.lease_ms);
         Self::from_patch(name, Some(World::Queue), DeploymentPatch { lease_ms, ..patch })
     }
 
-    /// Creates or changes a binding.
+    /// Creates a request that creates or changes a binding, which copies the records that match
+    /// `copied`.
     pub fn binding(name: DeploymentName, copied: RecordConditions, patch: DeploymentPatch) -> Self {
         let conditions = Some(copied);
         Self::from_patch(name, Some(World::Binding), DeploymentPatch { conditions, ..patch })
     }
 
-    /// Creates or changes a webhook whose keys the broker has already sealed.
+    /// Creates a request that creates or changes a webhook. The broker must already have encrypted
+    /// the secrets in `target`.
     pub fn webhook(name: DeploymentName, target: WebhookSettings, patch: DeploymentPatch) -> Self {
         let target = Some(target);
         Self::from_patch(name, Some(World::Webhook), DeploymentPatch { target, ..patch })
@@ -108,22 +122,23 @@ impl DeployRequest {
 /// The result of a deploy request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deployed {
-    /// The deployment.
+    /// The deployment's name.
     pub name: DeploymentName,
-    /// Its active version: a new one, or the previous one if module and settings are the same.
+    /// The deployment's active version: a new one, or the previous one if the module and settings
+    /// are the same.
     pub version: u32,
-    /// The module; None for a queue, binding or webhook.
+    /// The digest of the module, or `None` for a queue, binding or webhook.
     pub digest: Option<ModuleDigest>,
-    /// The first offset for each lane of a consumer.
+    /// The offset at which the version starts in each source partition, for a consumer.
     pub start: Vec<StartOffset>,
-    /// Missing topics that were created.
+    /// The missing topics that the request created.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub created: Vec<TopicName>,
     /// The previous active version; None for a new deployment.
     pub previous_version: Option<u32>,
     /// The settings that changed; empty for a new deployment.
     pub changed: Vec<SettingChange>,
-    /// Whether it is a stream module.
+    /// Whether the deployment is a stream module: one that has timers and state per record key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stream: bool,
 }
@@ -131,8 +146,8 @@ pub struct Deployed {
 /// A changed setting of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingChange {
-    /// Its name, such as `max_attempts` or `config.team`; `digest` is the module, and `state`
-    /// whether it is paused.
+    /// The setting's name, such as `max_attempts` or `config.team`. `digest` stands for the module,
+    /// and `state` for whether the deployment is paused.
     pub setting: String,
     /// The previous value; None if it was not set.
     pub before: Option<String>,
@@ -143,15 +158,15 @@ pub struct SettingChange {
 /// The first offset that a version handles in one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartOffset {
-    /// The topic.
+    /// The source topic.
     pub topic: TopicName,
-    /// The partition.
+    /// The partition of the source topic.
     pub partition: u32,
     /// The offset of the next new record: the new version handles all records from there on.
     pub offset: Offset,
-    /// Number of earlier records awaiting retry, which the new version retries.
+    /// The number of earlier records that await a retry, which the new version makes.
     pub parked: u64,
-    /// How many existing records a new lane skips because it starts after them.
+    /// The number of existing records that a new lane skips because it starts after them.
     pub skipped: u64,
 }
 
@@ -160,7 +175,8 @@ pub struct StartOffset {
 pub struct ComponentChunk {
     /// The size of the whole component, in bytes.
     pub size: u64,
-    /// At most [`COMPONENT_CHUNK_BYTES_MAX`](crate::limits::COMPONENT_CHUNK_BYTES_MAX) bytes; empty only at
-    /// the end.
+    /// The component's bytes from the requested offset, at most
+    /// [`COMPONENT_CHUNK_BYTES_MAX`](crate::limits::COMPONENT_CHUNK_BYTES_MAX). Empty only at the
+    /// end of the component.
     pub bytes: Bytes,
 }

@@ -1,4 +1,24 @@
-//! Descriptions that the broker returns. Field names are those of the CLI's JSON.
+//! The descriptions of topics and deployments, and the status of the broker, as operations return
+//! them. Field names are those of the CLI's JSON.
+//!
+//! # Terms
+//!
+//! - A *deployment* is a named, versioned handler of records. Its *world* is its kind: a module
+//!   (consumer, router or filter), a queue, a binding or a webhook. Its *sources* are the topics
+//!   that it reads.
+//! - A *lane* processes one partition for a deployment. A lane is *halted* if it cannot continue
+//!   until an operator acts.
+//! - A *stream module* is a consumer with state per record key, and timers. Each of its lanes reads
+//!   partitions of all sources, and one partition of its *timers topic*, to which timers are
+//!   appended when they fire. Its *tables* are topics whose latest values each lane copies. A
+//!   *misplaced key* is in a partition that it does not hash to.
+//! - A module can send HTTP *requests*, whose responses it does not see, and make *calls*, whose
+//!   responses return to it.
+//! - A *replay* runs a module again on past records. A *repair* is a replay whose result is
+//!   applied, and writes *corrections* for the outputs that differ.
+//! - A *dead letter* is a record that a deployment gave up on. It is *open* until it is purged, or
+//!   *redriven* back to the deployment.
+//! - A *shard* is a part of a cluster's log that one broker owns. Shard 0 is the *controller*.
 
 use std::collections::BTreeSet;
 
@@ -13,76 +33,83 @@ use serde_with::skip_serializing_none;
 
 use crate::ReplayId;
 
-/// A topic.
+/// The settings of a topic, and the offsets of its partitions.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicDescription {
-    /// Its name.
+    /// The topic's name.
     pub name: TopicName,
-    /// When it was created.
+    /// When the topic was created.
     pub created_ts: Timestamp,
-    /// How long records are kept.
+    /// The topic's retention, compaction and deduplication settings.
     pub policy: TopicPolicy,
-    /// Its settings that have Kafka's names, apart from the policy.
+    /// The topic's settings that have Kafka's names, apart from those that the policy expresses.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub kafka_settings: logmill_model::KafkaSettings,
-    /// Its labels.
+    /// The topic's labels: names and values that the broker stores for clients.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub labels: logmill_model::TopicLabels,
-    /// The name and the settings that a gateway keeps for the topic; `None` unless a gateway's client has created it.
+    /// The name and the settings that the gateway for SNS, Pub/Sub or Redis keeps for the topic;
+    /// `None` unless a client of one has created it.
     pub gateway: Option<logmill_model::GatewayTopic>,
-    /// Its settings as an exchange, if it was declared as one.
+    /// The topic's settings as an AMQP exchange, if it was declared as one.
     pub exchange: Option<Exchange>,
-    /// Its partitions, in order.
+    /// The topic's partitions, in order.
     pub partitions: Vec<PartitionDescription>,
-    /// How its partitions are assigned to shards.
+    /// How the topic's partitions are assigned to shards.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub placement: logmill_model::Placement,
-    /// The shard of partition 0, in a cluster.
+    /// The shard of partition 0, or `None` on a standalone broker.
     pub shard: Option<ShardId>,
-    /// Set if the topic is spread: partition `p` is in `shards[p % shards.len()]`. Adding partitions
-    /// may extend the list.
+    /// The shards of a topic that is spread over several: partition `p` is in
+    /// `shards[p % shards.len()]`. Empty for other topics. Adding partitions may extend the list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardId>,
     /// The signature scheme of incoming webhooks, if the topic has a webhook secret.
     pub webhook: Option<WebhookScheme>,
-    /// Where the body of an incoming webhook has its record key; absent if the URL chooses the key.
+    /// The JSON pointer to the record key in the body of an incoming webhook. With `None`, the
+    /// webhook's URL gives the key.
     pub webhook_key: Option<logmill_model::Pointer>,
-    /// The project and environment that created it, if any.
+    /// The project and environment that created the topic, if any.
     pub owner: Option<Owner>,
-    /// The number of corrections that repairs have written for its records; absent if 0.
+    /// The number of corrections that repairs have written for the topic's records.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub corrections: u64,
 }
 
-/// A partition of a topic.
+/// The offsets and size of one partition of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionDescription {
-    /// Its number.
+    /// The partition's index in its topic.
     pub partition: u32,
     /// The first existing offset.
     pub start: Offset,
     /// The durable end: the offset of the next record.
     pub end: Offset,
-    /// The first offset of its oldest open transaction, at which readers stop. None if it has none.
+    /// The first offset of the partition's oldest open transaction, at which readers stop. `None`
+    /// if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stable_end: Option<Offset>,
-    /// Size of the existing batches with their envelopes, which retention uses.
+    /// The size of the partition's batches with their metadata, in bytes. Size-based retention
+    /// limits this.
     pub bytes: u64,
-    /// Number of offsets lost to corruption, accepted or not. An upper bound for the lost records:
-    /// if their number is unknown, the end moves past every offset they may have had.
+    /// The number of offsets lost to corruption, whether or not an operator has accepted the loss.
+    /// It is an upper bound for the lost records: if their number is unknown, the end moves past
+    /// every offset that they may have had.
     pub lost: u64,
 }
 
 impl TopicDescription {
-    /// Whether it is deleted with the last binding from it.
+    /// Whether the topic is an auto-delete exchange, which is deleted together with the last
+    /// binding that reads it.
     #[must_use]
     pub fn is_auto_delete(&self) -> bool {
         self.policy.route_only
             && self.exchange.as_ref().is_some_and(|exchange| exchange.auto_delete)
     }
 
-    /// The number of records in all partitions. A route-only topic has offsets, but no records.
+    /// Returns the number of records in all partitions. It is 0 for a route-only topic, which
+    /// assigns offsets but stores no records.
     #[must_use]
     pub fn records(&self) -> u64 {
         if self.policy.route_only {
@@ -93,7 +120,8 @@ impl TopicDescription {
 }
 
 impl PartitionDescription {
-    /// Number of records by offsets; compaction may have removed some.
+    /// Returns the number of records according to the partition's offsets. Compaction may have
+    /// removed some of them.
     pub fn records(&self) -> u64 {
         self.start.distance_to(self.end).saturating_sub(self.lost)
     }
@@ -102,133 +130,149 @@ impl PartitionDescription {
 named_enum! {
     /// Whether a deployment runs.
     DeploymentStatus {
-        /// Its module is being compiled.
+        /// The deployment's module is being compiled.
         Compiling = "compiling",
-        /// It runs.
+        /// The deployment processes records.
         Running = "running",
-        /// Halted until it is resumed.
+        /// The deployment is stopped until it is resumed.
         Paused = "paused",
-        /// It cannot run; the description has the reason.
+        /// The deployment cannot run; its description has the reason.
         Failed = "failed",
     }
 }
 
-/// A deployment.
+/// The settings, status and progress of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeploymentDescription {
-    /// Its name.
+    /// The deployment's name.
     pub name: DeploymentName,
-    /// The module's world.
+    /// The kind of deployment.
     pub world: World,
-    /// Its status.
+    /// Whether the deployment is compiling, running, paused or failed.
     pub state: DeploymentStatus,
-    /// Why it is paused or failed.
+    /// The reason why the deployment is paused or failed.
     pub reason: Option<String>,
-    /// The version that is active.
+    /// The number of the deployment's active version.
     pub active_version: u32,
-    /// The module; None for a queue, binding or webhook.
+    /// The digest of the module, or `None` for a queue, binding or webhook.
     pub digest: Option<ModuleDigest>,
     /// The settings of the active version.
     pub settings: DeploymentSpec,
-    /// The limits of its instances.
+    /// The memory, time and state limits of the deployment's module.
     pub limits: ModuleLimits,
-    /// The topics that it reads.
+    /// The topics that the deployment reads.
     pub sources: Vec<TopicName>,
-    /// Its lanes; empty for a router or filter. A stream module has an element for each partition of its
-    /// sources and of its timers topic.
+    /// The deployment's progress in each partition that it reads; empty for a router or filter. A
+    /// stream module has an element for each partition of its sources and of its timers topic.
     pub lanes: Vec<LaneDescription>,
     /// The lanes of a stream module, in order; empty for other kinds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stream_lanes: Vec<StreamLaneDescription>,
-    /// Record counts of all lanes.
+    /// The numbers of records by outcome, summed over all lanes.
     pub counts: Counts,
-    /// Number of open records in its dead-letter topic. In a shared topic only its own count, and
-    /// those that the broker has not indexed yet.
+    /// The number of the deployment's open dead letters. If it shares its dead-letter topic, this
+    /// counts its own, and any that the broker has not indexed yet.
     pub open_dead_letters: u64,
-    /// The sources of a consumer whose records a repair has corrected after the consumer read them; absent if there are none.
+    /// The sources of a consumer whose records a repair has corrected after the consumer read them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stale_sources: BTreeSet<TopicName>,
-    /// The number of open sessions of a queue; absent if 0.
+    /// The number of open consumer sessions of a queue; 0 for other deployments.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub sessions: u64,
-    /// The topics that end with a queue that has a lifetime, unless something else uses them.
+    /// The topics that are deleted when this queue's lifetime ends, unless something else uses
+    /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub own_topics: Vec<TopicName>,
-    /// The HTTP requests of its module; absent if it may send none.
+    /// The counts of the module's HTTP requests and calls, or `None` if it may send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<RequestsDescription>,
-    /// Absent unless the expression of a binding, queue or webhook has failed.
+    /// The failures of the filter expression of a binding, queue or webhook, or `None` if it has
+    /// had none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expression_failures: Option<ExpressionFailures>,
-    /// The project and environment that created it, if any.
+    /// The project and environment that created the deployment, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
 }
 
-/// Evaluations of an expression that failed, so that their records did not match. The count starts
-/// again when the expression or the version of a binding changes, and when the broker restarts. For an SNS
-/// subscription, it includes the messages that its queue did not get, because it was missing or denied them.
+/// The evaluations of a deployment's filter expression that failed, so that their records did not
+/// match.
+///
+/// The count restarts when the expression or the version of a binding changes, and when the broker
+/// restarts. For an SNS subscription, it includes the messages that its queue did not get, because
+/// the queue was missing or denied them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[display("{count} (last: {last_error})")]
 pub struct ExpressionFailures {
-    /// Their number.
+    /// The number of failed evaluations.
     pub count: u64,
     /// The most recent error, at most 1 KiB.
     pub last_error: String,
 }
 
 impl DeploymentDescription {
-    /// Whether a redrive of this dead letter would be behind the watermark of its lane. Timers and HTTP
-    /// requests are never late.
+    /// Whether the record of this dead letter would be late if it were redriven now, because its
+    /// event time is behind the watermark of its lane. Timers and HTTP requests are never late.
     #[must_use]
     pub fn is_late(&self, dead_letter: &crate::DeadLetterSummary) -> bool {
         let source = &dead_letter.source;
         let is_record = self.settings.on.iter().any(|topic| topic.as_str() == source.topic);
-        let number = self.settings.stream().map(|stream| stream.lane_of(source.partition));
-        let lane = self.stream_lanes.iter().find(|lane| Some(lane.lane) == number);
-        let times = dead_letter.event_ts.zip(lane.and_then(|lane| lane.watermark));
-        is_record && times.is_some_and(|(event_ts, watermark)| event_ts < watermark)
+        let Some(stream) = self.settings.stream() else { return false };
+        let number = stream.lane_of(source.partition);
+        let lane = self.stream_lanes.iter().find(|lane| lane.lane == number);
+
+        match (dead_letter.event_ts, lane.and_then(|lane| lane.watermark)) {
+            (Some(event_ts), Some(watermark)) => is_record && event_ts < watermark,
+            _ => false,
+        }
     }
 
-    /// Its kind in a sentence: its world, or `stream module`.
+    /// Returns the noun for the deployment in messages: the name of its world, or `stream module`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         if self.settings.stream().is_some() { "stream module" } else { self.world.as_str() }
     }
 
-    /// Its dead-letter topic. For a deployment without lanes, this is the default name.
+    /// Returns the deployment's dead-letter topic, or the default name of one if its settings have
+    /// none.
     #[must_use]
     pub fn dlq(&self) -> TopicName {
         self.settings.dlq().cloned().unwrap_or_else(|| self.name.dead_letter_topic())
     }
 
-    /// The destination of an AMQP binding or an SNS subscription, whose name is only a hash.
+    /// Returns the destination topic of an AMQP binding or an SNS subscription, for display next to
+    /// its generated name, which is only a hash. Returns `None` for other deployments.
     #[must_use]
     pub fn unnamed_destination(&self) -> Option<String> {
         let is_unnamed = self.world == World::Binding && self.name.as_str().contains(".._h");
-        self.settings.outputs().next().filter(|_| is_unnamed).map(ToString::to_string)
+        if !is_unnamed {
+            return None;
+        }
+        self.settings.outputs().next().map(ToString::to_string)
     }
 
-    /// The total lag of its lanes, in records.
+    /// Returns the total lag of the deployment's lanes, in records.
     #[must_use]
     pub fn lag(&self) -> u64 {
         self.lanes.iter().map(|lane| lane.lag).sum()
     }
 
-    /// The HTTP requests and calls of its module that have no result yet. A record that waits for a call also counts as lag.
+    /// Returns the number of the module's HTTP requests and calls that have no result yet. A record
+    /// that waits for a call also counts as lag.
     #[must_use]
     pub fn waiting_requests(&self) -> u64 {
         self.requests.as_ref().map_or(0, RequestsDescription::all_waiting)
     }
 
-    /// Whether an element of [`lanes`](Self::lanes) is a partition of its timers topic.
+    /// Whether an element of [`lanes`](Self::lanes) is a partition of the deployment's timers
+    /// topic.
     #[must_use]
     pub fn is_timers(&self, lane: &LaneDescription) -> bool {
         self.settings.timers() == Some(&lane.topic)
     }
 
-    /// Whether to list an element of [`lanes`](Self::lanes) among the sources. A partition of the timers topic
-    /// is listed only if it has unsettled timers, or is damaged.
+    /// Whether to show an element of [`lanes`](Self::lanes) to users. A partition of the timers
+    /// topic is shown only if it has unprocessed timers, or has lost or corrupt records.
     #[must_use]
     pub fn is_listed(&self, lane: &LaneDescription) -> bool {
         !self.is_timers(lane)
@@ -236,7 +280,8 @@ impl DeploymentDescription {
             || matches!(lane.state, LaneState::Lost | LaneState::Corrupt)
     }
 
-    /// The number of its lanes that have a partition whose state matches.
+    /// Counts the lanes that have a partition whose state matches. A stream module's lane counts
+    /// once, although it has several partitions.
     fn count_lanes(&self, matches: impl Fn(LaneState) -> bool) -> usize {
         let partitions = self.lanes.iter().filter(|lane| matches(lane.state));
         match self.settings.stream() {
@@ -255,45 +300,51 @@ impl DeploymentDescription {
             && self.lanes.iter().any(|lane| lane.state != LaneState::Running)
     }
 
-    /// A human-readable state, which includes halted lanes.
+    /// Returns the deployment's state for users, including any halted lanes, as in
+    /// `running: 1 of 4 lanes lost`.
     #[must_use]
     pub fn display_state(&self) -> String {
         let state = self.state.as_str();
         if !self.has_halted_lanes() {
             return state.to_owned();
         }
-        let count = |state| self.lanes.iter().filter(|lane| lane.state == state).count();
+
         let all = self.count_lanes(|_| true);
         let halted = self.count_lanes(|state| state != LaneState::Running);
-        let limit = match self.settings.stream() {
+        let state = if halted == all { "halted" } else { state };
+
+        let at_limit = match self.settings.stream() {
             Some(_) => "at the state limit or a misplaced key",
             None => "at the state limit",
         };
-        let state = if halted == all { "halted" } else { state };
-        let causes = [
+        let mut causes = Vec::new();
+        for (cause, text) in [
             (LaneState::Corrupt, "corrupt"),
             (LaneState::Lost, "lost"),
-            (LaneState::Halted, limit),
-        ];
-        let causes = causes.into_iter().filter(|(cause, _)| count(*cause) > 0);
-        let why = causes.map(|(_, text)| text).collect::<Vec<_>>().join(" or ");
-        format!("{state}: {halted} of {all} lanes {why}")
+            (LaneState::Halted, at_limit),
+        ] {
+            if self.lanes.iter().any(|lane| lane.state == cause) {
+                causes.push(text);
+            }
+        }
+        format!("{state}: {halted} of {all} lanes {}", causes.join(" or "))
     }
 }
 
 /// Counts of the HTTP requests of a consumer's module.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RequestsDescription {
-    /// Requests awaiting a response.
+    /// The number of requests that await a response.
     pub waiting: u64,
-    /// Requests that succeeded.
+    /// The number of requests that succeeded.
     pub sent: u64,
-    /// Dead-lettered.
+    /// The number of requests that failed for good, and became dead letters.
     pub dead_lettered: u64,
-    /// The calls, whose results return to the handler. The fields above count only the other requests.
+    /// The counts of the calls, whose responses return to the module. `waiting`, `sent` and
+    /// `dead_lettered` exclude them.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub calls: CallsDescription,
-    /// Why sending is blocked, if it is.
+    /// The reason why no requests can be sent now, or `None` if they can.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The limit of rate or concurrency that makes requests or calls wait, if one does.
@@ -304,44 +355,44 @@ pub struct RequestsDescription {
 /// Counts of the calls that a consumer's module has made with `http.fetch`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CallsDescription {
-    /// Calls that have no result yet.
+    /// The number of calls that have no result yet.
     pub waiting: u64,
-    /// The waiting calls that have had a failed try.
+    /// The number of waiting calls that have had a failed try.
     pub retrying: u64,
-    /// All calls so far, without the broker's retries.
+    /// The number of calls so far. The broker's retries do not count.
     pub made: u64,
-    /// Calls that have ended without a response.
+    /// The number of calls that have ended without a response.
     pub failed: u64,
     /// The call that has waited the longest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest: Option<WaitingCall>,
 }
 
-/// A call that has no result yet.
+/// An HTTP call of a module that has no result yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitingCall {
-    /// The record or timer that waits for it.
+    /// The record or timer whose processing waits for the call.
     pub record: logmill_model::RecordSource,
-    /// The name that the module has given it.
+    /// The name that the module has given the call.
     pub name: String,
-    /// Its receiver, as `HOST:PORT`.
+    /// The server that is called, as `HOST:PORT`.
     pub host: String,
     /// When the record began to wait.
     pub since_ts: Timestamp,
-    /// The tries that have failed since the broker started.
+    /// The number of tries of this call that have failed since the broker started.
     pub failed_tries: u32,
-    /// Why the last try failed. It does not quote the response.
+    /// The reason why the last try failed. It never quotes the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
 }
 
 impl RequestsDescription {
-    /// The requests and calls that have no result yet.
+    /// Returns the number of requests and calls that have no result yet.
     pub fn all_waiting(&self) -> u64 {
         self.waiting + self.calls.waiting
     }
 
-    /// Adds the requests of another shard.
+    /// Adds the counts that another shard reports for the same deployment.
     pub(super) fn add(&mut self, other: &Self) {
         self.waiting += other.waiting;
         self.sent += other.sent;
@@ -359,7 +410,8 @@ impl RequestsDescription {
     }
 }
 
-/// `"charge" to api.example.com:443 for orders/0@17`, followed by its failed tries.
+/// Displays as `"charge" to api.example.com:443 for orders/0@17`, followed by the last error if a
+/// try has failed.
 impl std::fmt::Display for WaitingCall {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { record, name, host, failed_tries, last_error, .. } = self;
@@ -375,14 +427,17 @@ named_enum! {
     /// Whether a lane runs.
     #[derive(Default)]
     LaneState {
-        /// It runs if its deployment runs.
+        /// The lane runs if its deployment runs.
         #[default]
         Running = "running",
-        /// Halted until the loss is skipped: retention removed its next record, of a source or a table.
+        /// Retention has removed the lane's next record, of a source or a table. The lane is halted
+        /// until an operator skips the loss.
         Lost = "lost",
-        /// Halted until the loss is accepted: its next records or its cursor cannot be read.
+        /// The lane's next records or its cursor cannot be read. The lane is halted until an
+        /// operator accepts the loss.
         Corrupt = "corrupt",
-        /// Halted until the state limit of its deployment is raised, or a misplaced key is dealt with.
+        /// The lane has reached its deployment's state limit or a misplaced key. It is halted until
+        /// an operator raises the limit or deals with the key.
         Halted = "halted",
     }
 }
@@ -390,119 +445,129 @@ named_enum! {
 /// Offsets that retention removed before a lane had handled them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostOffsets {
-    /// The first offset.
+    /// The first lost offset.
     pub from: Offset,
-    /// The offset after the last.
+    /// The offset after the last lost one.
     pub to: Offset,
 }
 
-/// A partition with offsets that a lane has lost or skipped.
+/// The offsets of one partition that retention removed before a lane had handled them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedLane {
-    /// The topic.
+    /// The topic that the lane reads.
     pub topic: TopicName,
-    /// The partition.
+    /// The partition that the lane reads.
     pub partition: u32,
-    /// The skipped offsets.
+    /// The offsets that the lane has skipped, or must skip to continue.
     pub lost: LostOffsets,
 }
 
-/// A lane.
+/// A deployment's progress in one partition that it reads.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LaneDescription {
-    /// The topic.
+    /// The topic that the lane reads.
     pub topic: TopicName,
-    /// The partition.
+    /// The partition that the lane reads.
     pub partition: u32,
-    /// The first offset without an outcome.
+    /// The first offset that the deployment has not finished processing.
     pub cursor: Offset,
     /// Number of offsets between the cursor and the durable end, without those lost to corruption. It is 0
     /// if only transaction markers and aborted records remain.
     pub lag: u64,
-    /// Records awaiting retry, or blocked by one that is.
+    /// The number of records that await a retry, or are blocked by one that does.
     pub parked: u64,
-    /// Records being handled.
+    /// The number of records that are being processed now.
     pub in_flight: u64,
-    /// Its state.
+    /// Whether the lane runs, or else the kind of problem that halts it.
     pub state: LaneState,
-    /// The lost offsets of this partition, if it is lost. For a table, see
-    /// [`StreamLaneDescription::lost_table`].
+    /// The offsets of this partition that retention removed, if the lane is halted for that reason.
+    /// For a table, see [`StreamLaneDescription::lost_table`].
     pub lost: Option<LostOffsets>,
     /// When a queue or webhook last skipped records that retention had removed, if that was within
     /// a day. The deployment counts them as `lost`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removed_ts: Option<Timestamp>,
-    /// The first offset of an open transaction, if the lane has read everything before it.
+    /// The first offset of an open transaction that blocks the lane, which has read everything
+    /// before it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocked_at: Option<Offset>,
-    /// Why the lane is halted, if its deployment is not.
+    /// The reason why this lane waits or is halted, unless its whole deployment is stopped.
     pub waiting: Option<String>,
 }
 
 impl LaneDescription {
-    /// The reason for waiting of a queue lane without workers.
+    /// The value of [`waiting`](Self::waiting) for a queue's lane that no worker polls.
     pub const NO_WORKER: &str = "no worker has polled for its records in the last minute";
 }
 
-/// A lane of a stream module. Lane `i` reads each partition `p` with `p % lanes == i`.
+/// The clocks, timers and state size of a stream module's lane. Of `n` lanes, lane `i` reads each
+/// partition `p` with `p % n == i`.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StreamLaneDescription {
-    /// Its number, from 0.
+    /// The lane's number, from 0.
     pub lane: u32,
-    /// Its committed watermark; None until it has moved, and without event time. While all lanes are idle,
-    /// it is the one that advances with the clock, so it may fall back when that ends.
+    /// The lane's committed watermark; `None` until it has moved, or if the module has no event
+    /// time. While all lanes are idle, this shows a watermark that advances with the wall clock, so
+    /// it may fall back when records arrive.
     pub watermark: Option<Timestamp>,
-    /// Its processing time: the current time while it runs and has no unread records, and otherwise the
-    /// committed one, which is None before its first commit.
+    /// The lane's processing time: the current time while it runs and has no unread records, and
+    /// otherwise its committed clock, which is `None` before its first commit.
     pub processing_time: Option<Timestamp>,
-    /// The size of its state as it counts towards the limit, in bytes; None until the state is loaded.
+    /// The size of the lane's state as it counts toward the limit, in bytes; `None` until the state
+    /// is loaded.
     pub state_bytes: Option<u64>,
-    /// The cause that keeps the watermark from moving on, with the remedy.
+    /// The cause that keeps the lane's watermark from advancing, with the remedy, as text for the
+    /// user.
     pub watermark_held_by: Option<String>,
-    /// Whether that cause needs an operator's attention.
+    /// Whether the cause in [`watermark_held_by`](Self::watermark_held_by) needs an operator's
+    /// attention.
     pub is_stalled: bool,
     /// The earliest event time at which a timer fires or an entry expires; None without any, or while
     /// the lane is not running.
     pub next_event_timer: Option<Timestamp>,
-    /// As `next_event_timer`, in processing time.
+    /// The earliest processing time at which a timer fires or an entry expires; `None` without any,
+    /// or while the lane is not running.
     pub next_processing_timer: Option<Timestamp>,
-    /// How far its clocks have passed the earliest timer that has not fired yet, in milliseconds.
+    /// How far the lane's clocks have passed the earliest timer that has not fired yet, in
+    /// milliseconds.
     pub timer_lag_ms: u64,
-    /// The shard for which due timers have waited for seconds, because it does not respond or has older records
-    /// for the lane.
+    /// The shard for which the lane's due timers have waited for seconds, because it does not
+    /// respond or still has older records for the lane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timers_held_by: Option<ShardId>,
-    /// Records of its tables that it has not copied yet.
+    /// The number of records in the module's tables that the lane has not copied yet.
     pub table_lag: u64,
-    /// The first partition of its tables from which retention removed records that it had not copied. The
-    /// lane is then [lost](LaneState::Lost).
+    /// The first partition of the module's tables from which retention removed records that the
+    /// lane had not copied. The lane is then [lost](LaneState::Lost).
     pub lost_table: Option<SkippedLane>,
-    /// Records whose event time was too far ahead of their append time to move the watermark.
+    /// The number of records whose event time was too far ahead of their append time to move the
+    /// watermark.
     pub future_records: u64,
-    /// Records that were behind the watermark when they arrived, whatever their outcome. The results that the module
-    /// had emitted by then do not reflect them.
+    /// The number of records that were behind the watermark when they arrived, whatever their
+    /// outcome. The results that the module had emitted by then do not reflect them.
     pub late_records: u64,
 }
 
 /// A line of a module's log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModuleLogLine {
-    /// Its position in the deployment's log. Numbers have gaps, and lines of different shards may share one.
+    /// The line's position in the deployment's log. Numbers have gaps, and lines of different
+    /// shards may share one.
     pub sequence: u64,
-    /// When it was written.
+    /// When the line was written.
     pub ts: Timestamp,
-    /// Its level.
+    /// The line's severity.
     pub level: LogLevel,
-    /// The topic of the record being handled, if any.
+    /// The topic of the record that the module was handling, if any.
     pub topic: Option<String>,
-    /// Its partition.
+    /// The partition of the record that the module was handling, if any.
     pub partition: Option<u32>,
-    /// Its offset.
+    /// The offset of the record that the module was handling, if any.
     pub offset: Option<Offset>,
-    /// The attempt.
+    /// The number of the attempt at the record that the module was handling, if any.
     pub attempt: Option<u32>,
-    /// The text.
+    /// The logged message.
     pub text: String,
 }
 
@@ -519,7 +584,7 @@ pub struct ClockJump {
 /// newest entry by more than an hour. Meanwhile no records are removed by age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnconfirmedClock {
-    /// The time of the newest entry when the broker started.
+    /// The time of the log's newest entry when the broker started.
     pub last_entry: Timestamp,
     /// When removal by age resumes; None if an operator has to accept the clock first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -529,27 +594,27 @@ pub struct UnconfirmedClock {
 /// Progress of a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupProgress {
-    /// Bytes copied, or already in the backup.
+    /// The number of bytes that were copied, or were already in the backup.
     pub done_bytes: u64,
-    /// Approximate total.
+    /// The approximate size of the complete backup, in bytes.
     pub total_bytes: u64,
 }
 
-/// A running replay whose commits are not accepted now.
+/// A running replay that has to wait, because the broker does not accept its writes now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitingReplay {
-    /// Its id.
+    /// The replay's ID.
     pub replay: ReplayId,
-    /// The deployment.
+    /// The deployment that is replayed.
     pub name: DeploymentName,
-    /// Why it waits.
+    /// The reason why the replay waits.
     pub reason: String,
 }
 
-/// The history that an unfinished repair keeps from retention and compaction.
+/// The records that an unfinished repair protects from retention and compaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryHold {
-    /// The repair.
+    /// The ID of the repair.
     pub replay: ReplayId,
     /// The deployment, whose sources, outputs, dead letters and state are held.
     pub name: DeploymentName,
@@ -563,11 +628,11 @@ pub struct HistoryHold {
 pub struct TaskPanics {
     /// The kind of task, such as `lane` or `retention`.
     pub task: String,
-    /// The deployment that it works for, if any.
+    /// The deployment that the task works for, if any.
     pub deployment: Option<DeploymentName>,
     /// The number of panics since the task last ran for an hour without one.
     pub count: u32,
-    /// Milliseconds since the last one.
+    /// Milliseconds since the task's last panic.
     pub age_ms: u64,
 }
 
@@ -575,15 +640,15 @@ pub struct TaskPanics {
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardingQueue {
-    /// Their topic.
+    /// The destination topic of the waiting records.
     pub topic: TopicName,
-    /// The shard that has them.
+    /// The shard that has committed the records and must forward them.
     pub from: ShardId,
-    /// The shard of their partitions.
+    /// The shard that holds the records' destination partitions.
     pub to: ShardId,
-    /// Their number.
+    /// The number of records that wait to be forwarded.
     pub lag: u64,
-    /// Why the last attempt to send them has failed, if it has.
+    /// The reason why the last attempt to forward the records failed, if it did.
     pub reason: Option<String>,
 }
 
@@ -591,29 +656,31 @@ pub struct ForwardingQueue {
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenTransaction {
-    /// Its transactional ID, if the caller may use that.
+    /// The transactional ID, or `None` if the client has no right to use that ID.
     pub id: Option<TransactionalId>,
-    /// Its producer's ID.
+    /// The ID of the transaction's producer.
     pub producer: u64,
-    /// A topic in which it has records.
+    /// One topic in which the transaction has records.
     pub topic: TopicName,
-    /// A partition of that topic in which it has records.
+    /// One partition of `topic` in which the transaction has records.
     pub partition: u32,
-    /// The offset of its first record there.
+    /// The offset of the transaction's first record in `partition`.
     pub first_offset: Offset,
-    /// The number of partitions in which it has records.
+    /// The number of partitions in which the transaction has records.
     pub partitions: u64,
-    /// How long it has been open, in milliseconds.
+    /// How long the transaction has been open, in milliseconds.
     pub age_ms: u64,
-    /// The age at which it is aborted. Known only if it has records in the controller shard.
+    /// The age at which the broker aborts the transaction, in milliseconds. Known only if the
+    /// transaction has records in the controller shard.
     pub timeout_ms: Option<u64>,
 }
 
 impl OpenTransaction {
-    /// The maximum number in a status.
+    /// The maximum number of open transactions that a [`BrokerStatus`] lists.
     pub const LISTED_MAX: usize = 100;
 
-    /// Combines the parts of each transaction, and keeps the oldest transactions, oldest first.
+    /// Combines the entries that several shards report for the same transaction, and keeps the
+    /// [`LISTED_MAX`](Self::LISTED_MAX) oldest transactions, oldest first.
     pub fn keep_oldest(all: &mut Vec<Self>) {
         all.sort_by_key(|open| open.producer);
         all.dedup_by(|part, kept| {
@@ -630,32 +697,36 @@ impl OpenTransaction {
     }
 }
 
-/// The part of a broker's memory budget that a topic, deployment or token uses.
+/// The part of one of the broker's memory budgets that a *holder* uses: a topic, deployment or
+/// token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BudgetUsage {
-    /// The budget.
+    /// The memory budget that the holder draws on.
     pub budget: BudgetKind,
-    /// The holder, such as `topic orders`.
+    /// The kind and name of the budget's user, such as `topic orders`.
     pub holder: String,
-    /// The bytes that it uses.
+    /// The number of bytes of the budget that the holder uses.
     pub used_bytes: u64,
-    /// The bytes by which it may still grow. That depends on the other holders.
+    /// The number of bytes by which the holder's use may still grow. That depends on the other
+    /// holders.
     pub room_bytes: u64,
 }
 
 impl BudgetUsage {
-    /// The [ratio](Self::ratio) from which the status reports a holder.
+    /// The lowest [ratio](Self::ratio) at which a [`BrokerStatus`] lists a holder as near its
+    /// limit.
     pub const WARNING_RATIO: f64 = 0.75;
-    /// The holders that the status lists.
+    /// The maximum number of budget usages that a [`BrokerStatus`] lists.
     const LISTED_MAX: usize = 10;
 
-    /// The used part of what the holder may use, from 0 to 1.
+    /// Returns the fraction of its share of the budget that the holder uses, from 0 to 1.
     #[must_use]
     pub fn ratio(&self) -> f64 {
         self.used_bytes as f64 / (self.used_bytes + self.room_bytes).max(1) as f64
     }
 
-    /// The largest holders among those that are near their limit.
+    /// Returns the ten largest usages among those that have reached
+    /// [`WARNING_RATIO`](Self::WARNING_RATIO), largest first.
     pub fn highest(all: impl IntoIterator<Item = Self>) -> Vec<Self> {
         let mut high =
             Vec::from_iter(all.into_iter().filter(|usage| usage.ratio() >= Self::WARNING_RATIO));
@@ -668,33 +739,33 @@ impl BudgetUsage {
     }
 }
 
-/// The status of the broker.
+/// The health of the broker and its disk, with the descriptions of all topics and deployments.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerStatus {
     /// The broker's version.
     pub version: String,
-    /// The cluster's id.
+    /// The cluster's ID.
     pub cluster: String,
-    /// The number of the broker's starts.
+    /// The number of times that the broker has started.
     pub epoch: u64,
-    /// Milliseconds since it started.
+    /// Milliseconds since the broker started.
     pub uptime_ms: u64,
-    /// Size of the journal in bytes.
+    /// The size of the journal, which holds the log's commits in their order, in bytes.
     pub journal_bytes: u64,
-    /// Bytes free on the disk of its data directory.
+    /// The free space on the disk of the data directory, in bytes.
     pub disk_free_bytes: u64,
     /// Disk usage of the data directory.
     pub disk: DiskUsage,
     /// The free-space level, which determines the writes that are rejected.
     pub disk_level: DiskLevel,
-    /// The newest durable commit.
+    /// The sequence number of the newest durable commit. For several shards, the sum of theirs.
     pub durable_csn: u64,
     /// The jump of the system clock that the broker does not trust, if any.
     pub clock_jump: Option<ClockJump>,
-    /// Set while time-based retention is suspended.
+    /// The reason why time-based retention is suspended after a restart of the machine, if it is.
     pub clock_unconfirmed: Option<UnconfirmedClock>,
-    /// The corruptions found so far.
+    /// The damaged parts of the log that the broker has found so far.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub corrupt: Vec<CorruptionDescription>,
     /// The topics whose webhook secret cannot be decrypted.
@@ -703,13 +774,14 @@ pub struct BrokerStatus {
     /// The tokens whose AWS access key cannot be decrypted. Empty unless the caller is an administrator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreadable_access_keys: Vec<TokenName>,
-    /// The running replays that are waiting.
+    /// The running replays that have to wait.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_replays: Vec<WaitingReplay>,
-    /// The repairs that hold history.
+    /// The unfinished repairs that protect old records from retention and compaction.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub history_holds: Vec<HistoryHold>,
-    /// The shards that accept no records because they fail to fetch or apply the catalog, each with the error.
+    /// The shards that accept no records because they fail to fetch or apply the definitions of
+    /// topics and deployments, each with the error.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stalled_shards: Vec<(ShardId, String)>,
     /// The tasks that have panicked within the last hour.
@@ -717,7 +789,7 @@ pub struct BrokerStatus {
     pub panics: Vec<TaskPanics>,
     /// The progress of a running backup.
     pub backup: Option<BackupProgress>,
-    /// The queues of records for other shards that are not empty.
+    /// The backlogs of records that wait to be forwarded to another shard.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forwarding: Vec<ForwardingQueue>,
     /// The oldest open transactions that have records.
@@ -726,10 +798,10 @@ pub struct BrokerStatus {
     /// The topics, deployments and tokens that are near their limit in a memory budget.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub budgets: Vec<BudgetUsage>,
-    /// Number of open dead letters.
+    /// The number of open dead letters of all deployments.
     pub open_dead_letters: u64,
-    /// Topics, without the internal ones.
+    /// All topics, except the internal ones.
     pub topics: Vec<TopicDescription>,
-    /// Deployments.
+    /// All deployments.
     pub deployments: Vec<DeploymentDescription>,
 }

@@ -1,44 +1,46 @@
-//! Consumer groups, whose members share the partitions of topics.
+//! The requests and descriptions of consumer groups, whose members share the partitions of topics
+//! and commit their offsets, as in Kafka.
 
 use logmill_model::{GroupName, Offset, ShardId, StartPosition, TopicName, named_enum};
 use serde::{Deserialize, Serialize};
 
 named_enum! {
-    /// The state of a group.
+    /// The state of a consumer group's membership.
     GroupState {
-        /// It has no members.
+        /// The group has no members.
         Empty = "empty",
-        /// Its partitions are being assigned.
+        /// The group's partitions are being assigned to its members.
         Rebalancing = "rebalancing",
         /// Every partition is assigned to a member.
         Stable = "stable",
     }
 }
 
-/// A partition by the name of its topic.
+/// A topic's name and the index of one of its partitions.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TopicPartition {
-    /// The topic.
+    /// The topic's name.
     pub topic: TopicName,
-    /// Its partition.
+    /// The partition's index in the topic.
     pub partition: u32,
 }
 
-/// A group.
+/// The members, offsets and lag of a consumer group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupDescription {
-    /// Its name.
+    /// The group's name.
     pub group: GroupName,
     /// The group's state.
     pub state: GroupState,
-    /// Its members.
+    /// The group's current members.
     pub members: Vec<GroupMember>,
-    /// All partitions of the topics with a committed offset, and those that members read.
+    /// The group's positions in all partitions of the topics for which it has committed an offset,
+    /// and in the partitions that its members read.
     pub partitions: Vec<GroupPartition>,
 }
 
 impl GroupDescription {
-    /// The lag of all partitions.
+    /// Returns the number of offsets that the group has not processed, in all of its partitions.
     #[must_use]
     pub fn lag(&self) -> u64 {
         self.partitions.iter().map(|partition| partition.lag).sum()
@@ -48,36 +50,37 @@ impl GroupDescription {
 /// A member of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupMember {
-    /// Its id.
+    /// The member's ID.
     pub id: String,
     /// The client's self-reported name.
     pub client: String,
-    /// The partitions that it reads.
+    /// The partitions that the member reads.
     pub partitions: Vec<TopicPartition>,
 }
 
 /// A group's position in a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupPartition {
-    /// The topic.
+    /// The topic's name.
     pub topic: TopicName,
-    /// Its partition.
+    /// The partition's index in the topic.
     pub partition: u32,
     /// The offset of the next record to process; None if the group has committed nothing.
     pub committed: Option<Offset>,
-    /// The durable end.
+    /// The offset after the partition's last durable record.
     pub end: Offset,
-    /// How many offsets the group has not processed. Unless the partition is in another shard, it is 0 if
-    /// only transaction markers and aborted records remain.
+    /// The number of offsets that the group has not processed. Unless the partition is in another
+    /// shard, it is 0 if only transaction markers and aborted records remain.
     pub lag: u64,
-    /// How many offsets after the committed one retention has removed. They are not part of the lag,
-    /// and the group skips them.
+    /// The number of offsets after the committed one that retention has removed. They are not part
+    /// of the lag, and the group skips them.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub removed: u64,
-    /// The age of the oldest record of the lag, in milliseconds.
+    /// The age of the oldest record that the group has not processed, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_ms: Option<u64>,
-    /// The topic's shard, if it is not the groups' shard: the end and the lag are then seconds old.
+    /// The shard that holds the partition, if that is not the shard that stores the groups. `end`
+    /// and `lag` may then be a few seconds old.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<ShardId>,
 }
@@ -86,26 +89,28 @@ pub struct GroupPartition {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupPoll {
-    /// The group.
+    /// The group to join or stay in.
     pub group: GroupName,
-    /// The member's id, chosen at random by the member.
+    /// The member's ID, which the member chooses at random.
     pub member: String,
-    /// The client's name.
+    /// The client's name, which the group's description shows.
     pub client: String,
-    /// The topics that it subscribes to.
+    /// The topics that the member subscribes to.
     pub topics: Vec<TopicName>,
-    /// The partitions that the member owns. It has committed its offsets in all others.
+    /// The partitions that the member is still reading. It has committed its offsets in all others,
+    /// so they may be assigned to other members.
     #[serde(default)]
     pub owned: Vec<TopicPartition>,
-    /// How long to wait for a change, in milliseconds; at most 2000.
+    /// The time to wait for a change of the assignment, in milliseconds; at most 2000.
     #[serde(default)]
     pub wait_ms: u64,
 }
 
-/// A member's assignment. The member releases all other partitions, commits, and polls again.
+/// The partitions that a member may read. The member stops reading all others, commits its offsets
+/// there, and polls again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupAssignment {
-    /// The partitions, each with the committed offset if there is one.
+    /// The assigned partitions, each with the group's committed offset if there is one.
     pub partitions: Vec<(TopicPartition, Option<Offset>)>,
     /// Whether more partitions may follow, once other members release them or time out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -114,32 +119,32 @@ pub struct GroupAssignment {
     pub session_ms: u64,
 }
 
-/// A request to move the offsets of a group.
+/// A request to move the committed offsets of a group in one topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupReset {
-    /// The group.
+    /// The group whose offsets to move.
     pub group: GroupName,
-    /// The topic.
+    /// The topic in which to move the offsets.
     pub topic: TopicName,
-    /// Only this partition.
+    /// The only partition whose offset to move. `None` selects all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u32>,
-    /// Where the group continues.
+    /// The position from which the group continues.
     pub to: StartPosition,
-    /// Whether it takes effect, and with which impacts.
+    /// Whether this is a dry run, or else the destructive effects that the client accepts.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub mode: crate::Mode,
 }
 
-/// An offset of a group that was moved.
+/// The result of resetting a group's offset in one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovedOffset {
-    /// The topic.
+    /// The topic's name.
     pub topic: TopicName,
-    /// Its partition.
+    /// The partition's index in the topic.
     pub partition: u32,
-    /// The previous committed offset.
+    /// The previous committed offset, or `None` if there was none.
     pub from: Option<Offset>,
     /// The new committed offset.
     pub to: Offset,

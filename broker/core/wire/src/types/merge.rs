@@ -1,12 +1,16 @@
-//! Merges the descriptions that the shards of a spread topic or deployment give of their parts.
+//! Merges the descriptions that several shards return for one topic or deployment.
+//!
+//! A *shard* is a part of a cluster's log. A *spread* topic has partitions in several shards, and
+//! each shard knows only its own partitions, and the *lanes* that process them for a deployment.
 
 use logmill_model::ShardId;
 
 use crate::{DeploymentDescription, DeploymentStatus, TopicDescription};
 
 impl TopicDescription {
-    /// Adds the offsets that another shard reports; each reports zeros for the partitions of the others.
-    /// Either shard may not have applied the latest change yet, so the newer definition wins.
+    /// Adds the offsets from `part`, another shard's description of this topic. Each shard reports
+    /// zeros for the partitions of the others. If the topic was created again and one shard has not
+    /// applied that yet, the newer topic wins.
     pub fn merge(&mut self, part: &Self) {
         if part.created_ts != self.created_ts {
             if part.created_ts > self.created_ts {
@@ -14,10 +18,12 @@ impl TopicDescription {
             }
             return;
         }
+
         self.corrections += part.corrections;
         if part.shards.len() > self.shards.len() {
             self.shards.clone_from(&part.shards);
         }
+
         for (own, other) in self.partitions.iter_mut().zip(&part.partitions) {
             if other.end > own.end {
                 *own = *other;
@@ -26,7 +32,7 @@ impl TopicDescription {
         self.partitions.extend(part.partitions.iter().skip(self.partitions.len()));
     }
 
-    /// The shard of a partition; None for a standalone broker.
+    /// Returns the shard that holds a partition, or `None` for a standalone broker.
     #[must_use]
     pub fn shard_of(&self, partition: u32) -> Option<ShardId> {
         match &self.shards[..] {
@@ -37,7 +43,8 @@ impl TopicDescription {
 }
 
 impl DeploymentDescription {
-    /// Adds the lanes and counts of another shard. The deployment runs only if it does in both.
+    /// Adds the lanes and counts from `part`, another shard's description of this deployment. The
+    /// worse status wins, so the deployment is running only if it is in both shards.
     pub fn merge(&mut self, part: &Self) {
         let severity = |state| match state {
             DeploymentStatus::Running => 0,
@@ -49,6 +56,7 @@ impl DeploymentDescription {
             self.state = part.state;
             self.reason.clone_from(&part.reason);
         }
+
         self.lanes.extend_from_slice(&part.lanes);
         let inputs: Vec<_> = self.settings.inputs().collect();
         self.lanes.sort_by_key(|lane| {
@@ -56,6 +64,7 @@ impl DeploymentDescription {
         });
         self.stream_lanes.extend_from_slice(&part.stream_lanes);
         self.stream_lanes.sort_by_key(|lane| lane.lane);
+
         self.counts.add(&part.counts);
         self.open_dead_letters += part.open_dead_letters;
         self.stale_sources.extend(part.stale_sources.iter().cloned());

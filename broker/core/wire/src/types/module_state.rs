@@ -1,4 +1,9 @@
-//! Queries of module state, and their results.
+//! Queries of a module's durable state, and their results.
+//!
+//! A *lane* runs a module on a share of its input, and has its own state. Any module can store
+//! plain keys and values there through the `lane-state` interface. A *stream module* also has
+//! *entries*: named values per record key, which may expire or be timers. A *source* is a topic
+//! that the module reads.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,38 +19,42 @@ use crate::BytesJson;
 
 /// A request for a page of a module's state.
 ///
-/// For a stream module, the keys are record keys, and each has any number of named entries. For other
-/// modules, and with `unkeyed`, they are those of the `lane-state` interface, and each has one value per lane.
+/// For a stream module, the keys are record keys, and each has any number of named entries. For
+/// other modules, and with `unkeyed`, the keys belong to the `lane-state` interface, and each has
+/// one value per lane.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StateRequest {
-    /// The deployment.
+    /// The deployment whose state to read.
     pub name: DeploymentName,
-    /// Only this key. It excludes `prefix`.
+    /// The only key to return. Cannot be combined with `prefix`.
     pub key: Option<Bytes>,
-    /// Only keys that begin with these bytes.
+    /// The bytes with which the returned keys begin. `None` selects all keys.
     pub prefix: Option<Bytes>,
-    /// Only the entry with this name. It requires a stream module and `key`, and excludes `entry_prefix`.
+    /// The name of the only entry to return. Requires a stream module and `key`, and cannot be
+    /// combined with `entry_prefix`.
     pub entry: Option<String>,
-    /// Only entries whose names begin with this text. It requires a stream module and `key`.
+    /// The text with which the names of the returned entries begin. Requires a stream module and
+    /// `key`.
     pub entry_prefix: Option<String>,
     /// Whether to read the values of the `lane-state` interface, even if the module is a stream module.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unkeyed: bool,
-    /// Only lanes that read this source.
+    /// Restricts the result to the lanes that read this source.
     pub topic: Option<TopicName>,
-    /// Only lanes that read a partition with this number. Lane `i` of a stream module reads partition `i`.
+    /// Restricts the result to the lanes that read a partition with this number. Lane `i` of a
+    /// stream module reads partition `i`.
     pub partition: Option<u32>,
-    /// The [`next`](StatePage::next) of the previous page.
+    /// The [`next`](StatePage::next) of the previous page, or `None` for the first page.
     pub after: Option<String>,
-    /// Maximum number of values: at least 1. By default, and at most,
-    /// [`STATE_ENTRIES_MAX`](crate::limits::STATE_ENTRIES_MAX).
+    /// The maximum number of values to return, from 1 to
+    /// [`STATE_ENTRIES_MAX`](crate::limits::STATE_ENTRIES_MAX), which is also the default.
     pub max: Option<u32>,
 }
 
 impl StateRequest {
-    /// The first page of all of a deployment's state.
+    /// Creates a request for the first page of all of a deployment's state.
     pub fn new(name: DeploymentName) -> Self {
         Self {
             name,
@@ -61,38 +70,40 @@ impl StateRequest {
         }
     }
 
-    /// Whether it lists keys or entries, so that an empty result is no error. Otherwise it names one.
+    /// Whether the request lists keys or entries, so that an empty result is no error. Otherwise it
+    /// looks up one key or entry.
     pub fn is_list(&self) -> bool {
         self.key.is_none() || self.entry_prefix.is_some()
     }
 }
 
-/// A page of a module's state. It ends once it has 1 MiB.
+/// A page of a module's state. The broker ends a page once it has 1 MiB.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StatePage {
-    /// The values, ordered by lane, key and entry name. The lanes of a spread module are grouped by shard.
+    /// The values, ordered by lane, key and entry name. In a cluster, the lanes are grouped by
+    /// shard.
     pub values: Vec<StateValue>,
     /// The opaque position at which to continue; None after the last page, which may be empty.
     pub next: Option<String>,
 }
 
-/// The lane that has a value. As text: `TOPIC/PARTITION`, or `lane NUMBER`.
+/// The lane whose state holds a value. It displays as `TOPIC/PARTITION`, or `lane NUMBER`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(untagged)]
 pub enum StateLane {
     /// The lane of one source partition.
     #[display("{topic}/{partition}")]
     Partition {
-        /// The topic.
+        /// The topic that the lane reads.
         topic: TopicName,
-        /// The partition.
+        /// The partition that the lane reads.
         partition: u32,
     },
     /// A lane of a stream module, which reads partitions of all sources.
     #[display("lane {lane}")]
     Stream {
-        /// Its number, from 0.
+        /// The lane's number, from 0.
         lane: u32,
     },
 }
@@ -101,16 +112,17 @@ pub enum StateLane {
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateValue {
-    /// The lane.
+    /// The lane whose state holds the value.
     #[serde(flatten)]
     pub lane: StateLane,
-    /// The key; for an entry, the record key.
+    /// The value's key. For an entry of a stream module, this is the record key.
     pub key: Bytes,
-    /// The name of an entry.
+    /// The entry's name, or `None` for a value of the `lane-state` interface.
     pub name: Option<String>,
-    /// The value.
+    /// The bytes that the module has stored.
     pub value: Bytes,
-    /// When an entry is removed, and whether it is a timer.
+    /// The time at which the entry expires, or fires if it is a timer. `None` if it has no such
+    /// time.
     pub due: Option<Due>,
 }
 
@@ -124,11 +136,12 @@ pub struct StateJson<'a> {
     key: BytesJson,
     name: Option<&'a str>,
     value: ValueJson,
-    /// Set if a value that would be shown as JSON is not JSON.
+    /// `Some(true)` if the value is shown as bytes because it is not valid JSON.
     raw: Option<bool>,
     due: Option<DueJson>,
 }
 
+/// A state value in JSON output: embedded as it is if it is JSON, or else as bytes.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 enum ValueJson {
@@ -136,6 +149,7 @@ enum ValueJson {
     Bytes(BytesJson),
 }
 
+/// The time at which an entry expires or a timer fires, in JSON output.
 #[derive(Debug, Serialize)]
 struct DueJson {
     time: TimeDomain,
@@ -145,18 +159,23 @@ struct DueJson {
 
 impl<'a> From<&'a StateValue> for StateJson<'a> {
     fn from(found: &'a StateValue) -> Self {
-        let json = serde_json::from_slice::<&RawValue>(&found.value).ok();
-        // JSON has line breaks only between its tokens.
-        let line = json.map(|json| json.get().replace(['\n', '\r'], ""));
-        match line.and_then(|line| RawValue::from_string(line).ok()) {
+        match single_line_json(&found.value) {
             Some(json) => Self { value: ValueJson::Json(json), ..Self::exact(found) },
             None => Self { raw: Some(true), ..Self::exact(found) },
         }
     }
 }
 
+/// Returns `value` without its line breaks, or `None` if it is not valid JSON.
+fn single_line_json(value: &[u8]) -> Option<Box<RawValue>> {
+    let json: &RawValue = serde_json::from_slice(value).ok()?;
+    // JSON has line breaks only between its tokens, so removing them changes no value.
+    let line = json.get().replace(['\n', '\r'], "");
+    RawValue::from_string(line).ok()
+}
+
 impl<'a> StateJson<'a> {
-    /// Shows any value as bytes, for comparing it.
+    /// Shows the value as bytes even if it is JSON, so that two values can be compared exactly.
     pub fn exact(StateValue { lane, key, name, value, due }: &'a StateValue) -> Self {
         Self {
             lane,
@@ -169,19 +188,19 @@ impl<'a> StateJson<'a> {
     }
 }
 
-/// The position of a record in a deployment's source. As text: `TOPIC/PARTITION@OFFSET`.
+/// The position of a record in a deployment's source. Its text form is `TOPIC/PARTITION@OFFSET`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SourceOffset {
-    /// The topic.
+    /// The record's topic.
     pub topic: TopicName,
-    /// The partition.
+    /// The record's partition.
     pub partition: u32,
     /// The record's offset.
     pub offset: Offset,
 }
 
-/// A text is not a [`SourceOffset`].
+/// The error for a text that cannot be parsed as a [`SourceOffset`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid record position {0:?}; use TOPIC/PARTITION@OFFSET, such as orders/0@17")]
 pub struct InvalidSourceOffset(String);

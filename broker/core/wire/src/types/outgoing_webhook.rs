@@ -1,4 +1,5 @@
-//! Requests and responses of outgoing webhooks.
+//! Requests and responses for outgoing webhooks: deployments that send each record of their topics
+//! to a URL, as a signed HTTP request.
 
 use crate::Mode;
 use logmill_model::{
@@ -8,20 +9,20 @@ use logmill_model::{
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-/// A request to create a webhook: its whole specification.
+/// A request to create a webhook, with all its settings. An absent setting gets its default.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CreateWebhook {
-    /// Its name, which must be unique among deployments.
+    /// The webhook's name, which must be unique among deployments.
     pub name: DeploymentName,
-    /// The topics whose records it sends.
+    /// The topics whose records the webhook sends.
     pub on: Vec<TopicName>,
     /// The destination URL.
     pub url: String,
-    /// The filter that selects the records; absent sends all.
+    /// The name of a filter module that selects the records to send. `None` sends all.
     pub filter: Option<DeploymentName>,
-    /// An expression that selects the records, before the filter does.
+    /// A CEL expression that selects the records to send, before the filter module does.
     #[serde(rename = "where")]
     pub expression: Option<String>,
     /// Whether the URL may resolve to a private, loopback or link-local address.
@@ -29,36 +30,38 @@ pub struct CreateWebhook {
     pub allow_private: bool,
     /// The start position; defaults to the end of each topic.
     pub from: Option<StartPosition>,
-    /// Failed attempts until a record is dead-lettered.
+    /// The number of failed attempts after which a record becomes a dead letter.
     pub max_attempts: Option<u32>,
     /// How long a failed record waits for its next attempt.
     pub backoff: Option<Backoff>,
     /// Which records are blocked by a record awaiting retry.
     pub order: Option<Order>,
-    /// How often a request may start; absent is no limit.
+    /// The maximum rate of requests. `None` is no limit.
     pub rate: Option<Rate>,
-    /// How many requests may await their response at once, from 1 to 64.
+    /// The maximum number of requests that may await their response at once, from 1 to 64.
     pub concurrency: Option<u32>,
-    /// The time for a request and its response, in milliseconds; at most five minutes.
+    /// The timeout for a request and its response, in milliseconds; at most five minutes.
     pub timeout_ms: Option<u64>,
-    /// Headers of each request; at most 32.
+    /// The HTTP headers to add to each request; at most 32.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<WebhookHeader>,
-    /// Whether to pause it. False does not resume an existing webhook.
+    /// Whether to pause the webhook. False does not resume an existing one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// As [`DeployRequest::owner`](crate::DeployRequest::owner).
+    /// The project and environment that own a new webhook, as in
+    /// [`DeployRequest::owner`](crate::DeployRequest::owner).
     pub owner: Option<Owner>,
-    /// As [`DeployRequest::shard_offset`](crate::DeployRequest::shard_offset).
+    /// The first shard of the topics that the request creates, as in
+    /// [`DeployRequest::shard_offset`](crate::DeployRequest::shard_offset).
     pub shard_offset: Option<u16>,
 }
 
-/// A request to change a webhook. Absent settings and its signing secret stay.
+/// A request to change a webhook. Absent settings and the signing secret stay as they are.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AlterWebhook {
-    /// The webhook.
+    /// The name of the webhook to change.
     pub name: DeploymentName,
     /// The destination URL. With another scheme, host or port, the webhook loses private-network
     /// access, and `headers` must set or remove each secret header.
@@ -66,28 +69,30 @@ pub struct AlterWebhook {
     /// Allows the URL to resolve to a private, loopback or link-local address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_private: bool,
-    /// The records that it sends. It replaces both the expression and the filter.
+    /// The conditions that select the records to send. They replace both the current expression and
+    /// the current filter.
     pub selection: Option<RecordSelection>,
-    /// Failed attempts until a record is dead-lettered.
+    /// The number of failed attempts after which a record becomes a dead letter.
     pub max_attempts: Option<u32>,
     /// How long a failed record waits for its next attempt.
     pub backoff: Option<Backoff>,
-    /// Sets or removes the limit on how often a request may start.
+    /// Sets or removes the maximum rate of requests.
     pub rate: Option<Update<Rate>>,
     /// Sets or removes the limit on how many requests may await their response at once.
     pub concurrency: Option<Update<u32>>,
-    /// The time for a request and its response, in milliseconds; at most five minutes.
+    /// The timeout for a request and its response, in milliseconds; at most five minutes.
     pub timeout_ms: Option<u64>,
     /// Headers to set or remove. The others stay.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<WebhookHeader>,
-    /// The accepted impacts. A new selection that drops waiting records is an impact.
+    /// The destructive effects that the client accepts, such as a new selection that drops waiting
+    /// records.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub mode: Mode,
 }
 
 impl AlterWebhook {
-    /// A request that changes nothing.
+    /// Creates a request that changes nothing, as a base for the fields to change.
     #[must_use]
     pub fn new(name: DeploymentName) -> Self {
         Self {
@@ -110,9 +115,10 @@ impl AlterWebhook {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WebhookHeader {
-    /// Its name, in any letter case.
+    /// The header's name, in any letter case.
     pub name: String,
-    /// Its value: UTF-8 without control characters, at most 8 KiB. Absent removes the header.
+    /// The header's value: UTF-8 without control characters, at most 8 KiB. `None` removes the
+    /// header.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<Secret>,
     /// Whether the value is stored encrypted and never returned, which needs the right `admin` on all
@@ -121,16 +127,16 @@ pub struct WebhookHeader {
     pub is_secret: bool,
 }
 
-/// A webhook with its new secret, which is returned only once.
+/// The new signing secret of a webhook, which the broker returns only once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WebhookSecret {
-    /// The webhook.
+    /// The webhook's name.
     pub name: DeploymentName,
-    /// Its active version.
+    /// The number of the webhook's active version.
     pub version: u32,
     /// The secret for verifying signatures, as text: `whsec_…`.
     pub secret: Secret,
-    /// Until when requests are signed with the previous secret too.
+    /// After a rotation, the time until which requests are signed with the previous secret too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_until: Option<Timestamp>,
 }

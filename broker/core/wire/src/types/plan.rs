@@ -1,4 +1,9 @@
 //! Changes of definitions, their destructive effects, and how a request accepts those.
+//!
+//! A *definition* is the stored description of a topic, deployment, cron entry or token. An
+//! *impact* is a destructive effect of a request, such as deleted records. The broker rejects a
+//! request whose [`Mode`] does not accept all its impacts, and returns them. The client asks its
+//! user, and repeats the request with those impacts accepted.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +16,12 @@ use serde_with::skip_serializing_none;
 
 use crate::{CreateWebhook, CronEntry, Deployed, SettingChange, WebhookSecret, ops};
 
+/// Declares [`Change`] with a variant for each listed operation, followed by the variants after the
+/// semicolon.
 macro_rules! changes {
     ($($name:ident),*; $($others:tt)*) => {
-        /// A part of a [`CatalogApply`](ops::CatalogApply). It needs the rights of the operation with the same effect.
+        /// One change in a [`CatalogApply`](ops::CatalogApply). It needs the rights of the
+        /// operation with the same effect.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(rename_all = "snake_case")]
         pub enum Change {
@@ -35,46 +43,53 @@ changes! {
     WebhookCreate, WebhookAlter, WebhookRotate,
     CronCreate, CronDelete,
     TokenAlter, TokenRevoke;
-    /// Creates a topic, or brings it to this specification.
+    /// Creates a topic, or changes an existing one to match this specification.
     TopicDefine(Box<TopicSpec>),
-    /// Creates a webhook, or replaces its settings. It keeps its secret, its position and its pause.
+    /// Creates an outgoing webhook, or replaces its settings. An existing one keeps its secret and
+    /// its position, and stays paused if it is.
     WebhookDefine(Box<CreateWebhook>),
     /// Creates or replaces a cron entry, without missing or repeating an occurrence.
     CronDefine(Box<CronEntry>),
-    /// Creates a token, or replaces its grants and quotas. It keeps its secret and its expiry.
+    /// Creates a token, or replaces its grants and quotas. An existing one keeps its secret and its
+    /// expiry.
     TokenDefine(Box<ops::TokenCreate>),
 }
 
-/// The whole specification of a topic.
+/// The desired state of a topic, for [`Change::TopicDefine`].
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TopicSpec {
     /// The topic name.
     pub topic: TopicName,
-    /// The partition count; fewer than the topic has are an error.
+    /// The number of partitions. Fewer than an existing topic has are an error.
     pub partitions: u32,
-    /// The retention policy; the default if absent. `kafka_cleanup` is not compared.
+    /// The topic's retention and other policies; the defaults if absent. Its `kafka_cleanup` is
+    /// ignored when comparing it with an existing topic.
     #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
     pub policy: TopicPolicy,
     /// The changes of the settings that have Kafka's names, as in [`ops::TopicAlter`].
     #[serde(default, skip_serializing_if = "KafkaChange::is_empty")]
     pub kafka_settings: KafkaChange,
-    /// The change of its labels, as in [`ops::TopicAlter`].
+    /// The labels to set or remove, as in [`ops::TopicAlter`].
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub labels: LabelChange,
-    /// The name and the settings that a gateway keeps for the topic, which replace the stored ones. `None` keeps those.
+    /// The name and the settings that the gateway for SNS, Pub/Sub or Redis keeps for the topic,
+    /// which replace the stored ones. `None` keeps those.
     pub gateway: Option<logmill_model::GatewayTopic>,
-    /// Its new settings as an AMQP exchange; absent keeps them.
+    /// The topic's settings as an AMQP exchange. `None` keeps the current ones.
     pub exchange: Option<Exchange>,
-    /// Its placement. A value that differs from that of an existing topic is an error.
+    /// The assignment of the topic's partitions to a cluster's shards. It cannot change for an
+    /// existing topic.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub placement: PlacementRequest,
-    /// The scheme and the secret of incoming webhooks; absent if it has none.
+    /// The signature scheme and the secret of incoming webhooks, or `None` if the topic has none.
     pub webhook: Option<(WebhookScheme, Secret)>,
-    /// Where the body of an incoming webhook has its record key; absent if the URL chooses the key.
+    /// The JSON pointer to the record key in the body of an incoming webhook. With `None`, the
+    /// webhook's URL gives the key.
     pub webhook_key: Option<logmill_model::Pointer>,
-    /// The project and environment of the request; another owner is an error.
+    /// The project and environment that send the request. It is rejected if the topic has another
+    /// owner.
     pub owner: Option<Owner>,
 }
 
@@ -87,12 +102,13 @@ pub struct TopicSpec {
 pub enum Mode {
     /// Validates the request and returns its response, but changes nothing.
     DryRun,
-    /// Fails with [`ConfirmationRequired`](crate::ErrorCode::ConfirmationRequired) if the request has any other impact.
+    /// Makes the change if all its impacts are accepted, and otherwise fails with
+    /// [`ConfirmationRequired`](crate::ErrorCode::ConfirmationRequired).
     Apply {
         /// The impacts that the user has confirmed.
         accepted: BTreeSet<ImpactKey>,
     },
-    /// Accepts every impact, without determining them.
+    /// Makes the change whatever its impacts are, without determining them.
     Force,
 }
 
@@ -103,12 +119,12 @@ impl Default for Mode {
 }
 
 impl Mode {
-    /// Applies a request with these impacts.
+    /// Returns the mode that makes the change and accepts exactly these impacts.
     pub fn accepting<'a>(impacts: impl IntoIterator<Item = &'a Impact>) -> Self {
         Self::Apply { accepted: impacts.into_iter().map(|impact| impact.key.clone()).collect() }
     }
 
-    /// Whether a request in this mode may have an impact.
+    /// Whether a request in this mode may have this impact.
     #[must_use]
     pub fn accepts(&self, impact: &Impact) -> bool {
         match self {
@@ -121,18 +137,20 @@ impl Mode {
 /// A destructive effect of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Impact {
-    /// What a client accepts.
+    /// The identity of the impact, which a client sends back to accept it.
     pub key: ImpactKey,
-    /// A phrase that starts with a verb, such as `delete topic orders and its 3 records`.
+    /// The impact's description for the user: a phrase that starts with a verb, such as
+    /// `delete topic orders and its 3 records`.
     pub text: String,
 }
 
 /// Identifies an impact. It has no quantities, since those change while the user decides.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ImpactKey {
-    /// What happens.
+    /// The kind of destructive effect.
     pub kind: ImpactKind,
-    /// The name of what it happens to, or of the request's own resource if the client may not see that.
+    /// The name of the affected resource. If the client may not see that one, the name of the
+    /// resource that the request is about.
     pub resource: String,
 }
 
@@ -152,17 +170,20 @@ pub enum ImpactKind {
     SkipsRecords,
     /// Records are processed again.
     RepeatsRecords,
-    /// HTTP calls that may have had effects are never given to their handler.
+    /// The results of HTTP calls that a module has made, and that may have had effects, never reach
+    /// the module.
     AbandonsCalls,
-    /// Records that were accepted are rejected, or halt a lane.
+    /// Records that are accepted today will be rejected, or will halt their deployment's processing
+    /// of a partition.
     RejectsRecords,
     /// Duplicates are no longer detected.
     DisablesIdempotency,
     /// Keys move to other partitions.
     RemapsKeys,
-    /// The same, while a deployment relies on keyed state or per-key order.
+    /// Keys move to other partitions, while a deployment relies on keyed state or per-key order.
     BreaksKeyAffinity,
-    /// Timers or expiry follow another time.
+    /// Timers or expiry start to follow another time, as when a jumped clock is accepted or a
+    /// module gets another source of event time.
     ChangesTime,
     /// Settings that clients rely on are replaced.
     ReplacesSettings,
@@ -177,14 +198,15 @@ pub enum ImpactKind {
 }
 
 impl Impact {
-    /// An impact on the resource with this name.
+    /// Creates an impact on the resource with this name.
     pub fn new(kind: ImpactKind, resource: &impl ToString, text: String) -> Self {
         Self { key: ImpactKey { kind, resource: resource.to_string() }, text }
     }
 
-    /// Joins their texts into one phrase.
+    /// Joins the texts of the impacts into one phrase.
     pub fn join<'a>(impacts: impl IntoIterator<Item = &'a Self>) -> String {
-        Vec::from_iter(impacts.into_iter().map(|impact| impact.text.as_str())).join(", and ")
+        let texts: Vec<&str> = impacts.into_iter().map(|impact| impact.text.as_str()).collect();
+        texts.join(", and ")
     }
 }
 
@@ -194,11 +216,12 @@ impl Impact {
 pub struct ChangeReport {
     /// Whether the resource existed before.
     pub exists: bool,
-    /// The settings that differ; empty for a creation or deletion. They contain no secrets.
+    /// The settings that the change modifies; empty for a creation or deletion. They contain no
+    /// secrets.
     pub changed: Vec<SettingChange>,
-    /// Its destructive effects. Empty if it was forced or `confirmed`.
+    /// The change's destructive effects. Empty with [`Mode::Force`], which does not determine them.
     pub impacts: Vec<Impact>,
-    /// The version that a deploy or rollback activates. A dry run reports no lanes.
+    /// The version that a deploy or rollback activates. In a dry run, it has no start offsets.
     pub deployed: Option<Box<Deployed>>,
     /// The new signing secret of a webhook; absent in a dry run.
     pub secret: Option<Box<WebhookSecret>>,

@@ -1,4 +1,10 @@
-//! Derives problems from a broker's status, for `logmill status`, `logmill top` and the console.
+//! Derives the problems that need an operator's attention from a broker's status, for
+//! `logmill status`, `logmill top` and the console.
+//!
+//! A *deployment* is a module, queue, binding or webhook that handles records, and a *lane*
+//! processes one partition for it. A *stream module* has timers and state per key; each of its
+//! lanes reads several partitions, including one of its *timers topic*. A *repair* reprocesses past
+//! records with a fixed module, and writes *corrections* for the outputs that differ.
 
 use logmill_model::{
     BudgetKind, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription, DeploymentName,
@@ -10,19 +16,21 @@ use crate::{
     LaneDescription, LaneState, OpenTransaction, TaskPanics, WaitingReplay,
 };
 
-/// The failed tries of its oldest HTTP call from which a deployment has a problem.
+/// The number of failed tries of a deployment's oldest HTTP call at which that is reported as a
+/// problem.
 const FAILED_TRIES_REPORTED: u32 = 3;
-/// The timer lag from which a stream module has a problem, in milliseconds.
+/// The delay of a stream module's overdue timers at which that is reported as a problem, in
+/// milliseconds.
 const TIMER_LAG_REPORTED_MS: u64 = 60_000;
-/// The age from which an open transaction is a problem, in milliseconds.
+/// The age at which an open transaction is reported as a problem, in milliseconds.
 const TRANSACTION_AGE_REPORTED_MS: u64 = 30_000;
 
 named_enum! {
-    /// A kind of problem, the most urgent first.
+    /// A kind of problem. The variants are ordered by urgency, the most urgent first.
     ProblemKind {
-        /// Only changes that free space are accepted.
+        /// The disk is so full that only changes that free space are accepted.
         DiskCritical = "disk critical",
-        /// Writes are rejected.
+        /// The disk is full, so new records are rejected.
         DiskFull = "disk full",
         /// Files of the log are damaged.
         Corrupt = "corrupt",
@@ -32,28 +40,31 @@ named_enum! {
         Failed = "failed",
         /// A task of the broker has panicked within the last hour.
         Panicked = "panicked",
-        /// A deployment is halted until it is resumed.
+        /// A deployment is stopped until it is resumed.
         Paused = "paused",
         /// Retention has removed records that a lane had not handled.
         Lost = "lost",
-        /// A lane has reached its state limit, or a misplaced key.
+        /// A lane has reached its limit of module state, or a record whose key belongs in another
+        /// partition.
         Halted = "halted",
-        /// The expression of a queue or webhook fails, and it has dropped records but delivered none.
+        /// The filter expression of a queue or webhook fails, and the deployment has dropped
+        /// records but delivered none.
         Dropping = "dropping",
-        /// The system clock is not trusted.
+        /// The system clock has jumped, and the broker does not trust it.
         Clock = "clock",
-        /// Time-based retention is suspended.
+        /// Time-based retention is suspended until the clock is confirmed.
         Retention = "retention",
         /// A topic, deployment or token is near its limit in a memory budget, or has reached it.
         Memory = "memory",
         /// No worker is polling a queue.
         NoWorker = "no worker",
-        /// The watermark of a stream module cannot move, so its event-time timers do not fire. Or records
-        /// cannot be forwarded to their shard, or an open transaction blocks readers.
+        /// Progress is blocked: a stream module's watermark cannot move, so its event-time timers
+        /// do not fire; records cannot be forwarded to their shard; or an open transaction blocks
+        /// readers.
         Stalled = "stalled",
         /// A repair has corrected the input of a module, which has not been repaired since.
         Stale = "stale",
-        /// Records could not be handled.
+        /// A deployment has dead letters that are neither redriven nor purged.
         DeadLetters = "dead letters",
         /// A lane or a replay is waiting, and will resume automatically.
         Waiting = "waiting",
@@ -63,7 +74,7 @@ named_enum! {
 /// A condition that needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// Its kind.
+    /// The kind of problem, which determines its urgency.
     pub kind: ProblemKind,
     /// The affected deployment; None if the problem is broker-wide.
     pub deployment: Option<DeploymentName>,
@@ -85,21 +96,11 @@ impl BrokerStatus {
         self.disk.reserved_bytes > 0
     }
 
-    /// The problems that need attention, most urgent first.
+    /// Returns the problems of the broker and of all deployments, most urgent first.
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        match self.disk_level {
-            DiskLevel::Normal => {}
-            DiskLevel::Full => problems.push(Problem::for_broker(
-                ProblemKind::DiskFull,
-                "writes are rejected; free space or delete a topic, and they resume automatically",
-            )),
-            DiskLevel::Critical => problems.push(Problem::for_broker(
-                ProblemKind::DiskCritical,
-                "only changes that free space are accepted; free space or delete a topic, and writes resume automatically",
-            )),
-        }
+        problems.extend(self.disk_problem());
         if let Some(jump) = &self.clock_jump {
             let text = format!(
                 "the system clock reads {}, the broker uses {}; correct the system clock, or run `logmill clock accept`",
@@ -118,18 +119,19 @@ impl BrokerStatus {
             problems.push(Problem::for_broker(ProblemKind::Retention, text));
         }
         if !self.corrupt.is_empty() {
-            problems.push(Problem::for_broker(ProblemKind::Corrupt, corruption(&self.corrupt)));
+            let text = corruption_text(&self.corrupt);
+            problems.push(Problem::for_broker(ProblemKind::Corrupt, text));
         }
         problems.extend(self.deployments.iter().flat_map(DeploymentDescription::problems));
+
         for WaitingReplay { replay, name, reason } in &self.waiting_replays {
             let text = format!("replay {replay} of {name}: {reason}");
             problems.push(Problem::for_broker(ProblemKind::Waiting, text));
         }
         for ForwardingQueue { topic, from, to, reason, .. } in &self.forwarding {
-            problems.extend(reason.as_ref().map(|reason| {
-                let text = format!("records for {topic} from shard {from} to shard {to}: {reason}");
-                Problem::for_broker(ProblemKind::Stalled, text)
-            }));
+            let Some(reason) = reason else { continue };
+            let text = format!("records for {topic} from shard {from} to shard {to}: {reason}");
+            problems.push(Problem::for_broker(ProblemKind::Stalled, text));
         }
         for TaskPanics { task, deployment, count, age_ms } in &self.panics {
             let text = format!(
@@ -142,21 +144,37 @@ impl BrokerStatus {
                 text,
             });
         }
-        problems.extend(self.open_transactions.iter().filter_map(OpenTransaction::problem));
-        problems.extend(self.budgets.iter().map(BudgetUsage::problem));
-        problems.extend(self.stalled_shards.iter().map(|(shard, reason)| {
+        for (shard, reason) in &self.stalled_shards {
             let text = format!(
                 "shard {shard} accepts no records until it has applied the catalog: {reason}"
             );
-            Problem::for_broker(ProblemKind::Failed, text)
-        }));
+            problems.push(Problem::for_broker(ProblemKind::Failed, text));
+        }
+
+        problems.extend(self.open_transactions.iter().filter_map(OpenTransaction::problem));
+        problems.extend(self.budgets.iter().map(BudgetUsage::problem));
         problems.extend(self.secret_problems());
         problems.extend(self.dead_letter_problems());
         problems.sort_by_key(|problem| problem.kind);
         problems
     }
 
-    /// One problem per topic or token with a secret that cannot be decrypted.
+    /// Returns a problem if the disk is so full that the broker rejects writes.
+    fn disk_problem(&self) -> Option<Problem> {
+        match self.disk_level {
+            DiskLevel::Normal => None,
+            DiskLevel::Full => Some(Problem::for_broker(
+                ProblemKind::DiskFull,
+                "writes are rejected; free space or delete a topic, and they resume automatically",
+            )),
+            DiskLevel::Critical => Some(Problem::for_broker(
+                ProblemKind::DiskCritical,
+                "only changes that free space are accepted; free space or delete a topic, and writes resume automatically",
+            )),
+        }
+    }
+
+    /// Returns one problem per topic or token with a secret that cannot be decrypted.
     fn secret_problems(&self) -> impl Iterator<Item = Problem> {
         const RESTORE: &str = "restart the broker with the original secrets key (server/secrets.key, or `logmill serve --secrets-key FILE`)";
         let topics = self.unreadable_webhook_secrets.iter().map(|topic| {
@@ -172,7 +190,7 @@ impl BrokerStatus {
         topics.chain(tokens).map(|text| Problem::for_broker(ProblemKind::Secret, text))
     }
 
-    /// One problem per deployment with open dead letters.
+    /// Returns one problem per deployment with dead letters that are neither redriven nor purged.
     fn dead_letter_problems(&self) -> impl Iterator<Item = Problem> {
         self.deployments.iter().filter(|found| found.open_dead_letters > 0).map(|deployment| {
             let DeploymentDescription { name, open_dead_letters: open, .. } = deployment;
@@ -184,7 +202,8 @@ impl BrokerStatus {
 }
 
 impl DeploymentDescription {
-    /// Explains that its [sources](Self::stale_sources) have been corrected, and what to do. `None` if none has.
+    /// Returns a message that the deployment has not yet applied the corrections of its [stale
+    /// sources](Self::stale_sources), with the remedy. Returns `None` if it has no stale source.
     pub fn stale_text(&self) -> Option<String> {
         if self.stale_sources.is_empty() {
             return None;
@@ -198,6 +217,7 @@ impl DeploymentDescription {
 }
 
 impl BudgetUsage {
+    /// Describes a user of a memory budget that is near its limit, with the effect and the remedy.
     fn problem(&self) -> Problem {
         let Self { budget, holder, used_bytes, .. } = self;
         let used = match used_bytes >> 20 {
@@ -224,14 +244,19 @@ impl BudgetUsage {
 }
 
 impl OpenTransaction {
+    /// Returns a problem if the transaction has been open for at least
+    /// [`TRANSACTION_AGE_REPORTED_MS`].
     fn problem(&self) -> Option<Problem> {
         let Self { id, producer, topic, partition, first_offset, partitions, age_ms, timeout_ms } =
             self;
         if *age_ms < TRANSACTION_AGE_REPORTED_MS {
             return None;
         }
-        let name =
-            id.as_ref().map_or_else(|| format!("of producer {producer}"), ToString::to_string);
+
+        let name = match id {
+            Some(id) => id.to_string(),
+            None => format!("of producer {producer}"),
+        };
         let age = format_duration(age_ms - age_ms % 1000);
         let others = match partitions {
             0 | 1 => String::new(),
@@ -247,7 +272,8 @@ impl OpenTransaction {
 }
 
 impl DeploymentDescription {
-    /// Its problems, in no particular order, except for open dead letters.
+    /// Returns the deployment's problems, in no particular order. Its dead letters are not
+    /// included: [`BrokerStatus::problems`] adds those.
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
         let new = |kind, text| Problem { kind, deployment: Some(self.name.clone()), text };
@@ -260,26 +286,8 @@ impl DeploymentDescription {
         if let Some(kind) = halted {
             problems.push(new(kind, self.reason.as_deref().unwrap_or("no reason given").into()));
         }
-        // The partitions of a stream module's lane repeat the condition of its timers partition.
-        let homes = self.lanes.iter().filter(|lane| self.is_timers(lane));
-        let homes: Vec<&LaneDescription> = homes.collect();
-        for lane in &self.lanes {
-            let why = lane.waiting.as_ref().filter(|why| *why != LaneDescription::NO_WORKER);
-            let Some(why) = why else { continue };
-            let index = (lane.partition as usize).checked_rem(homes.len());
-            let place = match index.map(|index| homes[index]) {
-                Some(_) if self.is_timers(lane) => format!("lane {}", lane.partition),
-                Some(home) if home.waiting == lane.waiting => continue,
-                _ => format!("{}/{}", lane.topic, lane.partition),
-            };
-            let kind = match lane.state {
-                LaneState::Running => ProblemKind::Waiting,
-                LaneState::Lost => ProblemKind::Lost,
-                LaneState::Halted => ProblemKind::Halted,
-                LaneState::Corrupt => ProblemKind::Corrupt,
-            };
-            problems.push(new(kind, format!("{place}: {why}")));
-        }
+        self.add_lane_problems(&mut problems);
+
         if let Some(lane) = self.stream_lanes.iter().find(|lane| lane.is_stalled) {
             let cause = lane.watermark_held_by.as_deref().unwrap_or_default();
             let text = format!("the watermark of lane {} is held by {cause}", lane.lane);
@@ -290,10 +298,13 @@ impl DeploymentDescription {
             problems.push(new(ProblemKind::Waiting, text));
         }
         let timer_lag_ms = self.stream_lanes.iter().map(|lane| lane.timer_lag_ms).max();
-        if let Some(ms) = timer_lag_ms.filter(|ms| *ms >= TIMER_LAG_REPORTED_MS) {
+        if let Some(ms) = timer_lag_ms
+            && ms >= TIMER_LAG_REPORTED_MS
+        {
             let text = format!("timers are {} behind", format_duration(ms - ms % 60_000));
             problems.push(new(ProblemKind::Waiting, text));
         }
+
         if let Some(time) = self.lanes.iter().filter_map(|lane| lane.removed_ts).max() {
             let text = format!(
                 "retention removed unprocessed records ({} so far), most recently at {}; delivery continues with the rest; keep records longer, or process them sooner",
@@ -312,7 +323,39 @@ impl DeploymentDescription {
         problems
     }
 
-    /// Why the HTTP requests or calls of its module wait, unless they only wait for their turn or their response.
+    /// Adds a problem for each lane that waits or is halted, except for lack of a worker.
+    fn add_lane_problems(&self, problems: &mut Vec<Problem>) {
+        // A stream module has one timers partition per lane. Other deployments have none.
+        let timers: Vec<&LaneDescription> =
+            self.lanes.iter().filter(|lane| self.is_timers(lane)).collect();
+
+        for lane in &self.lanes {
+            let Some(reason) = &lane.waiting else { continue };
+            if reason == LaneDescription::NO_WORKER {
+                continue;
+            }
+
+            // All partitions of a stream module's lane repeat the lane's condition, so it is
+            // reported only for the timers partition.
+            let lane_number = (lane.partition as usize).checked_rem(timers.len());
+            let place = match lane_number {
+                Some(_) if self.is_timers(lane) => format!("lane {}", lane.partition),
+                Some(number) if timers[number].waiting == lane.waiting => continue,
+                _ => format!("{}/{}", lane.topic, lane.partition),
+            };
+            let kind = match lane.state {
+                LaneState::Running => ProblemKind::Waiting,
+                LaneState::Lost => ProblemKind::Lost,
+                LaneState::Halted => ProblemKind::Halted,
+                LaneState::Corrupt => ProblemKind::Corrupt,
+            };
+            let text = format!("{place}: {reason}");
+            problems.push(Problem { kind, deployment: Some(self.name.clone()), text });
+        }
+    }
+
+    /// Returns a message if the module's HTTP requests cannot be sent, or its oldest call keeps
+    /// failing. Waiting for a rate limit or a response is no problem.
     fn failing_requests(&self) -> Option<String> {
         let requests = self.requests.as_ref()?;
         let waiting = requests.all_waiting();
@@ -324,7 +367,8 @@ impl DeploymentDescription {
         is_failing.then(|| format!("HTTP requests are waiting ({waiting}); the oldest is {oldest}"))
     }
 
-    /// The text of a [`ProblemKind::NoWorker`]. The lag includes records that the queue will not select.
+    /// Returns the text of a [`ProblemKind::NoWorker`]. If the queue has a filter, its lag is only
+    /// an upper bound on the records that it will deliver.
     fn no_worker(&self) -> String {
         let count = if self.settings.selection().selects_all() {
             format!("{} records are waiting", self.lag())
@@ -337,7 +381,7 @@ impl DeploymentDescription {
         )
     }
 
-    /// The text of a [`ProblemKind::Dropping`], if the deployment has that problem.
+    /// Returns the text of a [`ProblemKind::Dropping`], if the deployment has that problem.
     fn dropping(&self) -> Option<String> {
         let Self { name, counts, .. } = self;
         let failures = self.expression_failures.as_ref()?;
@@ -362,24 +406,28 @@ impl DeploymentDescription {
     }
 }
 
-fn corruption(all: &[CorruptionDescription]) -> String {
+/// Returns the text of a [`ProblemKind::Corrupt`]: each damaged file with its lost offsets, and
+/// then the remedy.
+fn corruption_text(all: &[CorruptionDescription]) -> String {
     let mut lines = Vec::new();
     for CorruptionDescription { file, position, what, lost, .. } in all {
         lines.push(format!("{file} at byte {position}: {what}"));
         lines.extend(lost.iter().map(|lost| format!("  {lost}")));
     }
+
     let repair =
         "stop the broker and run `logmill inspect repair --accept-loss` on its data directory";
     let is_in_catalog =
         all.iter().flat_map(|corruption| &corruption.lost).any(CorruptOffsets::is_in_catalog);
-    lines.push(match is_in_catalog {
-        true => format!(
+    if is_in_catalog {
+        lines.push(format!(
             "  to recover it, restore from a backup, or restore the missing file; to continue without it, {repair}, which {CATALOG_REPAIR_EFFECT}"
-        ),
-        false => {
-            format!("  to recover it, restore from a backup; to continue without it, {repair}")
-        }
-    });
+        ));
+    } else {
+        lines.push(format!(
+            "  to recover it, restore from a backup; to continue without it, {repair}"
+        ));
+    }
     lines.join("\n")
 }
 

@@ -1,8 +1,9 @@
 //! Requests and responses between workers and queues.
 //!
-//! A worker *leases* records: no other worker receives them until the lease expires. It settles
-//! each by lease id with an [`Disposition`]. One [`QueuePoll`] can do both, so a worker that processes
-//! records one at a time needs one request per record.
+//! A worker *leases* records: no other worker receives them until the lease expires. It *settles*
+//! each by its lease ID with a [`Disposition`], such as an ack. One [`QueuePoll`] can do both, so a
+//! worker that processes records one at a time needs one request per record. An *ordered* queue
+//! delivers the records of a key one after another.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,14 +22,16 @@ use serde_with::{DeserializeFromStr, SerializeDisplay};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QueuePoll {
-    /// The queue.
+    /// The name of the queue to poll.
     pub queue: DeploymentName,
-    /// The leases to settle, at most [`ANSWERS_MAX`](Self::ANSWERS_MAX).
+    /// The leases to settle, each with its disposition; at most [`ANSWERS_MAX`](Self::ANSWERS_MAX).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub answers: Vec<(LeaseId, Disposition)>,
-    /// Maximum number of records, up to [`RECORDS_MAX`](Self::RECORDS_MAX); 0 for none.
+    /// Maximum number of records to lease, up to [`RECORDS_MAX`](Self::RECORDS_MAX). With 0, the
+    /// request only settles.
     pub max: u32,
-    /// Maximum total bytes, up to [`BYTES_MAX`](Self::BYTES_MAX). A single record may exceed it.
+    /// Maximum total size of the records to lease, in bytes, up to [`BYTES_MAX`](Self::BYTES_MAX).
+    /// A single record may exceed it.
     pub bytes_max: u32,
     /// How long to wait for a record if there is none, in milliseconds, up to [`WAIT_MS_MAX`](Self::WAIT_MS_MAX).
     #[serde(default)]
@@ -36,19 +39,20 @@ pub struct QueuePoll {
     /// The lease duration, in milliseconds; None uses the queue's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_ms: Option<u64>,
-    /// Whether an ordered queue may lease several consecutive records of a key, which the worker must
-    /// process in the order of the reply. The key stays blocked until none of them is leased.
+    /// Whether an ordered queue may lease several consecutive records of a key, which the worker
+    /// must process in the order of the reply. The key stays blocked until none of them is leased.
     ///
-    /// With it, an ack among the `answers` counts only if the earlier records of its key have an outcome. Otherwise
-    /// its lease is lost, and its record is delivered again after those.
+    /// If this is set, an ack in `answers` counts only if the earlier records of its key are
+    /// finished. Otherwise its lease is lost, and its record is delivered again after those.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub key_runs: bool,
-    /// Whether any of the `answers` may follow the expiry of its lease, as long as no other worker has received the
-    /// record. The expiry then does not count as an attempt. Otherwise only an ack may.
+    /// Whether any disposition in `answers` still counts after its lease has expired, as long as no
+    /// other worker has received the record. The expiry then does not count as an attempt. If
+    /// false, only an ack counts that late.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub resumes_expired: bool,
-    /// Whether the retries among the `answers` go behind up to 100 waiting records, in a queue without an order
-    /// or priorities. Otherwise they come first once they are due.
+    /// Whether the records that `answers` retries go behind up to 100 waiting records, in a queue
+    /// without an order or priorities. If false, they are delivered first once they are due.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub retries_last: bool,
     /// The worker's name in the list of pending leases, of 1 to [`WORKER_BYTES_MAX`](Self::WORKER_BYTES_MAX)
@@ -71,13 +75,11 @@ impl QueuePoll {
 
     /// Creates a request for one record, without waiting.
     pub fn new(queue: DeploymentName) -> Self {
-        let answers = Vec::new();
-        let bytes_max = Self::BYTES_MAX;
         Self {
             queue,
-            answers,
+            answers: Vec::new(),
             max: 1,
-            bytes_max,
+            bytes_max: Self::BYTES_MAX,
             wait_ms: 0,
             lease_ms: None,
             key_runs: false,
@@ -104,16 +106,18 @@ impl QueuePoll {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Disposition {
-    /// The record was processed. Unlike the others, this also counts after the lease has ended: until
-    /// the record has an outcome or, on an ordered queue, is leased again. It never counts after a
+    /// The record was processed. An ack also counts after the lease has expired: until the record
+    /// is finished otherwise or, on an ordered queue, is leased again. It never counts after a
     /// reset, purge or redrive.
     Ack,
     /// Processing failed, and the record should be retried.
     Retry {
-        /// The delay in milliseconds, at most 7 days; None uses the queue's backoff.
+        /// The delay before the retry in milliseconds, at most 7 days. `None` uses the queue's
+        /// backoff.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         after_ms: Option<u64>,
-        /// The reason, stored in the dead letter if this was the last attempt.
+        /// The reason for the failure, which is stored in the dead letter if this was the last
+        /// attempt.
         #[serde(default)]
         reason: String,
     },
@@ -121,7 +125,7 @@ pub enum Disposition {
     Release,
     /// The record cannot be processed: it becomes a dead letter.
     Reject {
-        /// The reason.
+        /// The reason for the rejection, which is stored in the dead letter.
         reason: String,
     },
     /// Extends the lease.
@@ -132,12 +136,12 @@ pub enum Disposition {
 }
 
 impl Disposition {
-    /// A retry after `delay`, at most 7 days, instead of the queue's backoff.
+    /// Creates a retry after `delay`, at most 7 days, instead of the queue's backoff.
     pub fn retry_after(delay: Duration, reason: impl Into<String>) -> Self {
         Self::Retry { after_ms: Some(as_ms(delay)), reason: reason.into() }
     }
 
-    /// Extends the lease until `lease` from now.
+    /// Creates an extension that makes the lease expire `lease` from now.
     pub fn extend(lease: Duration) -> Self {
         Self::Extend { lease_ms: as_ms(lease) }
     }
@@ -157,9 +161,10 @@ impl<E: fmt::Display> From<Result<(), E>> for Disposition {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SettleOutcome {
-    /// The change is durable.
+    /// The lease was settled as requested, and the change is durable.
     Done,
-    /// The lease has ended, so nothing changed: the record has an outcome, or another worker may have it.
+    /// The lease has ended, so nothing changed: the record is finished, or another worker may have
+    /// it.
     LeaseLost,
     /// The change could not be stored, for this reason. The worker still holds the lease.
     Failed(String),
@@ -171,7 +176,7 @@ pub struct QueueReply {
     /// The result of settling each lease, in request order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outcomes: Vec<SettleOutcome>,
-    /// The records; absent if there are none.
+    /// The newly leased records, or `None` if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub records: Option<LeasedRecords>,
 }
@@ -179,15 +184,15 @@ pub struct QueueReply {
 /// Records that are leased together, all from one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeasedRecords {
-    /// Their topic.
+    /// The topic of the leased records.
     pub topic: String,
-    /// Their partition.
+    /// The partition of the leased records.
     pub partition: u32,
-    /// When the lease expires.
+    /// When the leases of these records expire.
     pub until_ts: Timestamp,
     /// The lease of each record, in batch order.
     pub leases: Vec<LeaseDescription>,
-    /// An uncompressed record batch.
+    /// The leased records, encoded as an uncompressed record batch.
     pub batch: Bytes,
     /// The batch's CRC-32C.
     pub crc: u32,
@@ -196,9 +201,9 @@ pub struct LeasedRecords {
 /// A record's lease and position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseDescription {
-    /// Lease id, used to settle this record.
+    /// The ID with which the worker settles this record.
     pub id: LeaseId,
-    /// 1 for the first attempt.
+    /// The number of this delivery attempt, starting at 1.
     pub attempt: u32,
     /// The record's offset.
     pub offset: Offset,
@@ -206,31 +211,33 @@ pub struct LeaseDescription {
     pub append_ts: Timestamp,
 }
 
-/// The id of a record's lease. It encodes queue, partition, offset and attempt, and is
-/// authenticated, so only the worker that received it can settle it. It survives broker restarts.
+/// The ID of a record's lease. It encodes the queue, partition, offset and attempt, and is signed,
+/// so only the worker that received it can settle it. It survives broker restarts.
 ///
-/// Text: the fields in this order, big-endian, in URL-safe base64.
+/// Its text form is the fields in their order, big-endian, in URL-safe base64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[derive(SerializeDisplay, DeserializeFromStr)]
 pub struct LeaseId {
-    /// The queue and the partition.
+    /// The queue, and the partition that the record is in.
     pub lane: LaneId,
     /// The record's offset.
     pub offset: Offset,
-    /// Identifies the records that were leased together.
+    /// The number that identifies the lease. Records that were leased together share it.
     pub lease: u64,
-    /// 1 for the first attempt.
+    /// The number of this delivery attempt, starting at 1.
     pub attempt: u32,
-    /// The first bytes of an HMAC-SHA256 over the bytes before it.
+    /// The signature that prevents forged IDs: a truncated HMAC-SHA256 of the
+    /// [`signed_bytes`](Self::signed_bytes).
     pub tag: [u8; Self::TAG_BYTES],
 }
 
 impl LeaseId {
-    /// Bytes of the tag.
+    /// The length of a lease ID's signature, in bytes.
     pub const TAG_BYTES: usize = 16;
+    /// The length of an encoded lease ID before base64, in bytes.
     const BYTES: usize = 40 + Self::TAG_BYTES;
 
-    /// The bytes that the tag authenticates.
+    /// Returns the bytes that [`tag`](Self::tag) signs: all other fields, big-endian.
     pub fn signed_bytes(&self) -> [u8; Self::BYTES - Self::TAG_BYTES] {
         let mut bytes = [0; Self::BYTES - Self::TAG_BYTES];
         let mut out = &mut bytes[..];
@@ -255,9 +262,11 @@ impl FromStr for LeaseId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let decoded = BASE64_URL_SAFE_NO_PAD.decode(text).ok();
-        let decoded = decoded.filter(|bytes| bytes.len() == Self::BYTES);
-        let decoded = decoded.ok_or_else(|| Error::LeaseId(text.chars().take(100).collect()))?;
+        let decoded = match BASE64_URL_SAFE_NO_PAD.decode(text) {
+            Ok(decoded) if decoded.len() == Self::BYTES => decoded,
+            _ => return Err(Error::LeaseId(text.chars().take(100).collect())),
+        };
+
         let mut bytes = &decoded[..];
         let deployment = DeploymentId(bytes.get_u64());
         let source = PartitionId::new(TopicId(bytes.get_u64()), bytes.get_u32());

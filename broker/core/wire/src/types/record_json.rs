@@ -8,7 +8,7 @@ use logmill_model::{Header, HeaderRole, Offset, Record, Timestamp};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Bytes as JSON: a string if they are UTF-8, else `{"base64":"…"}`.
+/// Bytes that are serialized as a JSON string if they are UTF-8, and otherwise as `{"base64":"…"}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BytesJson(pub Bytes);
 
@@ -23,6 +23,7 @@ impl Serialize for BytesJson {
     }
 }
 
+/// The two JSON forms from which a [`BytesJson`] is parsed.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "a string or {\"base64\":\"…\"}")]
 enum BytesForm {
@@ -45,7 +46,7 @@ impl<'de> Deserialize<'de> for BytesJson {
     }
 }
 
-/// A record with its position.
+/// A record with its position, in the form in which it is printed as JSON.
 #[derive(Debug, Serialize)]
 pub struct RecordJson<'a> {
     topic: &'a str,
@@ -53,9 +54,10 @@ pub struct RecordJson<'a> {
     offset: Offset,
     key: Option<BytesJson>,
     value: Option<BytesJson>,
-    /// A value is null if it is null in Kafka.
+    /// The name and value of each header. The value is `None` if a Kafka client sent it as null.
     headers: Vec<(&'a str, Option<BytesJson>)>,
-    /// The indices of the headers that are application data despite their names.
+    /// The indices of the headers that are plain application data, although the broker would
+    /// otherwise interpret their names.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     data_headers: Vec<usize>,
     create_ts: Timestamp,
@@ -63,38 +65,43 @@ pub struct RecordJson<'a> {
 }
 
 impl<'a> RecordJson<'a> {
-    /// A record that was appended at this time to this partition.
+    /// Prepares `record` for printing, with its position and the time at which it was appended.
     pub fn new(
         (topic, partition, offset): (&'a str, u32, Offset),
         append_ts: Timestamp,
         record: &'a Record,
     ) -> Self {
-        let headers = record.headers.iter();
-        let data =
-            headers.clone().enumerate().filter(|(_, header)| header.role == HeaderRole::Data);
-        let value = |header: &Header| {
-            (header.role != HeaderRole::Null).then(|| BytesJson(header.value.clone()))
-        };
+        let mut headers = Vec::with_capacity(record.headers.len());
+        let mut data_headers = Vec::new();
+        for (index, header) in record.headers.iter().enumerate() {
+            let value = (header.role != HeaderRole::Null).then(|| BytesJson(header.value.clone()));
+            headers.push((header.name.as_str(), value));
+            if header.role == HeaderRole::Data {
+                data_headers.push(index);
+            }
+        }
+
         Self {
             topic,
             partition,
             offset,
             key: record.key.clone().map(BytesJson),
             value: record.value.clone().map(BytesJson),
-            headers: headers.map(|header| (header.name.as_str(), value(header))).collect(),
-            data_headers: data.map(|(index, _)| index).collect(),
+            headers,
+            data_headers,
             create_ts: record.create_ts,
             append_ts,
         }
     }
 }
 
-/// A record as read. The position that it was printed with is ignored.
+/// A record that is parsed from JSON. The position and append time that [`RecordJson`] prints are
+/// accepted and ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ReadRecord {
     key: Option<BytesJson>,
-    /// Required: a tombstone is an explicit null.
+    /// The record's value. The field is required, so a tombstone must be an explicit null.
     #[serde(deserialize_with = "Option::deserialize")]
     value: Option<BytesJson>,
     #[serde(default)]
@@ -112,10 +119,10 @@ struct ReadRecord {
     _append_ts: serde::de::IgnoredAny,
 }
 
-/// Parses a record. Without a create time it has 0.
+/// Parses a record from a JSON object. If that has no `create_ts`, the record's create time is 0.
 ///
 /// # Errors
-/// If it isn't a JSON object with the names that [`RecordJson`] prints.
+/// If `line` is not a JSON object with the fields that [`RecordJson`] prints.
 pub fn record_from_json(line: &[u8]) -> Result<Record, serde_json::Error> {
     // Serde would read an array as the fields in order.
     if !line.trim_ascii_start().starts_with(b"{") {
@@ -125,6 +132,7 @@ pub fn record_from_json(line: &[u8]) -> Result<Record, serde_json::Error> {
     if read.data_headers.last().is_some_and(|index| *index >= read.headers.len()) {
         return Err(serde::de::Error::custom("data_headers has an index without a header"));
     }
+
     let header = |(index, (name, value))| match value {
         None => Header::null(name),
         Some(BytesJson(value)) if read.data_headers.contains(&index) => Header::data(name, value),

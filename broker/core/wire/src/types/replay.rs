@@ -1,4 +1,20 @@
 //! Replay requests, progress and results. Field names are those of the CLI's JSON.
+//!
+//! A *replay* runs a deployment's module again on past records, with a private copy of its state,
+//! and compares each *outcome* (a verdict such as `done`, and the outputs) with a *baseline*.
+//!
+//! # Terms
+//!
+//! - A *candidate* is a version of the module that is tried without being deployed. It is also
+//!   tried on a sample of records with the deployment's current state, to find state that it cannot
+//!   read.
+//! - A *repair* is a replay whose result is applied once the user confirms it. It replaces the
+//!   module's state, and writes *corrections* that add or retract outputs. A *later stage* is a
+//!   deployment that reads those outputs.
+//! - A *source* is a topic that the deployment reads, and a *lane* processes a share of its
+//!   partitions. A fired *timer* is handled like a record.
+//! - A *spread* deployment runs in several *shards* of a cluster's log. Its replay has one *part*
+//!   in each, and the descriptions of these are merged.
 
 mod output;
 mod pairing;
@@ -31,7 +47,7 @@ pub use repair::{
 };
 pub use samples::{DifferenceKind, KeptExamples};
 
-/// The id of a replay. Never reused.
+/// The ID of a replay. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[derive(Display)]
 #[serde(transparent)]
@@ -54,18 +70,18 @@ named_enum! {
         DryRun = "dry-run",
         /// Writes to separate shadow topics.
         Shadow = "shadow",
-        /// Once it is confirmed, replaces the deployment's state and writes corrections.
+        /// Once the user confirms, replaces the deployment's state and writes corrections.
         Repair = "repair",
     }
 }
 
 /// The baseline that a replay's outcomes are compared with.
 ///
-/// Text: `recorded`, or the number of a version.
+/// Its text form is `recorded`, or the number of a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, SerializeDisplay, DeserializeFromStr)]
 #[derive(Display)]
 pub enum ReplayBaseline {
-    /// The outcome that each record has, after any redrive or repair.
+    /// The outcome that the log has for each record, after any redrive or earlier repair.
     #[default]
     #[display("recorded")]
     Recorded,
@@ -90,21 +106,21 @@ impl FromStr for ReplayBaseline {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplayRequest {
-    /// The deployment.
+    /// The deployment to replay.
     pub name: DeploymentName,
-    /// The first record.
+    /// The position of the first record to replay.
     pub from: StartPosition,
-    /// The record after the last one; None for all that exist.
+    /// The position before which the replay stops. `None` replays all records that exist.
     pub to: Option<StartPosition>,
-    /// Only records of this topic; None for all sources.
+    /// The only source whose records to replay. `None` selects all.
     pub topic: Option<TopicName>,
-    /// Only records of partitions with this number; None for all.
+    /// The only partition number whose records to replay. `None` selects all.
     pub partition: Option<u32>,
     /// The version that handles the records; None for the active one.
     pub version: Option<u32>,
     /// A candidate version to replay with, without deploying it. Conflicts with `version`.
     pub deploy: Option<Box<DeployRequest>>,
-    /// Where the outputs go.
+    /// Whether the replay only reports, writes shadow topics, or repairs the deployment.
     #[serde(default)]
     pub mode: ReplayMode,
     /// The baseline for comparing outcomes.
@@ -112,32 +128,36 @@ pub struct ReplayRequest {
     pub compare: ReplayBaseline,
     /// Maximum number of records per second; None for no limit.
     pub rate: Option<u64>,
-    /// The impacts that a repair accepts from its start. Only [`RepairImpact::MissedOutputs`] is accepted here, since it
-    /// changes the result. The confirmation accepts the others.
+    /// The risks that a repair accepts from its start. Only [`RepairImpact::MissedOutputs`] belongs
+    /// here, since it changes the result. The confirmation accepts the others.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub accept: BTreeSet<RepairImpact>,
-    /// Whether each late record is handled where it would have been on time. Without it, only those are that the version's
-    /// grace covers.
+    /// Whether to handle every late record at the point where it would have been on time. If false,
+    /// this applies only to the records within the replayed version's grace period.
     #[serde(default, skip_serializing_if = "is_default")]
     pub admit_late: bool,
-    /// Whether a repair sends the safe HTTP calls that are new or have changed. They get today's answers.
+    /// Whether a repair sends the module's safe HTTP calls, such as `GET`, that are new or have
+    /// changed. They get today's responses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub refetch: bool,
-    /// Whether a repair only brings the deployment up to date with the corrections of its sources. It then starts at the
-    /// earliest one that the deployment lacks, and fails if the active version differs without them too. If the deployment's
-    /// last repair was incomplete, it also repeats the part of that one since `from`.
+    /// Whether a repair only brings the deployment up to date with the corrections of its sources.
+    ///
+    /// It then starts at the earliest correction that the deployment lacks, and fails if the active
+    /// version's outcomes differ even without the corrections. If the deployment's last repair was
+    /// incomplete, it also repeats the part of that repair since `from`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_later_stage: bool,
-    /// With `part_of`, the [readers](ReplayDescription::downstream) that the first part has found. Only its shard knows
-    /// the consumer groups.
+    /// With `part_of`, the [readers of the outputs](ReplayDescription::downstream) that the
+    /// replay's first part has found. Only the shard of that part knows the consumer groups.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub downstream: BTreeSet<Downstream>,
-    /// The replay that this is a part of. Only brokers set it, for a deployment that is spread over shards.
+    /// The ID of the replay that this request starts a part of. Only brokers set it, for a
+    /// deployment that is spread over shards.
     pub part_of: Option<ReplayId>,
 }
 
 impl ReplayRequest {
-    /// A dry run of the active version on all records from this position on.
+    /// Creates a request for a dry run of the active version on all records from this position on.
     pub fn new(name: DeploymentName, from: StartPosition) -> Self {
         Self {
             name,
@@ -163,39 +183,42 @@ impl ReplayRequest {
 named_enum! {
     /// The status of a replay.
     ReplayState {
-        /// It handles records.
+        /// The replay is handling records.
         Running = "running",
-        /// Halted until it is resumed.
+        /// The replay is stopped until it is resumed.
         Paused = "paused",
         /// A repair has found differences, and awaits confirmation.
         Ready = "ready",
-        /// A repair is confirmed. It continues after a restart, and cannot be paused or canceled.
+        /// A repair is confirmed and being applied. It continues after a restart, and cannot be
+        /// paused or canceled.
         Applying = "applying",
-        /// It has handled all records. A repair is applied, or has found no difference.
+        /// The replay has handled all records. A repair is applied, or has found no difference.
         Done = "done",
         /// A repair has done what it can, but [something remains](RepairSummary::incomplete_reasons) for the user.
         Incomplete = "incomplete",
         /// A repair has shown its preview, and was not confirmed. It has changed nothing.
         Previewed = "previewed",
-        /// An operator canceled it.
+        /// An operator canceled the replay.
         Canceled = "canceled",
-        /// It could not continue; the description has the reason.
+        /// The replay could not continue; its description has the reason.
         Failed = "failed",
     }
 }
 
 impl ReplayState {
-    /// Whether the broker is working on it. Its reason is then what it waits for.
+    /// Whether the broker is working on the replay. Its [`reason`](ReplayDescription::reason), if
+    /// any, is then what it waits for.
     pub fn is_working(self) -> bool {
         matches!(self, Self::Running | Self::Applying)
     }
 
-    /// Whether it will handle no more records.
+    /// Whether the replay is over, successfully or not.
     pub fn has_ended(self) -> bool {
         self.has_finished() || matches!(self, Self::Previewed | Self::Canceled | Self::Failed)
     }
 
-    /// Whether it has handled all records and, if it is a repair, has applied any differences.
+    /// Whether the replay has handled all records and, if it is a repair, has applied any
+    /// differences.
     pub fn has_finished(self) -> bool {
         matches!(self, Self::Done | Self::Incomplete)
     }
@@ -205,37 +228,40 @@ impl ReplayState {
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayDescription {
-    /// Its id.
+    /// The replay's ID.
     pub replay: ReplayId,
-    /// The deployment.
+    /// The deployment that is replayed.
     pub name: DeploymentName,
-    /// Where the outputs go.
+    /// Whether the replay only reports, writes shadow topics, or repairs the deployment.
     pub mode: ReplayMode,
     /// The version that handles the records.
     pub version: u32,
-    /// Whether that version is a candidate that is not deployed.
+    /// Whether the replayed version is a candidate that is not deployed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_candidate: bool,
     /// The baseline for comparing outcomes.
     pub compare: ReplayBaseline,
-    /// Its status.
+    /// The replay's status.
     pub state: ReplayState,
-    /// Why it failed, or what it waits for.
+    /// The reason why the replay failed, or what it waits for.
     pub reason: Option<String>,
-    /// When it was started.
+    /// When the replay was started.
     pub created_ts: Timestamp,
-    /// How long it has run, in milliseconds.
+    /// How long the replay has run, in milliseconds.
     pub elapsed_ms: u64,
     /// The range and progress of each partition.
     pub partitions: Vec<ReplayPartition>,
-    /// The parts of the requested period that retention had removed when it was started.
+    /// The parts of the requested period that retention had removed when the replay was started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<ReplayRemoval>,
-    /// An earlier repair within which it was to start. It starts with that repair instead, or after it for a candidate.
+    /// The earlier repair that moved this replay's start, because the requested start was within
+    /// its range. The replay starts with that repair instead, or after it for a candidate.
     pub moved_by: Option<ReplayId>,
-    /// If it has failed because history is gone, the earliest time from which it can start.
+    /// If the replay has failed because history is gone, the earliest time from which a new one can
+    /// start.
     pub earliest_start: Option<Timestamp>,
-    /// The changes of a repair, once they are known. Its lists are empty unless examples were requested.
+    /// The changes of a repair, once they are known. Its lists of examples and skipped records are
+    /// empty unless examples were requested.
     pub repair: Option<RepairSummary>,
     /// The choices with which a repair was confirmed.
     pub choices: Option<RepairChoices>,
@@ -248,7 +274,7 @@ pub struct ReplayDescription {
     /// The shards of a spread replay whose parts this description lacks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_shards: Vec<ShardId>,
-    /// Counts of all partitions.
+    /// The counts of records and differences, summed over all partitions.
     #[serde(flatten)]
     pub counts: ReplayCounts,
     /// Records whose outcome differs, if they were requested: the first 1000, and a few of each further kind.
@@ -259,11 +285,14 @@ pub struct ReplayDescription {
 impl ReplayDescription {
     /// The number of examples after which only samples of rare kinds are added. See [`KeptExamples`].
     pub const EXAMPLES_MAX: usize = 1000;
-    /// The bytes of their outputs after which only such samples are added.
+    /// The total size of the examples' outputs after which only samples of rare kinds are added, in
+    /// bytes.
     pub const EXAMPLES_BYTES_MAX: usize = 4 << 20;
 
-    /// Adds another shard's part of a spread replay. It ends with its last part, and is done only if all are.
+    /// Adds another shard's part of a spread replay. The merged replay ends with its last part, and
+    /// is done only if all parts are.
     pub fn merge(&mut self, part: Self) {
+        // The part with the highest rank determines the state and the reason.
         let rank = |replay: &Self| {
             let state = match replay.state {
                 ReplayState::Done => 0,
@@ -279,8 +308,10 @@ impl ReplayDescription {
             (state, replay.reason.is_some(), replay.earliest_start)
         };
         if rank(&part) > rank(self) {
-            (self.state, self.reason) = (part.state, part.reason);
+            self.state = part.state;
+            self.reason = part.reason;
         }
+
         self.created_ts = self.created_ts.min(part.created_ts);
         self.elapsed_ms = self.elapsed_ms.max(part.elapsed_ms);
         self.missing_shards.retain(|shard| part.missing_shards.contains(shard));
@@ -291,6 +322,7 @@ impl ReplayDescription {
         if let Some(repair) = part.repair {
             self.repair.get_or_insert_default().add(repair);
         }
+
         self.partitions.extend(part.partitions);
         self.partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         self.removed.extend(part.removed);
@@ -300,8 +332,11 @@ impl ReplayDescription {
         KeptExamples::trim(&mut self.examples);
     }
 
-    /// Concludes the merge of the parts that all shards have reported. Returns `None` for the remains of a
-    /// replay that the shard of its first part no longer keeps. Any other missing part was never started.
+    /// Concludes the merge of the parts that all shards have reported.
+    ///
+    /// Returns `None` if the replay has ended and the shard of its first part no longer keeps it.
+    /// Any other missing part was never started, so a replay that seems finished or ready has
+    /// failed.
     #[must_use]
     pub fn finish_merge(mut self) -> Option<Self> {
         if self.state.has_ended() && self.missing_shards.contains(&ShardId::CONTROLLER) {
@@ -316,11 +351,12 @@ impl ReplayDescription {
         Some(self)
     }
 
-    /// Checks that it can be confirmed with these choices. A confirmation may be repeated.
+    /// Checks that this repair can be confirmed with these choices. A confirmation may be repeated.
     ///
     /// # Errors
     ///
-    /// The reason why it cannot, as a message for the user.
+    /// A message for the user if the replay awaits no confirmation, was confirmed with other
+    /// choices, or has an impact that `choices` does not accept.
     pub fn check_confirmation(&self, choices: &RepairChoices) -> Result<(), String> {
         let awaits_confirmation = self.state == ReplayState::Ready || self.state.has_finished();
         match (&self.choices, &self.repair) {
@@ -333,15 +369,16 @@ impl ReplayDescription {
         }
     }
 
-    /// Whether it has handled nothing, although the requested period had records, or earlier records have
-    /// left state to try a candidate on.
+    /// Whether the replay has handled nothing because the records are gone: retention has removed
+    /// those of the requested period, or the module has state but no record was left to try a
+    /// candidate with.
     #[must_use]
     pub fn is_all_removed(&self) -> bool {
         self.counts.records == 0
             && (!self.removed.is_empty() || self.counts.state_trials == Some(0))
     }
 
-    /// The number of offsets replayed so far, and their total.
+    /// Returns the number of offsets replayed so far, and the total number to replay.
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {
         let done = self.partitions.iter().map(|range| range.from.distance_to(range.next));
@@ -353,13 +390,13 @@ impl ReplayDescription {
 /// A replay's range and progress on one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayPartition {
-    /// The topic, or its id if it was deleted.
+    /// The source topic, or its ID if it was deleted.
     pub topic: String,
-    /// The partition.
+    /// The partition's index in the topic.
     pub partition: u32,
-    /// The first offset.
+    /// The first offset to replay.
     pub from: Offset,
-    /// The offset after the last.
+    /// The offset after the last one to replay.
     pub to: Offset,
     /// The first offset that is still to be handled.
     pub next: Offset,
@@ -369,9 +406,9 @@ pub struct ReplayPartition {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[display("{topic}/{partition}: retention removed the records up to {} (before offset {start}); they are not replayed", last_ts.to_rfc3339())]
 pub struct ReplayRemoval {
-    /// The topic.
+    /// The topic that has lost the records.
     pub topic: String,
-    /// The partition.
+    /// The partition that has lost the records.
     pub partition: u32,
     /// The first offset that was not removed.
     pub start: Offset,
@@ -382,70 +419,73 @@ pub struct ReplayRemoval {
 /// Counts of records that were replayed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReplayCounts {
-    /// Records and timers that were handled.
+    /// The number of records and timers that were handled.
     pub records: u64,
-    /// Records and timers that were skipped for a [`SkipReason`].
+    /// The number of records and timers that were skipped for a [`SkipReason`].
     pub skipped: u64,
-    /// Records whose outcome could not be compared, because none is recorded.
+    /// The number of records whose outcome could not be compared, because none is recorded.
     pub not_compared: u64,
-    /// Records that the lane handled between the replayed ones, but that the replayed version did not get:
-    /// they no longer exist, or it may not read their topic. Its state lacks their changes.
+    /// The number of records that the lane originally handled between the replayed ones, but that
+    /// the replayed version did not get: they no longer exist, or it may not read their topic. The
+    /// replay's state lacks their changes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub omitted: u64,
-    /// Records whose outcome differs.
+    /// The number of records whose outcome differs from the baseline.
     pub differences: u64,
-    /// Of these, the sampled records and timers that only a candidate fails on the deployment's current
-    /// state. They are in no other count.
+    /// The number of `differences` that are sampled records and timers which only the candidate
+    /// fails on, given the deployment's current state. No other count includes them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub state_failures: u64,
-    /// The records and timers that a candidate was tried with on the current state; None without such state.
+    /// The number of records and timers that a candidate was tried with on the current state;
+    /// `None` without such state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_trials: Option<u64>,
-    /// The outcomes.
+    /// The numbers of the replay's outcomes, by verdict.
     pub verdicts: ReplayVerdicts,
     /// The differences, grouped by kind of change. At most [`ReplayCounts::CHANGES_MAX`].
     pub changes: Vec<ReplayChange>,
 }
 
-/// Counts of outcomes.
+/// The numbers of a replay's outcomes, by verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReplayVerdicts {
-    /// Records that were handled.
+    /// The number of records that the module processed successfully.
     pub done: u64,
-    /// Failed attempts that were retried.
+    /// The number of failed attempts that were retried.
     pub retry: u64,
-    /// Records that became dead letters.
+    /// The number of records that became dead letters.
     pub dead_letter: u64,
-    /// Records that were dropped.
+    /// The number of records that were dropped.
     pub drop: u64,
-    /// Records whose idempotency key was claimed by others.
+    /// The number of records that were dropped because another record had the same idempotency key.
     pub duplicate: u64,
 }
 
-/// Records whose outcome has changed in the same way.
+/// A group of replayed records whose outcome has changed in the same way.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayChange {
-    /// The outcome that they had.
+    /// The verdict that the records have in the baseline.
     pub before: ReplayVerdict,
-    /// The outcome that they have now.
+    /// The verdict that the records have in the replay.
     pub after: ReplayVerdict,
-    /// How their outputs changed.
+    /// How the records' outputs changed.
     pub outputs: OutputsChange,
-    /// Their number.
+    /// The number of records with this change.
     pub records: u64,
-    /// One of them; None if that is a timer without an offset.
+    /// The position of one record with this change; `None` if that is a timer without an offset.
     pub example: Option<RecordSource>,
 }
 
-/// An outcome without its outputs.
+/// The outcome of a record or timer, without its outputs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayVerdict {
-    /// The outcome; None for a timer that has not fired, and for an absent record.
+    /// The kind of outcome; `None` for a timer that has not fired, and for an absent record.
     pub verdict: Option<TracedVerdict>,
-    /// Whether it is of a record that only one side has, because a correction adds or retracts it.
+    /// Whether the record does not exist on this side of the comparison, because a correction adds
+    /// or retracts it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_absent: bool,
-    /// Why it became a dead letter, or was dropped without a call.
+    /// The reason why the record became a dead letter, or was dropped without calling the module.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<FailureReason>,
 }
@@ -470,26 +510,29 @@ impl fmt::Display for ReplayVerdict {
             None if self.is_absent => "absent",
             None => "not fired",
         })?;
-        self.reason.map_or(Ok(()), |reason| write!(f, " ({reason})"))
+        if let Some(reason) = self.reason {
+            write!(f, " ({reason})")?;
+        }
+        Ok(())
     }
 }
 
 named_enum! {
-    /// How the outputs of a record differ.
+    /// How a record's outputs in a replay differ from those in the baseline.
     OutputsChange {
-        /// They are the same.
+        /// The outputs are the same.
         Same = "same",
         /// The outputs differ.
         Changed = "changed",
-        /// It had none, and now has some.
+        /// The record had no outputs, and now has some.
         New = "new",
-        /// It had some, and now has none.
+        /// The record had outputs, and now has none.
         Vanished = "vanished",
     }
 }
 
 impl ReplayCounts {
-    /// Maximum number of kinds of changes that are listed.
+    /// The maximum number of groups in [`changes`](Self::changes).
     pub const CHANGES_MAX: usize = 100;
 
     /// Adds the counts of another partition.
@@ -508,10 +551,13 @@ impl ReplayCounts {
         self.verdicts.dead_letter += other.verdicts.dead_letter;
         self.verdicts.drop += other.verdicts.drop;
         self.verdicts.duplicate += other.verdicts.duplicate;
-        other.changes.iter().for_each(|change| self.add_change(change.clone()));
+        for change in &other.changes {
+            self.add_change(change.clone());
+        }
     }
 
-    /// Adds a change to those of the same kind.
+    /// Adds a change to the group of the same kind. A new kind is dropped once there are
+    /// [`CHANGES_MAX`](Self::CHANGES_MAX) groups.
     pub fn add_change(&mut self, change: ReplayChange) {
         let kind = |other: &ReplayChange| (other.before, other.after, other.outputs);
         if let Some(same) = self.changes.iter_mut().find(|other| kind(other) == kind(&change)) {
@@ -522,24 +568,25 @@ impl ReplayCounts {
     }
 }
 
-/// A record or timer whose outcome differs.
+/// A record or timer whose outcome in a replay differs from the baseline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayDifference {
-    /// The topic.
+    /// The record's topic.
     pub topic: TopicName,
-    /// The partition.
+    /// The record's partition.
     pub partition: u32,
-    /// The offset; None for a timer that the deployment has not fired.
+    /// The record's offset; `None` for a timer that the deployment has not fired.
     pub offset: Option<Offset>,
-    /// Set for a timer. The topic is then the deployment's timers topic.
+    /// The timer, if this is one and not a record. `topic` is then the deployment's timers topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timer: Option<ReplayTimer>,
-    /// Whether both outcomes are those of one attempt on the deployment's current state.
+    /// Whether both outcomes come from a trial on the deployment's current state, and not from
+    /// replaying history.
     #[serde(default, skip_serializing_if = "is_default")]
     pub on_current_state: bool,
-    /// The outcome that it had.
+    /// The outcome in the baseline.
     pub before: ReplayOutcome,
-    /// The outcome that it has now.
+    /// The outcome in the replay.
     pub after: ReplayOutcome,
 }
 
@@ -547,13 +594,13 @@ pub struct ReplayDifference {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[display("timer {name:?} of key {:?} at {} ({clock} time)", String::from_utf8_lossy(key), at.to_rfc3339())]
 pub struct ReplayTimer {
-    /// The record key that it belongs to.
+    /// The record key that the timer belongs to.
     pub key: Bytes,
-    /// The name of its entry.
+    /// The name that the module has given the timer.
     pub name: String,
-    /// The clock of its due time.
+    /// Whether the timer's due time is in event time or processing time.
     pub clock: TimeDomain,
-    /// Its due time.
+    /// The time at which the timer is due.
     pub at: Timestamp,
 }
 
@@ -574,24 +621,24 @@ impl ReplayDifference {
         format!("{}/{}{offset}{timer}{state}", self.topic, self.partition)
     }
 
-    /// The size of its outputs, in bytes.
+    /// Returns the size of the outputs of both outcomes, in bytes.
     pub fn bytes(&self) -> usize {
         let outputs = self.before.outputs.iter().chain(&self.after.outputs);
         outputs.map(ReplayOutput::bytes).sum()
     }
 }
 
-/// An outcome with its outputs.
+/// The outcome of a record or timer, with its outputs.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayOutcome {
-    /// The outcome.
+    /// The kind of outcome, and the reason for a failure.
     #[serde(flatten)]
     pub verdict: ReplayVerdict,
     /// Details of the last failed attempt, if known. That is an earlier attempt unless the verdict is
     /// `retry` or `dead-letter`.
     pub detail: Option<String>,
-    /// The records that it wrote.
+    /// The records that the module wrote.
     pub outputs: Vec<ReplayOutput>,
     /// Why `outputs` is incomplete, if it is.
     pub missing: Option<String>,

@@ -1,32 +1,35 @@
-//! Resetting a deployment's cursors. Field names are those of the CLI's JSON.
+//! The request that resets a deployment's cursors, and its result.
+//!
+//! A *lane* processes one partition for a deployment, and its *cursor* is its position there.
 
 use logmill_model::{DeploymentName, Offset, StartPosition, TopicName};
 use serde::{Deserialize, Serialize};
 
 use crate::Mode;
 
-/// Resets cursors of a deployment.
+/// A request to move the cursors of a deployment, so that it skips or reprocesses records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResetRequest {
-    /// The deployment.
+    /// The deployment to reset.
     pub name: DeploymentName,
-    /// The new position.
+    /// The position from which the lanes continue.
     pub to: StartPosition,
-    /// Only lanes of this topic; None for all.
+    /// The only topic whose lanes to reset. `None` selects all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<TopicName>,
-    /// Only lanes of this partition; None for all.
+    /// The only partition whose lanes to reset. `None` selects all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u32>,
-    /// Whether to release the idempotency keys that the deployment has claimed, over all its lanes,
-    /// so it reprocesses their records.
+    /// Whether to forget the idempotency keys that the deployment has processed, so that it does
+    /// not drop their records as duplicates. The keys belong to all lanes, so this cannot be
+    /// combined with `topic` or `partition`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub forget_claims: bool,
-    /// Whether to delete the module state of the lanes.
+    /// Whether to delete the module's state in the lanes that are reset.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub forget_state: bool,
-    /// Whether it takes effect, and with which impacts.
+    /// Whether this is a dry run, or else the destructive effects that the client accepts.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub mode: Mode,
 }
@@ -34,12 +37,12 @@ pub struct ResetRequest {
 /// A lane whose cursor was reset.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovedLane {
-    /// The topic.
+    /// The topic that the lane reads.
     pub topic: TopicName,
-    /// The partition.
+    /// The partition that the lane reads.
     pub partition: u32,
-    /// The first offset that had no outcome.
+    /// The first offset that the lane had not finished processing before the reset.
     pub from: Offset,
-    /// The new position.
+    /// The offset from which the lane continues.
     pub to: Offset,
 }

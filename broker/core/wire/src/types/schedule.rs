@@ -1,42 +1,46 @@
 //! Requests and descriptions of delayed records and cron entries.
+//!
+//! A *delayed record* is kept by the broker, and produced to its topic once, when it is due. A
+//! *cron entry* produces a record on a recurring schedule.
 
 use logmill_model::{
     BatchBuilder, CronName, DeliverAt, Owner, Record, ScheduleId, Timestamp, TopicName, record_form,
 };
 use serde::{Deserialize, Serialize};
 
-/// A record to deliver later.
+/// A request to produce a record at a later time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleRequest {
-    /// The topic that it will be produced to.
+    /// The topic that the record will be produced to.
     pub topic: TopicName,
-    /// The partition; None partitions by key.
+    /// The partition that the record will be produced to. `None` chooses it by the record's key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u32>,
-    /// The record. An `idempotency-key` header deduplicates repeated requests.
+    /// The record to produce. An `idempotency-key` header deduplicates repeated requests.
     #[serde(with = "record_form")]
     pub record: Record,
-    /// When to deliver it.
+    /// The time, or the delay, at which to produce the record.
     #[serde(flatten)]
     pub deliver: DeliverAt,
 }
 
-/// A pending delayed record.
+/// The ID, topic and due time of a delayed record that has not been produced yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleDescription {
-    /// Its id.
+    /// The ID by which the delayed record can be read or canceled.
     pub id: ScheduleId,
-    /// The topic that it will be produced to.
+    /// The topic that the record will be produced to.
     pub topic: TopicName,
-    /// When it is due.
+    /// When the record is due.
     pub deliver_ts: Timestamp,
-    /// Whether the request was a duplicate of an earlier one.
+    /// Whether the request to delay the record repeated an earlier one with the same idempotency
+    /// key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub duplicate: bool,
 }
 
-/// The next delayed records.
+/// The delayed records that are due first, and the total number.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SchedulesPage {
     /// The records that are due first.
@@ -48,10 +52,10 @@ pub struct SchedulesPage {
 /// A delayed record, as it will be produced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DelayedRecord {
-    /// Its id, topic and due time.
+    /// The record's ID, topic and due time.
     #[serde(flatten)]
     pub schedule: ScheduleDescription,
-    /// The record.
+    /// The record's key, value and headers.
     #[serde(with = "record_form")]
     pub record: Record,
 }
@@ -60,7 +64,7 @@ pub struct DelayedRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CronEntry {
-    /// Its name.
+    /// The entry's name.
     pub name: CronName,
     /// The topic to produce to.
     pub topic: TopicName,
@@ -68,33 +72,34 @@ pub struct CronEntry {
     pub expression: String,
     /// The time zone of the expression, as in `Europe/Vienna`.
     pub timezone: String,
-    /// The record.
+    /// The record to produce at each scheduled time.
     #[serde(with = "record_form")]
     pub record: Record,
-    /// The project and environment that created it, if any.
+    /// The project and environment that created the entry, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
 }
 
 impl CronEntry {
-    /// The highest rate that its expression's format allows, in bytes per minute: one record each second
-    /// if it has a field for seconds, otherwise one each minute.
+    /// Returns an upper bound on the bytes that the entry produces per minute. It assumes one
+    /// record each second if the expression has a field for seconds, and otherwise one each minute.
     #[must_use]
     pub fn bytes_per_minute(&self) -> u64 {
         let has_seconds = self.expression.split_whitespace().count() > 5;
-        BatchBuilder::encoded_bytes(&self.record) as u64 * if has_seconds { 60 } else { 1 }
+        let records_per_minute = if has_seconds { 60 } else { 1 };
+        BatchBuilder::encoded_bytes(&self.record) as u64 * records_per_minute
     }
 }
 
-/// A cron entry and its times.
+/// A cron entry with its last and next run times.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CronDescription {
-    /// The entry.
+    /// The entry's definition.
     #[serde(flatten)]
     pub entry: CronEntry,
-    /// The time of its last record.
+    /// The time of the entry's last record, or `None` if it has produced none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_ts: Option<Timestamp>,
-    /// Its next run times.
+    /// The next few times at which the entry produces its record.
     pub next: Vec<Timestamp>,
 }

@@ -1,4 +1,11 @@
-//! The timeline of a key. Field names are those of the CLI's JSON.
+//! The *timeline* of a record key: everything that happened to it in all topics and deployments, as
+//! a list of events. Field names are those of the CLI's JSON.
+//!
+//! A *deployment* is a module, queue, binding or webhook that handles records, and an *attempt* is
+//! one of its tries at a record. A module's state has named *entries* per record key, which may
+//! expire or be timers; their *due time* is when that happens. The `lane-state` interface stores
+//! plain values instead. A *repair* reprocesses past records and applies the result. A *shard* is a
+//! part of a cluster's log, which is searched separately.
 
 use std::cmp::Reverse;
 
@@ -17,9 +24,10 @@ use crate::{BytesJson, DeadLetterStatus, Sharded, TracedAttempt, TracedVerdict, 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TimelineQuery {
-    /// The key; not empty.
+    /// The record key whose events to list. It must not be empty.
     pub key: Bytes,
-    /// Only these topics, and the deployments that read them. By default, all that the client may read.
+    /// The topics to search, together with the deployments that read them. If empty, all that the
+    /// client may read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub topics: Vec<TopicName>,
     /// The start of the time range; not an offset. By default, [`RANGE_MS`](Self::RANGE_MS) before its end.
@@ -34,44 +42,49 @@ pub struct TimelineQuery {
 impl TimelineQuery {
     /// The default length of the time range, in milliseconds.
     pub const RANGE_MS: u64 = 24 * 60 * 60 * 1000;
-    /// The default of [`max`](Self::max).
+    /// The default number of events per page: see [`max`](Self::max).
     pub const EVENTS: u32 = 200;
-    /// The limit of [`max`](Self::max).
+    /// The highest number of events per page that a client may request: see [`max`](Self::max).
     pub const EVENTS_MAX: u32 = 1000;
 
-    /// The first page of a key's events in the default range.
+    /// Creates a request for the first page of a key's events in the default time range.
     pub fn new(key: impl Into<Bytes>) -> Self {
         Self { key: key.into(), topics: Vec::new(), from: None, to: None, max: None }
     }
 
-    /// The request for the events before those of `page`; None if that has reached the start of the range.
+    /// Returns the request for the next page, which has the events before those of `page`. Returns
+    /// `None` if `page` has reached the start of the range.
     pub fn after(&self, page: &TimelinePage) -> Option<Self> {
-        let from = Some(StartPosition::Time(page.from));
-        Some(Self { from, to: Some(StartPosition::Time(page.next?)), ..self.clone() })
+        let from = StartPosition::Time(page.from);
+        let to = StartPosition::Time(page.next?);
+        Some(Self { from: Some(from), to: Some(to), ..self.clone() })
     }
 
-    /// One of its topics that none of the shards that contributed to `page` has.
+    /// Returns a requested topic that was not found in any shard that contributed to `page`, if
+    /// there is one.
     pub fn missing_topic(&self, page: &TimelinePage) -> Option<&TopicName> {
         self.topics.iter().find(|topic| !page.topics.contains(topic))
     }
 }
 
-/// The events of a key from `next`, or else from `from`, until before `to`.
+/// A page of a key's events. It covers the time from `next`, or else from `from`, until before
+/// `to`.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TimelinePage {
     /// The events, newest first.
     pub events: Vec<TimelineEvent>,
-    /// The start of the requested range.
+    /// The start of the requested time range.
     pub from: Timestamp,
-    /// Its exclusive end.
+    /// The exclusive end of the requested time range.
     pub to: Timestamp,
-    /// Set if a limit ended the search: the `to` of the request that continues it.
+    /// If a limit ended the search early, the time back to which the page is complete. The request
+    /// for the next page uses it as its `to`.
     pub next: Option<Timestamp>,
     /// Sentences about what the page lacks within its range, such as corrupt records.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gaps: Vec<String>,
-    /// Those of the requested topics that were found.
+    /// The requested topics that were found.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub topics: Vec<TopicName>,
 }
@@ -80,29 +93,40 @@ impl Sharded for ops::Timeline {
     fn merge(&self, all: &mut Self::Response, mut more: Self::Response) {
         all.from = all.from.min(more.from);
         all.to = all.to.max(more.to);
-        // Each shard of a spread topic reports it.
+
+        // Several shards may report the same gap or topic.
         more.gaps.retain(|gap| !all.gaps.contains(gap));
         more.topics.retain(|topic| !all.topics.contains(topic));
         all.gaps.extend(more.gaps);
         all.topics.extend(more.topics);
+
         all.events.extend(more.events);
         all.events.sort_by_key(|event| Reverse(event.ts));
+
+        // If there are too many events, cut off those older than the last one that fits.
         let max = self.0.max.unwrap_or(TimelineQuery::EVENTS) as usize;
-        let last = all.events.get(max.saturating_sub(1)).map(|event| event.ts);
-        let last = last.filter(|ts| all.events.last().is_some_and(|oldest| oldest.ts < *ts));
+        let last_fitting = all.events.get(max.saturating_sub(1));
+        let cutoff = match (last_fitting, all.events.last()) {
+            (Some(last_fitting), Some(oldest)) if oldest.ts < last_fitting.ts => {
+                Some(last_fitting.ts)
+            }
+            _ => None,
+        };
+
         // The page reaches back only as far as every shard has searched.
-        let next = all.next.max(more.next).max(last);
-        all.events.retain(|event| Some(event.ts) >= next);
-        all.next = next;
+        all.next = all.next.max(more.next).max(cutoff);
+        if let Some(next) = all.next {
+            all.events.retain(|event| event.ts >= next);
+        }
     }
 }
 
-/// An event of a key.
+/// One thing that happened to a record key, with its time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimelineEvent {
-    /// The time of its commit.
+    /// The time at which the event was committed to the log.
     pub ts: Timestamp,
-    /// The event.
+    /// The kind of event, with its data.
     #[serde(flatten)]
     pub kind: TimelineKind,
 }
@@ -114,39 +138,41 @@ pub struct TimelineEvent {
 pub enum TimelineKind {
     /// A record with the key was appended.
     Record {
-        /// Its position.
+        /// The record's position.
         record: RecordSource,
-        /// Its value; None for a tombstone.
+        /// The record's value; `None` for a tombstone.
         value: Option<TimelineValue>,
-        /// The deployment that wrote it, if that is known and visible to the client.
+        /// The deployment that wrote the record, if that is known and visible to the client.
         writer: Option<TimelineWriter>,
-        /// The deployments that have yet to handle it.
+        /// The deployments that have yet to handle the record.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         waiting: Vec<Waiting>,
     },
     /// A deployment made an attempt at a record or timer with the key.
     Attempt {
-        /// The deployment.
+        /// The deployment that made the attempt.
         deployment: DeploymentName,
-        /// Its version.
+        /// The version of the deployment that made the attempt.
         version: u32,
-        /// The record.
+        /// The position of the attempted record or timer.
         record: RecordSource,
         /// Number of the attempt, from 1, or [`TracedAttempt::LATE_ACK`].
         attempt: u32,
-        /// Its outcome.
+        /// The attempt's outcome.
         verdict: TracedVerdict,
-        /// Why it failed, or was dropped without a call.
+        /// The reason why the attempt failed, or why the record was dropped without calling the
+        /// module.
         reason: Option<FailureReason>,
-        /// The text of the failure, while the broker has it in memory. It is omitted if the page has it
-        /// in the attempt's dead letter.
+        /// The error text of a failed attempt, while the broker has it in memory. It is omitted if
+        /// the page has it in the attempt's dead letter.
         detail: Option<String>,
-        /// Why it lacks the text of its failure, unless the page has its dead letter.
+        /// The reason why `detail` is missing for a failed attempt, unless the page has its dead
+        /// letter.
         omitted: Option<TimelineOmission>,
-        /// Whether the record was redriven.
+        /// Whether the record was sent back to the deployment from its dead letter.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         redriven: bool,
-        /// The repair that has changed the verdict.
+        /// The ID of the repair that has changed the attempt's outcome, if one has.
         replay: Option<u64>,
     },
     /// A record or timer with the key, or an HTTP request that it caused, became a dead letter.
@@ -155,22 +181,23 @@ pub enum TimelineKind {
         deployment: DeploymentName,
         /// The position of the dead letter.
         record: RecordSource,
-        /// Its current status.
+        /// Whether the dead letter is now open, redriven or purged.
         status: DeadLetterStatus,
-        /// The reason of its last failure.
+        /// The reason for the record's last failure.
         reason: String,
-        /// The text of its last failure.
+        /// The error text of the record's last failure.
         detail: String,
-        /// Whether it is an HTTP request.
+        /// Whether the dead letter is an HTTP request.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         http: bool,
-        /// Whether it has been edited.
+        /// Whether the dead letter has been edited.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         edited: bool,
     },
-    /// A commit changed an entry of the key, or a value of the `lane-state` interface that is named after it.
+    /// A commit changed a state entry of the key, or a value of the `lane-state` interface that is
+    /// named after the key.
     State {
-        /// The deployment.
+        /// The deployment whose state changed.
         deployment: DeploymentName,
         /// The name of the entry or value.
         name: String,
@@ -180,38 +207,41 @@ pub enum TimelineKind {
         before: Option<TimelineValue>,
         /// The value after the commit; None if it was removed.
         after: Option<TimelineValue>,
-        /// The number of successful attempts of the commit in this timeline. They share the change.
+        /// The number of successful attempts in this timeline that share the commit. The change is
+        /// their combined effect.
         attempts: u32,
         /// The operation that made the change; None if the module made it, or if that is not known.
         cause: Option<TimelineCause>,
     },
     /// A timer of the key fired.
     TimerFired {
-        /// The deployment.
+        /// The deployment that had set the timer.
         deployment: DeploymentName,
         /// The name of the timer.
         name: String,
-        /// Its record in the deployment's timers topic.
+        /// The position of the record that represents the fired timer, in the deployment's timers
+        /// topic.
         record: RecordSource,
-        /// Its due time.
+        /// The time for which the timer was set.
         due_ts: Timestamp,
-        /// The clock of its due time.
+        /// Whether `due_ts` is in event time or processing time.
         clock: TimeDomain,
-        /// The deployments that have yet to handle it.
+        /// The deployments that have yet to handle the fired timer.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         waiting: Vec<Waiting>,
     },
     /// A module made an HTTP request for a record or timer with the key.
     Request {
-        /// The deployment.
+        /// The deployment whose module made the request.
         deployment: DeploymentName,
-        /// The record that caused it.
+        /// The position of the record that caused the request.
         record: RecordSource,
         /// The method, and the URL without its query, if the client may manage the deployment.
         request: Option<String>,
-        /// Set until the request has been delivered or dead-lettered.
+        /// The progress of the request's delivery. `None` once it has been delivered or
+        /// dead-lettered.
         pending: Option<Waiting>,
-        /// Its failed deliveries that the broker has in memory, oldest first.
+        /// The request's failed deliveries that the broker has in memory, oldest first.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         failures: Vec<TimelineFailure>,
         /// Why `failures` lacks deliveries that are known to have failed.
@@ -224,7 +254,7 @@ named_enum! {
     TimelineOmission {
         /// The client may not read the deployment's log.
         Denied = "denied",
-        /// The broker does not have it in memory.
+        /// The broker no longer has the text in memory.
         NotKept = "not-kept",
     }
 }
@@ -234,7 +264,7 @@ named_enum! {
     TimelineCause {
         /// A repair replaced the state.
         Repair = "repair",
-        /// A reset or the removal of a source deleted the state of the lane.
+        /// A reset of the deployment, or the removal of a topic that it read, deleted the state.
         Reset = "reset",
     }
 }
@@ -244,7 +274,8 @@ named_enum! {
     TimelineChange {
         /// A value was set.
         Set = "set",
-        /// A value was deleted. So was a timer, if its earlier value was not found.
+        /// A value was deleted. A deleted timer is reported this way too, if its earlier value was
+        /// not found.
         Deleted = "deleted",
         /// The time to live of an entry had passed.
         Expired = "expired",
@@ -255,17 +286,17 @@ named_enum! {
     }
 }
 
-/// The value of a record or of module state.
+/// The beginning of a record's value or of a value in module state.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimelineValue {
-    /// Its first [`BYTES_MAX`](Self::BYTES_MAX) bytes, at most.
+    /// The value, cut off after [`BYTES_MAX`](Self::BYTES_MAX) bytes.
     pub data: BytesJson,
-    /// Its whole size, in bytes.
+    /// The size of the whole value, in bytes.
     pub bytes: u64,
-    /// The due time of an entry.
+    /// The time at which a state entry expires or fires, if it has one.
     pub due_ts: Option<Timestamp>,
-    /// The clock of that due time.
+    /// Whether `due_ts` is in event time or processing time.
     pub clock: Option<TimeDomain>,
 }
 
@@ -277,6 +308,7 @@ impl TimelineValue {
     pub fn new(value: &[u8]) -> Self {
         let start = &value[..value.len().min(Self::BYTES_MAX)];
         let length = match std::str::from_utf8(start) {
+            // The cut has split a multi-byte character.
             Err(error) if error.error_len().is_none() && start.len() < value.len() => {
                 error.valid_up_to()
             }
@@ -286,7 +318,7 @@ impl TimelineValue {
         Self { data, bytes: value.len() as u64, due_ts: None, clock: None }
     }
 
-    /// The value as text, with its size if it is cut off or binary.
+    /// Returns the value as text for the user, with its size if it is cut off or binary.
     pub fn text(&self) -> String {
         let bytes = self.bytes;
         match std::str::from_utf8(&self.data.0) {
@@ -296,6 +328,7 @@ impl TimelineValue {
         }
     }
 
+    /// Describes the due time of a state entry, if it has one.
     fn due(&self) -> Option<String> {
         Some(format_due(self.due_ts?, self.clock?))
     }
@@ -305,10 +338,10 @@ impl TimelineValue {
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimelineWriter {
-    /// The module or binding.
+    /// The name of the module or binding that wrote the record.
     pub deployment: DeploymentName,
-    /// The record that it was made from. If None, the writer is inferred: no other deployment has the
-    /// topic as an output.
+    /// The position of the record that the written one was made from. If `None`, the writer is only
+    /// inferred, because no other deployment has the topic as an output.
     pub source: Option<RecordSource>,
     /// Whether the deployment is a binding, which copied the source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -318,7 +351,7 @@ pub struct TimelineWriter {
 /// A failed delivery of an HTTP request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimelineFailure {
-    /// When it failed.
+    /// When the delivery failed.
     pub ts: Timestamp,
     /// Number of the attempt, from 1.
     pub attempt: u32,
@@ -327,7 +360,7 @@ pub struct TimelineFailure {
 }
 
 impl TimelineKind {
-    /// The deployment that acted, if any.
+    /// Returns the deployment that acted. Returns `None` for a record without a known writer.
     pub fn deployment(&self) -> Option<&DeploymentName> {
         match self {
             Self::Record { writer, .. } => writer.as_ref().map(|writer| &writer.deployment),
@@ -339,7 +372,7 @@ impl TimelineKind {
         }
     }
 
-    /// The record that it concerns, if any.
+    /// Returns the position of the record that the event concerns, or `None` for a change of state.
     pub fn record(&self) -> Option<&RecordSource> {
         match self {
             Self::Record { record, .. }
@@ -351,7 +384,8 @@ impl TimelineKind {
         }
     }
 
-    /// The values before and after the event. A record has only the latter.
+    /// Returns the values before and after the event. A record has only the latter, and events
+    /// other than records and state changes have neither.
     pub fn values(&self) -> (Option<&TimelineValue>, Option<&TimelineValue>) {
         match self {
             Self::Record { value, .. } => (None, value.as_ref()),
@@ -360,7 +394,7 @@ impl TimelineKind {
         }
     }
 
-    /// The text of its failure, which may have several lines.
+    /// Returns the error text of a failed attempt or a dead letter, which may have several lines.
     pub fn detail(&self) -> Option<&str> {
         let detail = match self {
             Self::Attempt { detail, .. } => detail.as_deref(),
@@ -370,7 +404,7 @@ impl TimelineKind {
         detail.filter(|detail| !detail.is_empty())
     }
 
-    /// One line that describes it.
+    /// Describes the event in one line.
     pub fn summary(&self) -> String {
         match self {
             Self::Record { record, value: None, .. } => format!("tombstone in {}", record.topic),
@@ -386,8 +420,10 @@ impl TimelineKind {
                     (TracedAttempt::LATE_ACK, _) => " late ack".to_owned(),
                     (attempt, _) => format!(" attempt {attempt}"),
                 };
-                let reason = reason.filter(|reason| reason.as_str() != verdict.as_str());
-                let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
+                let reason = match reason {
+                    Some(reason) if reason.as_str() != verdict.as_str() => format!(" ({reason})"),
+                    _ => String::new(),
+                };
                 format!("{deployment} v{version}{number}: {verdict}{reason}")
             }
             Self::DeadLetter { deployment, status, reason, edited, .. } => {
@@ -411,7 +447,8 @@ impl TimelineKind {
         }
     }
 
-    /// Further facts about it, each a line of text.
+    /// Returns the facts about the event that its [`summary`](Self::summary) omits, each as a line
+    /// of text.
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         match self {
@@ -421,11 +458,15 @@ impl TimelineKind {
             }
             Self::Attempt { omitted, redriven, replay, .. } => {
                 notes.extend(omitted.map(format_omission));
-                notes.extend(redriven.then(|| "redriven from its dead letter".to_owned()));
+                if *redriven {
+                    notes.push("redriven from its dead letter".to_owned());
+                }
                 notes.extend(replay.map(|replay| format!("made by repair {replay}")));
             }
             Self::DeadLetter { http, .. } => {
-                notes.extend(http.then(|| "an HTTP request that was not delivered".to_owned()));
+                if *http {
+                    notes.push("an HTTP request that was not delivered".to_owned());
+                }
             }
             Self::State { before, after, attempts, cause, .. } => {
                 notes.extend(cause.map(format_cause));
@@ -487,11 +528,13 @@ fn format_writer(TimelineWriter { deployment, source, copied }: &TimelineWriter)
     format!("{verb} {deployment} from {topic}/{partition}@{offset}")
 }
 
-/// Does not promise a delivery: a queue or webhook may yet drop the record as unselected.
+/// Describes a deployment that has yet to handle a record. The text promises no delivery, since a
+/// queue or webhook may still drop the record by its filter.
 fn format_waiting(waiting: &Waiting) -> String {
     format!("no outcome from {} yet{}", waiting.deployment, format_progress(waiting))
 }
 
+/// Describes the running or next attempt, as a suffix for a line. It is empty if neither is known.
 fn format_progress(waiting: &Waiting) -> String {
     let attempt = waiting.attempts.saturating_add(1);
     match (waiting.leased_until, waiting.retry_at) {

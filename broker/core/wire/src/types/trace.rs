@@ -1,4 +1,10 @@
-//! The trace of a record. Field names are those of the CLI's JSON.
+//! The trace of a record: where it came from, and what each deployment did with it. Field names are
+//! those of the CLI's JSON.
+//!
+//! A *consumer* is a deployment that processes records: a module, queue or webhook. Each time that
+//! it tries a record is an *attempt*, whose logged outcome is a *decision*. A *binding* is a
+//! deployment that copies matching records to other topics. To *redrive* a dead letter is to send
+//! it back to its consumer. A *shard* is a part of a cluster's log.
 
 use logmill_model::{
     DeploymentName, FailureReason, Offset, ShardId, StartPosition, Timestamp, TopicName, named_enum,
@@ -8,20 +14,22 @@ use serde_with::skip_serializing_none;
 
 use crate::DeadLetterStatus;
 
-/// The attempts at a record, and the consumers that have yet to handle it.
+/// The lineage of a record, the attempts to process it, and the consumers that have yet to handle
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trace {
-    /// The records that it was derived from, nearest first.
+    /// The chain of records that the traced record was derived from, nearest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<TracedSource>,
-    /// Each attempt of each consumer, by deployment, oldest first.
+    /// The attempts of all consumers at the record, grouped by deployment, oldest first.
     pub attempts: Vec<TracedAttempt>,
-    /// The copies that the bindings of its topic made. A copy that cannot be attributed is left out.
+    /// The copies of the record that its topic's bindings made. A copy that cannot be attributed
+    /// with certainty is left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<TracedCopy>,
-    /// The consumers that have yet to handle it.
+    /// The consumers that have yet to handle the record.
     pub waiting: Vec<Waiting>,
-    /// Its status, if it is a dead letter in the dead-letter topic of a deployment.
+    /// The record's status as a dead letter, if it is one in the dead-letter topic of a deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dead_letter: Option<DeadLetterStatus>,
     /// Whether the trace covers all decisions since the record was appended, and all links to other shards.
@@ -31,31 +39,33 @@ pub struct Trace {
 /// A copy that a binding made of a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TracedCopy {
-    /// The binding.
+    /// The binding that made the copy.
     pub deployment: DeploymentName,
     /// The topic of the copy.
     pub topic: TopicName,
-    /// Its partition.
+    /// The partition of the copy.
     pub partition: u32,
-    /// Its offset.
+    /// The offset of the copy.
     pub offset: Offset,
 }
 
-/// A record from which a module derived another, or that a binding copied.
+/// An ancestor of the traced record: one from which a module derived another, or that a binding
+/// copied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TracedSource {
-    /// The consumer or binding.
+    /// The consumer or binding that read this record and wrote the next one of the chain.
     pub deployment: DeploymentName,
-    /// Its version. That of a binding is inferred from creation times, and may be off after a rollback.
+    /// The deployment's version at that time. For a binding, it is inferred from creation times,
+    /// and may be wrong after a rollback.
     pub version: u32,
     /// Whether the deployment is a binding, which copied the record.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copied: bool,
-    /// The topic of the record.
+    /// The topic of the source record.
     pub topic: String,
-    /// Its partition.
+    /// The partition of the source record.
     pub partition: u32,
-    /// Its offset.
+    /// The offset of the source record.
     pub offset: Offset,
 }
 
@@ -64,49 +74,50 @@ pub struct TracedSource {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DecisionQuery {
-    /// The deployment.
+    /// The deployment whose decisions to list.
     pub name: DeploymentName,
-    /// Only those of this version.
+    /// The only version whose decisions to list. `None` selects all.
     pub version: Option<u32>,
-    /// Only attempts that failed for this reason.
+    /// Restricts the result to attempts that failed for this reason.
     pub reason: Option<FailureReason>,
-    /// The time of the first decision: earliest, a time, or a duration ago.
+    /// The time from which to list decisions: the earliest, a timestamp, or a duration ago.
     pub from: StartPosition,
-    /// The continuation offset from the previous page.
+    /// The [`next`](DecisionsPage::next) of the previous page, or `None` for the first page.
     pub next: Option<Offset>,
-    /// Only those made in this shard. To follow a spread deployment, keep one query for each of its shards.
+    /// The only shard whose decisions to list. To follow new decisions of a deployment that runs in
+    /// several shards, keep one query for each.
     pub shard: Option<ShardId>,
 }
 
 /// A page of a deployment's decisions.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DecisionsPage {
-    /// In the order in which they were made; for a spread deployment, one shard after another.
+    /// The decisions in the order in which they were made, one shard after another.
     pub decisions: Vec<TracedDecision>,
-    /// Where the next page begins; None at the end.
+    /// The position at which the next page begins, or `None` if this is the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Offset>,
 }
 
-/// The outcome of an attempt, and its record.
+/// The outcome of an attempt, with the position of its record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TracedDecision {
-    /// The topic of the record, or its id if it was deleted.
+    /// The topic of the record, or the topic's ID if it was deleted.
     pub topic: String,
-    /// Its partition.
+    /// The partition of the record.
     pub partition: u32,
-    /// Its offset.
+    /// The offset of the record.
     pub offset: Offset,
-    /// The version of the deployment.
+    /// The version of the deployment that made the attempt.
     pub version: u32,
     /// Number of the attempt, from 1, or [`TracedAttempt::LATE_ACK`].
     pub attempt: u32,
     /// Whether the record was redriven from its dead letter. A redrive numbers its attempts from 1 again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub redriven: bool,
-    /// Its outcome.
+    /// The attempt's outcome.
     pub verdict: TracedVerdict,
-    /// Why it failed, or was dropped without a call.
+    /// The reason why the attempt failed, or why the record was dropped without calling the module.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<FailureReason>,
     /// When the outcome was committed.
@@ -116,28 +127,29 @@ pub struct TracedDecision {
 /// An attempt of a consumer at a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TracedAttempt {
-    /// The consumer.
+    /// The consumer that made the attempt.
     pub deployment: DeploymentName,
-    /// Its version.
+    /// The version of the consumer that made the attempt.
     pub version: u32,
     /// Number of the attempt, from 1, or [`TracedAttempt::LATE_ACK`].
     pub attempt: u32,
     /// Whether the record was redriven from its dead letter. A redrive numbers its attempts from 1 again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub redriven: bool,
-    /// Its outcome.
+    /// The attempt's outcome.
     pub verdict: TracedVerdict,
-    /// Why it failed, or was dropped without a call.
+    /// The reason why the attempt failed, or why the record was dropped without calling the module.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<FailureReason>,
     /// When the outcome was committed.
     pub ts: Timestamp,
-    /// Its outputs, or the dead letter.
+    /// The records that the attempt wrote: the module's outputs, or the dead letter.
     pub outputs: Vec<TracedOutput>,
-    /// The result of the HTTP call with which the attempt continued.
+    /// The result of the HTTP call that the attempt had waited for, if this entry continues an
+    /// earlier one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub call_result: Option<TracedCallResult>,
-    /// The HTTP call that the attempt then began to wait for.
+    /// The HTTP call that the module made in this step, and whose result the attempt waits for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub call: Option<TracedCall>,
 }
@@ -146,9 +158,10 @@ pub struct TracedAttempt {
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TracedCall {
-    /// The name that the module has given it.
+    /// The name that the module has given the call.
     pub name: String,
-    /// Its receiver as `HOST:PORT`, if the client may manage the deployment.
+    /// The server that was called, as `HOST:PORT`. `None` unless the client may manage the
+    /// deployment.
     pub host: Option<String>,
 }
 
@@ -156,24 +169,27 @@ pub struct TracedCall {
 #[skip_serializing_none]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TracedCallResult {
-    /// The status of its response, or of its last try if it has failed.
+    /// The HTTP status of the call's response, or of its last try if the call has failed. `None` if
+    /// there was no status.
     pub status: Option<u16>,
-    /// Whether it has ended without a response.
+    /// Whether the call has ended without a response for the module.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
 }
 
 impl TracedAttempt {
-    /// The number of an ack that arrived after its lease had ended, and so is not another attempt.
+    /// The attempt number of an ack that arrived after its lease had expired, and so is not another
+    /// attempt.
     pub const LATE_ACK: u32 = 0;
 
-    /// Whether it is an ack that arrived after its lease had ended.
+    /// Whether this entry is an ack that arrived after its lease had expired.
     #[must_use]
     pub fn is_late_ack(&self) -> bool {
         self.attempt == Self::LATE_ACK
     }
 
-    /// Describes the call result with which it continued, and the call that it made.
+    /// Returns up to two lines for the user: the result of the HTTP call that the attempt had
+    /// waited for, and the next call that it made.
     #[must_use]
     pub fn call_lines(&self) -> Vec<String> {
         let result = self.call_result.map(|result| match (result.failed, result.status) {
@@ -192,16 +208,16 @@ impl TracedAttempt {
 named_enum! {
     /// The outcome of an attempt.
     TracedVerdict {
-        /// The module handled it.
+        /// The consumer processed the record.
         Done = "done",
-        /// It was dropped.
+        /// The record was dropped.
         Drop = "drop",
-        /// It will be retried.
+        /// The attempt failed, and the record will be retried.
         Retry = "retry",
-        /// It became a dead letter.
+        /// The record became a dead letter.
         DeadLetter = "dead-letter",
-        /// Another record had claimed its idempotency key: the module was not called. For a binding, a
-        /// dedupe window dropped its copy.
+        /// The consumer had already processed a record with the same idempotency key, so the module
+        /// was not called. For a binding, the destination's dedupe window dropped the copy.
         Duplicate = "duplicate",
         /// The module made an HTTP call. The same attempt continues once the result has arrived.
         Waiting = "waiting",
@@ -214,23 +230,24 @@ pub struct TracedOutput {
     /// Whether the record was delayed, in which case its position is unknown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub delayed: bool,
-    /// Whether it is an HTTP request, which has no topic.
+    /// Whether the output is an HTTP request, which has no topic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub http: bool,
-    /// Whether the dedupe window of its topic dropped it. The partition and offset are then those of the
-    /// record that had its idempotency key first.
+    /// Whether the dedupe window of its topic dropped the output. The partition and offset are then
+    /// those of the record that had its idempotency key first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub duplicate: bool,
-    /// The method and URL of the request, if it is still kept and the client may manage its deployment.
+    /// The method and URL of an output that is an HTTP request, if the broker still has it and the
+    /// client may manage the deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<String>,
-    /// The topic; None when it was deleted.
+    /// The output's topic, or `None` if that was deleted or the output is an HTTP request.
     pub topic: Option<TopicName>,
-    /// The partition.
+    /// The output's partition.
     pub partition: u32,
-    /// The offset; None if the record was removed, or if `forwarding` is set.
+    /// The output's offset; `None` if the record was removed, or if `forwarding` is set.
     pub offset: Option<Offset>,
-    /// Why a record for a partition of another shard has no offset.
+    /// The reason why an output for a partition of another shard has no offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarding: Option<TracedForwarding>,
 }
@@ -238,9 +255,9 @@ pub struct TracedOutput {
 named_enum! {
     /// Why an output for another shard has no offset.
     TracedForwarding {
-        /// It has not arrived there yet.
+        /// The output has not arrived in the other shard yet.
         Pending = "pending",
-        /// It could not be located there.
+        /// The output could not be located in the other shard.
         Unknown = "unknown",
     }
 }
@@ -248,18 +265,18 @@ named_enum! {
 /// A consumer that has yet to handle a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiting {
-    /// The consumer.
+    /// The name of the consumer.
     pub deployment: DeploymentName,
-    /// Number of failed attempts.
+    /// The number of the consumer's failed attempts at the record.
     pub attempts: u32,
     /// When the next attempt is due; None if no time is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_at: Option<Timestamp>,
-    /// When its lease expires, if it is leased.
+    /// When the record's lease expires, if a queue has leased it to a worker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leased_until: Option<Timestamp>,
-    /// Whether it is a queue or webhook that will drop the record when it reaches it, because the
-    /// record does not match its expression. Only a [`Trace`] determines this.
+    /// Whether the consumer is a queue or webhook that will drop the record on reaching it, because
+    /// the record does not match its filter expression. Only a [`Trace`] determines this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unselected: bool,
     /// Whether the record waits for the result of an HTTP call.
@@ -280,36 +297,40 @@ impl From<Decision> for TracedVerdict {
     }
 }
 
-/// The outcome of an attempt. Encoded as its kind and its reason.
+/// The outcome of an attempt, as the broker stores it. It is encoded as two bytes: its kind and its
+/// failure reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(into = "(u8, u8)", try_from = "(u8, u8)")]
 pub enum Decision {
-    /// The module handled it.
+    /// The consumer processed the record.
     Done,
-    /// The module dropped it.
+    /// The module dropped the record.
     Dropped,
-    /// It failed and will be retried.
+    /// The attempt failed, and the record will be retried.
     Retried(FailureReason),
-    /// It failed and became a dead letter.
+    /// The attempt failed, and the record became a dead letter.
     DeadLettered(FailureReason),
-    /// Another record had claimed its idempotency key: the module was not called.
+    /// The consumer had already processed a record with the same idempotency key, so the module was
+    /// not called.
     Duplicate,
-    /// It is the dead letter of a record that had passed through too many modules: it was dropped, and the module was not
-    /// called.
+    /// The record was dropped without calling the module, because it is already the dead letter of
+    /// a record that had passed through too many modules. This ends a loop.
     TooManyHops,
-    /// Its TTL had expired: it was dropped, and the module was not called.
+    /// The record was dropped without calling the module, because its time to live had expired.
     Expired,
     /// The module made an HTTP call. The same attempt continues once the result has arrived.
     Waiting,
 }
 
 impl Decision {
-    /// Whether the module runs again at the record: the attempt has failed and was not the last, or it waits for an HTTP call.
+    /// Whether the module runs again for the same record: the attempt has failed and was not the
+    /// last, or it waits for an HTTP call.
     pub fn runs_again(self) -> bool {
         matches!(self, Self::Retried(_) | Self::Waiting)
     }
 
-    /// Why it failed, or was dropped without a call.
+    /// Returns the reason why the attempt failed, or why the record was dropped without calling the
+    /// module.
     pub fn reason(self) -> Option<FailureReason> {
         match self {
             Self::Retried(reason) | Self::DeadLettered(reason) => Some(reason),

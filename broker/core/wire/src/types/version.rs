@@ -1,25 +1,26 @@
-//! Versions of a deployment. Field names are those of the CLI's JSON.
+//! The description of a deployment's version. Each deploy that changes the module or a setting
+//! creates one.
 
 use logmill_model::{ModuleDigest, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::SettingChange;
 
-/// A version of a deployment.
+/// One version in the history of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionDescription {
-    /// Its number.
+    /// The version's number.
     pub version: u32,
-    /// The module; None for a queue, binding or webhook.
+    /// The digest of the version's module, or `None` for a queue, binding or webhook.
     pub digest: Option<ModuleDigest>,
-    /// Whether it is the active one.
+    /// Whether this is the version that the deployment runs now.
     pub active: bool,
-    /// When it was deployed.
+    /// When the version was deployed.
     pub created_ts: Timestamp,
     /// The note given at deploy time.
     pub note: Option<String>,
-    /// Number of records that it has settled.
+    /// The number of records that this version has finished processing.
     pub records: u64,
-    /// How its settings differ from those of the previous version.
+    /// The settings that differ from the previous version.
     pub changed: Vec<SettingChange>,
 }

@@ -1,4 +1,5 @@
-//! Finds the old and the new output of a record that correspond to each other.
+//! Matches the outputs that a module originally wrote for a record with those that it writes in a
+//! replay, so that they can be compared in pairs.
 
 use super::ReplayOutput;
 

@@ -1,4 +1,8 @@
-//! The stages that a repair reaches through the outputs of a deployment.
+//! The stages of a pipeline, which are repaired one after another.
+//!
+//! A *repair* reprocesses a deployment's past records, and writes *corrections* for the outputs
+//! that differ. The deployments that read those outputs, directly or indirectly, then need a repair
+//! too. Each of these deployments is a *stage*.
 
 use logmill_model::{DeploymentName, TopicName};
 use serde::{Deserialize, Serialize};
@@ -11,13 +15,14 @@ use serde_with::skip_serializing_none;
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PipelineStage {
-    /// The deployment; `None` if the token may not see it.
+    /// The stage's deployment; `None` if the client's token may not see it.
     pub name: Option<DeploymentName>,
-    /// How it depends on earlier stages. Empty for the first stage.
+    /// The topics through which this stage depends on earlier ones. Empty for the first stage.
     pub inputs: Vec<StageInput>,
-    /// Why it cannot be repaired, whichever of its inputs is corrected.
+    /// The reason why this stage cannot be repaired, whichever of its inputs is corrected. `None`
+    /// if there is no such reason.
     pub obstacle: Option<StageObstacle>,
-    /// Why its repair may fail, depending on the age of the corrected records.
+    /// The reason why this stage's repair may fail, depending on the age of the corrected records.
     pub warning: Option<String>,
 }
 
@@ -27,7 +32,7 @@ pub struct PipelineStage {
 pub struct StageInput {
     /// The index of the writing stage in the pipeline.
     pub writer: usize,
-    /// The topic; `None` if the token may not see it.
+    /// The topic between the two stages; `None` if the client's token may not see it.
     pub topic: Option<TopicName>,
     /// Why the later stage cannot be repaired if this topic is corrected.
     pub obstacle: Option<StageObstacle>,
@@ -38,6 +43,6 @@ pub struct StageInput {
 pub struct StageObstacle {
     /// The cause, as a clause such as "it is paused".
     pub why: String,
-    /// What the user can do about it.
+    /// The advice on what the user can do about the obstacle.
     pub next_step: String,
 }

@@ -1,4 +1,22 @@
-//! The preview and the confirmation of a repair, which is a replay whose result is applied.
+//! The preview and the confirmation of a *repair*, which runs a deployment's active version again
+//! on a *range* of past records, and applies the result.
+//!
+//! A repair replaces the module's state (its keys, and their named *entries*), and writes
+//! *corrections* that add the missing outputs and *retract* the wrong ones. A compacted output
+//! topic gets a new *last value* for each wrong key instead. A repair never sends a missing HTTP
+//! request: it becomes a dead letter for the user to decide on.
+//!
+//! # Terms
+//!
+//! - A *reader* consumes an output topic. A *later stage* is a reader inside the broker.
+//! - A failed record is *withheld* if it stays a dead letter although the module no longer fails on
+//!   it. To *redrive* a dead letter is to have it processed again now.
+//! - A *call* is an HTTP request whose response returns to the module. It is *safe* if it has no
+//!   side effects, like `GET`.
+//! - A record *claims* its idempotency key for a time *window*, in which other records with that
+//!   key are dropped as duplicates.
+//! - A record's *place* is where it belongs in the order of its topic. A *late* record arrived
+//!   behind the watermark, and is *admitted* if the repair handles it in its place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -9,10 +27,10 @@ use serde_with::skip_serializing_none;
 
 use crate::StateValue;
 
-/// What a repair would change, or has changed, and what it leaves as it is.
+/// A report of what a repair would change, or has changed, and what it leaves as it is.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RepairSummary {
-    /// The numbers of changes.
+    /// The numbers of the repair's changes, by kind.
     #[serde(flatten)]
     pub counts: RepairCounts,
     /// The numbers of records, requests and keys that the repair does not put right.
@@ -21,98 +39,108 @@ pub struct RepairSummary {
     pub first_failure: Option<String>,
     /// The current causes of the records and timers that still fail; at most [`CAUSES_MAX`](Self::CAUSES_MAX).
     pub still_failing: Vec<StillFailing>,
-    /// The first of the [changed calls](RepairRemainder::changed_calls), each with its record and its difference; at most
-    /// [`EXAMPLES_MAX`](Self::EXAMPLES_MAX).
+    /// Descriptions of the first [changed calls](RepairRemainder::changed_calls), each with its
+    /// record and its difference; at most [`EXAMPLES_MAX`](Self::EXAMPLES_MAX).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changed_calls: Vec<String>,
-    /// The kinds of state whose earlier names the lanes have updated, but the active version never touches. A kind is the first
-    /// word of a key or of an entry's name, and is empty if that does not begin with a letter.
+    /// The kinds of state that the module used to update, but that the active version never
+    /// touches, which suggests that it has renamed them. A kind is the first word of a key or of an
+    /// entry's name, and is empty if that does not begin with a letter.
     pub unread_state: BTreeSet<String>,
-    /// Why records could not be handled in their right place; at most [`CAUSES_MAX`](Self::CAUSES_MAX). These are the
-    /// [withheld additions](RepairRemainder::withheld_additions) and the [unmoved records](RepairRemainder::unmoved_records).
+    /// The causes for which records could not be handled in their right place; at most
+    /// [`CAUSES_MAX`](Self::CAUSES_MAX). These records are the [withheld
+    /// additions](RepairRemainder::withheld_additions) and the [unmoved
+    /// records](RepairRemainder::unmoved_records).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_inserted: Vec<StillFailing>,
-    /// The start that would admit the [late records before the start](RepairRemainder::late_before_start).
+    /// The time from which a repair would have to start to admit the [late records before this
+    /// one's start](RepairRemainder::late_before_start).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_for_late: Option<Timestamp>,
-    /// Set if the sources have corrections that precede the repair's start, to the start that would apply them all. It
-    /// is zero if retention has removed some.
+    /// If the deployment's input topics have corrections that precede the repair's start, the time
+    /// from which a repair would have to start to apply them all. It is zero if retention has
+    /// removed some.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_for_corrections: Option<Timestamp>,
-    /// By host, the safe calls that a repair without `refetch` would have to send. It is an estimate, since each response
-    /// may lead to further calls.
+    /// The number of safe calls, by host, that have no recorded response, and that the repair may
+    /// send only with `refetch`. It is an estimate, since each response may lead to further calls.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unanswered_calls: BTreeMap<String, u64>,
     /// The output topics that this repair or an earlier one in its range has corrected.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub corrected_topics: BTreeSet<TopicName>,
-    /// The readers of those topics.
+    /// The known readers of the [`corrected_topics`](Self::corrected_topics).
     pub readers: BTreeSet<Downstream>,
     /// The topics for which this repair writes corrections.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub topics_with_corrections: BTreeSet<TopicName>,
     /// The compacted topics that get new last values.
     pub rewritten_topics: BTreeSet<TopicName>,
-    /// The inputs with corrections that this repair does not apply: tables, compacted sources, and sources that another repair
-    /// has corrected since this one began.
+    /// The inputs with corrections that this repair does not apply: lookup tables, compacted
+    /// topics, and topics that another repair has corrected since this one began.
     pub corrected_sources: BTreeSet<TopicName>,
-    /// The first keys that differ, by shard, lane and key.
+    /// The first state keys that the repair changes, ordered by shard, lane and key.
     pub state_examples: Vec<StateDifference>,
-    /// The records and timers that it leaves as they are.
+    /// The records and timers that the repair does not pass to the module, and so leaves as they
+    /// are.
     pub skipped: Vec<SkippedRecords>,
 }
 
 /// The numbers of a repair's changes. A changed output or request is one that is added and one that is retracted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RepairCounts {
-    /// Keys and entries that only the repaired state has.
+    /// The number of keys and entries that only the repaired state has.
     pub keys_added: u64,
-    /// Keys and entries with another value or due time.
+    /// The number of keys and entries that get another value or due time.
     pub keys_changed: u64,
-    /// Keys and entries that only the current state has.
+    /// The number of keys and entries that only the current state has.
     pub keys_removed: u64,
-    /// Outputs that were missing, except in compacted topics.
+    /// The number of outputs that were missing, except in compacted topics.
     pub outputs_added: u64,
-    /// Outputs that were wrong, except in compacted topics.
+    /// The number of outputs that were wrong, except in compacted topics.
     pub outputs_retracted: u64,
-    /// Outputs that were right, but belong in another place of their topic.
+    /// The number of outputs that were right, but belong in another place of their topic.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub outputs_moved: u64,
-    /// Corrections that have no known place, so that corrected reads and later stages reject them. Those of delayed outputs are
-    /// not counted.
+    /// The number of corrections that have no known place, so that clients reading the corrected
+    /// topic and later stages reject them. Corrections of delayed outputs are not counted.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub unplaced_corrections: u64,
-    /// Late records that are now handled where they would have been on time.
+    /// The number of late records that are now handled where they would have been on time.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub late_admitted: u64,
-    /// Safe HTTP calls that were new or had changed, and were sent.
+    /// The number of safe HTTP calls that were new or had changed, and that the repair has sent.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub calls_refetched: u64,
-    /// The outputs of timers that have fired only in the repair, and that a queue, webhook, binding or consumer group misses.
+    /// The number of outputs of timers that fire only in the repair, and that a queue, webhook,
+    /// binding or consumer group therefore never gets.
     pub missed_timer_outputs: u64,
-    /// Keys of compacted output topics that get a new last value or a tombstone.
+    /// The number of keys in compacted output topics that get a new last value or a tombstone.
     pub last_values: u64,
-    /// HTTP requests that were missing. Each becomes a dead letter.
+    /// The number of HTTP requests that were missing. Each becomes a dead letter.
     pub requests_added: u64,
-    /// The added requests that have the record key of a retracted request which may have succeeded.
+    /// The number of added requests that have the record key of a retracted request which may have
+    /// succeeded.
     pub requests_conflicting: u64,
-    /// HTTP requests that were wrong.
+    /// The number of HTTP requests that were wrong.
     pub requests_retracted: u64,
-    /// The retracted requests that have certainly not arrived, and never will.
+    /// The number of retracted requests that have certainly not arrived, and never will.
     pub requests_withdrawn: u64,
-    /// The retractions whose content is no longer retained.
+    /// The number of retractions whose original content is no longer retained.
     pub without_content: u64,
-    /// Dead letters whose records and timers no longer fail.
+    /// The number of dead letters that are closed because their records and timers no longer fail.
     pub dead_letters_closed: u64,
-    /// Dead letters that stay open, and get another value or the reason `probable-duplicate`.
+    /// The number of dead letters that stay open, and get another value or the reason
+    /// `probable-duplicate`.
     pub dead_letters_updated: u64,
-    /// Records and timers that fail now, and did not before.
+    /// The number of records and timers that fail now, and did not before.
     pub new_failures: u64,
-    /// Idempotency keys that are claimed now, or released.
+    /// The number of idempotency keys that the repair claims or releases.
     pub claims: u64,
 }
 
-/// What is left after a repair. See [`RepairSummary::incomplete_reasons`] for the counts that need attention.
+/// The numbers of records, requests and keys that a repair does not put right.
+/// [`RepairSummary::incomplete_reasons`] explains those that need attention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RepairRemainder {
     /// Failed records and timers that stay dead letters, because they would now make an HTTP request or a new call.
@@ -121,13 +149,16 @@ pub struct RepairRemainder {
     pub withheld_for_readers: u64,
     /// Failed records that stay dead letters, because another record took their idempotency key outside the window.
     pub probable_duplicates: u64,
-    /// Records and timers that await a retry, a redrive or a response, and that another version has failed on or whose content
-    /// the repair would change.
+    /// Records and timers that await a retry, a redrive or a response, so the repair leaves them
+    /// out. Only those count that another version has failed on, or whose content the repair would
+    /// change.
     pub awaiting_retry: u64,
-    /// Records that a correction has added to a source, and that the module fails on or cannot handle in the past.
+    /// Records that a correction has added to an input topic, and that the module fails on or
+    /// cannot handle in the past.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub withheld_additions: u64,
-    /// Late or moved records that keep their recorded attempt, because they cannot be handled in their right place.
+    /// Late or moved records that keep their original outcome, because they cannot be handled in
+    /// their right place.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub unmoved_records: u64,
     /// Records that were dropped for an idempotency key which a corrected record of another partition no longer claims.
@@ -137,7 +168,8 @@ pub struct RepairRemainder {
     /// They stay claimed until their window ends.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub obsolete_claims: u64,
-    /// Records that count as duplicates because such a claim has their key.
+    /// Records that count as duplicates because their key is one of the
+    /// [`obsolete_claims`](Self::obsolete_claims).
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub blocked_by_obsolete_claims: u64,
     /// Records that were late behind a watermark which a wrong event time of a corrected record may have raised.
@@ -149,17 +181,21 @@ pub struct RepairRemainder {
     /// Late records that would be admitted, but whose place precedes the repair's start.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub late_before_start: u64,
-    /// Open dead letters with the reason `unsent` or `conflicting`, including those that this repair adds.
+    /// HTTP requests that were not sent, and are open dead letters with the reason `unsent` or
+    /// `conflicting`, including those that this repair adds.
     pub withheld_requests: u64,
-    /// The withheld requests that have the reason `conflicting`.
+    /// The withheld requests that have the reason `conflicting`: a wrong request for the same
+    /// record key may have succeeded.
     pub conflicting_requests: u64,
-    /// Open dead letters with the reason `retracted`, including those that this repair adds.
+    /// Wrong HTTP requests that may have reached their receiver, and are open dead letters with the
+    /// reason `retracted`, including those that this repair adds.
     pub arrived_requests: u64,
     /// Records and timers that have sent an unsafe call which the active version makes differently. The repair gives the
     /// module the recorded response, and sends nothing.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub changed_calls: u64,
-    /// Wrong delayed outputs that are not due yet, and that the repair has not found. After a split, the original shard has them.
+    /// Wrong delayed outputs that are not due yet, and that the repair could not find to cancel
+    /// them. If the shard was split, the original shard has them.
     pub uncanceled_outputs: u64,
     /// Keys of compacted output topics whose last value is wrong, and whose right value precedes the range.
     pub unresolved_keys: u64,
@@ -169,31 +205,32 @@ pub struct RepairRemainder {
     pub late_records: u64,
 }
 
-/// The records and timers that still fail for one cause.
+/// A group of records and timers that still fail in a repair, for one cause.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StillFailing {
-    /// The reason, and the first line of the details.
+    /// The failure's reason, and the first line of its error text.
     pub cause: String,
-    /// The number of records and timers.
+    /// The number of records and timers with this cause.
     pub records: u64,
-    /// The position of the first one.
+    /// The position of the first record or timer with this cause, as text.
     pub example: String,
 }
 
 /// A known reader of one of a deployment's output topics.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Downstream {
-    /// The output topic.
+    /// The output topic that is read.
     pub topic: TopicName,
-    /// How it reads the topic.
+    /// The kind of reader.
     pub kind: ReaderKind,
     /// The name of the deployment or consumer group; None if the token that started the replay may not see it.
     pub name: Option<String>,
-    /// Whether the records that it reads leave the broker, directly or through later stages. A record that it misses
-    /// is then an action that never happens. False if only other versions write the topic.
+    /// Whether the records that this reader gets leave the broker, directly or through later
+    /// stages. A record that it misses is then an action that never happens. False if only other
+    /// versions of the deployment write the topic.
     pub acts: bool,
-    /// Whether it is a module that acts only through its own HTTP requests and those of later stages. Their repairs report each
-    /// request that is missed.
+    /// Whether the reader is a module that affects the outside only through its own HTTP requests
+    /// and those of later stages. Their repairs report each request that is missed.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub acts_only_by_http: bool,
 }
@@ -201,15 +238,15 @@ pub struct Downstream {
 named_enum! {
     /// The kinds of [`Downstream`] readers.
     ReaderKind {
-        /// A consumer that has the topic as a source.
+        /// A consumer module that processes the topic's records.
         Module = "module",
-        /// A stream module that has the topic as a table.
+        /// A stream module that uses the topic as a lookup table.
         Table = "table",
-        /// A binding.
+        /// A binding, which copies the topic's matching records to other topics.
         Binding = "binding",
-        /// A queue.
+        /// A queue, which leases the topic's records to workers.
         Queue = "queue",
-        /// A webhook.
+        /// A webhook, which sends the topic's records to a URL.
         Webhook = "webhook",
         /// A consumer group.
         Group = "group",
@@ -217,7 +254,8 @@ named_enum! {
 }
 
 impl ReaderKind {
-    /// Whether it is a later stage: a reader inside the broker, whose own results depend on the topic.
+    /// Whether such a reader is a later stage: a reader inside the broker, whose own results depend
+    /// on the topic.
     pub fn is_stage(self) -> bool {
         matches!(self, Self::Module | Self::Table | Self::Binding)
     }
@@ -226,18 +264,20 @@ impl ReaderKind {
 named_enum! {
     /// A risk of a repair, or of redriving a dead letter. Each must be accepted by name.
     RepairImpact as "impact" {
-        /// Records and timers that were done become dead letters.
+        /// Records and timers that were processed successfully become dead letters.
         NewFailures = "new-failures",
         /// The active version ignores state from before the range, as it would after a rename.
         UnreadState = "unread-state",
         /// Readers of a compacted output, other than tables, get its new last values as new records.
         NewLastValues = "new-last-values",
-        /// Failed records are repaired although readers miss their outputs, which become only corrections.
+        /// Failed records are repaired although readers never get their outputs, which are written
+        /// only as corrections.
         MissedOutputs = "missed-outputs",
         /// A redrive sends a request although a wrong one with the same record key may have succeeded. Or a repair uses the
         /// response to an unsafe call that the active version makes differently.
         ConflictingRequests = "conflicting-requests",
-        /// A repair starts after some corrections of its sources, so the deployment never gets those.
+        /// A repair starts after some corrections of its input topics, so the deployment never gets
+        /// those.
         SkippedCorrections = "skipped-corrections",
         /// A redrive processes a record although it, or another with its idempotency key, has had effects.
         ProbableDuplicates = "probable-duplicates",
@@ -265,7 +305,8 @@ impl RepairImpact {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RepairChoices {
-    /// Must include all [impacts](RepairSummary::impacts) of the repair.
+    /// The risks that the user accepts. They must include all [impacts](RepairSummary::impacts) of
+    /// the repair.
     pub accept: BTreeSet<RepairImpact>,
 }
 
@@ -320,14 +361,18 @@ impl RepairRemainder {
 }
 
 impl RepairSummary {
-    /// The most [state examples](Self::state_examples).
+    /// The maximum length of [`state_examples`](Self::state_examples) and of
+    /// [`changed_calls`](Self::changed_calls).
     pub const EXAMPLES_MAX: usize = 20;
-    /// The most items in [`still_failing`](Self::still_failing) and in [`unread_state`](Self::unread_state).
+    /// The maximum length of [`still_failing`](Self::still_failing),
+    /// [`not_inserted`](Self::not_inserted) and [`unread_state`](Self::unread_state).
     pub const CAUSES_MAX: usize = 10;
-    /// The most ranges of offsets in [`skipped`](Self::skipped). The replay's own count is always exact.
+    /// The maximum total number of offset ranges in [`skipped`](Self::skipped). The replay's count
+    /// of skipped records is exact even if the list is cut off.
     pub const SKIPPED_RANGES_MAX: usize = 20_000;
 
-    /// Adds the summary of another lane or shard.
+    /// Adds the summary of another lane or shard of the same repair. Lists are cut off at their
+    /// limits.
     pub fn add(&mut self, other: Self) {
         self.counts.add(other.counts);
         self.remaining.add(other.remaining);
@@ -338,12 +383,14 @@ impl RepairSummary {
         for failing in other.not_inserted {
             self.add_not_inserted(failing);
         }
+
         self.start_for_late = self.start_for_late.into_iter().chain(other.start_for_late).min();
         self.start_for_corrections =
             self.start_for_corrections.into_iter().chain(other.start_for_corrections).min();
         for (host, calls) in other.unanswered_calls {
             *self.unanswered_calls.entry(host).or_default() += calls;
         }
+
         self.corrected_topics.extend(other.corrected_topics);
         self.topics_with_corrections.extend(other.topics_with_corrections);
         self.changed_calls.extend(other.changed_calls);
@@ -365,7 +412,8 @@ impl RepairSummary {
         });
     }
 
-    /// Counts a changed call, and keeps its description if it is among the first.
+    /// Counts an unsafe call that the active version makes differently, and keeps its description
+    /// if it is among the first.
     pub fn add_changed_call(&mut self, description: String) {
         self.remaining.changed_calls += 1;
         if self.changed_calls.len() < Self::EXAMPLES_MAX {
@@ -378,12 +426,14 @@ impl RepairSummary {
         add_by_cause(&mut self.still_failing, failing);
     }
 
-    /// Adds records that could not be inserted to those with the same cause.
+    /// Adds records that could not be handled in their right place to those with the same cause.
     pub fn add_not_inserted(&mut self, failing: StillFailing) {
         add_by_cause(&mut self.not_inserted, failing);
     }
 }
 
+/// Adds `failing` to the group with the same cause. A new cause is dropped once there are
+/// [`RepairSummary::CAUSES_MAX`] groups.
 fn add_by_cause(all: &mut Vec<StillFailing>, failing: StillFailing) {
     if let Some(same) = all.iter_mut().find(|same| same.cause == failing.cause) {
         same.records += failing.records;
@@ -392,13 +442,13 @@ fn add_by_cause(all: &mut Vec<StillFailing>, failing: StillFailing) {
     }
 }
 
-/// A key or entry that a repair adds, changes or removes.
+/// A key or entry of the module's state that a repair adds, changes or removes.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateDifference {
-    /// Its value in the current state.
+    /// The value in the current state, or `None` if the repair adds it.
     pub before: Option<StateValue>,
-    /// Its value in the repaired state.
+    /// The value in the repaired state, or `None` if the repair removes it.
     pub after: Option<StateValue>,
     /// Whether a value was cut off after 1 KiB.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -408,30 +458,32 @@ pub struct StateDifference {
 /// The records or timers of a partition that a repair skips for one reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedRecords {
-    /// The topic, or its ID if it was deleted.
+    /// The topic of the skipped records, or its ID if it was deleted.
     pub topic: String,
-    /// The partition.
+    /// The partition of the skipped records.
     pub partition: u32,
-    /// The reason.
+    /// The reason why the records are skipped.
     pub reason: SkipReason,
-    /// The offsets, with exclusive ends.
+    /// The offsets of the skipped records, as ranges with exclusive ends.
     pub offsets: Vec<Range<Offset>>,
 }
 
 named_enum! {
     /// Why a replay does not pass a record or timer to the module.
     SkipReason {
-        /// Its dead letter was purged.
+        /// The record failed, and its dead letter was purged.
         Purged = "purged",
-        /// It failed, and was processed again after a reset.
+        /// The record failed, and was processed again after a reset.
         Superseded = "superseded",
-        /// It awaits a retry or a redrive, or left the lane while it did.
+        /// The record awaits a retry or a redrive, or was removed from the deployment's pending
+        /// records while it did.
         Unsettled = "unsettled",
-        /// Its time to live had passed.
+        /// The record's time to live had passed.
         Expired = "expired",
-        /// Retention or compaction has removed it, or its dead letter.
+        /// Retention or compaction has removed the record, or its dead letter.
         Removed = "removed",
-        /// It failed, and repairing it would need an action in the past. Its dead letter stays open.
+        /// The record failed, and repairing it would need an action in the past, such as an HTTP
+        /// request. Its dead letter stays open.
         Withheld = "withheld",
     }
 }

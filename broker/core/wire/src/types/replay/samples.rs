@@ -1,8 +1,9 @@
-//! Chooses the differences that a replay keeps as examples.
+//! Chooses the differences that a replay keeps as examples. A *difference* is a record or timer
+//! whose outcome in the replay differs from its earlier one.
 //!
-//! A replay may find millions of differences of one kind before the first of another. So it keeps the first differences
-//! up to a limit, and beyond that limit still a few *samples* of each kind. The samples are bounded, because both the
-//! number of kinds and the size of one example are.
+//! A replay may find millions of differences of one kind before the first of another. So it keeps
+//! the first differences up to a limit, and beyond that limit still a few *samples* of each kind.
+//! The samples are bounded, because both the number of kinds and the size of one example are.
 
 use super::{
     OutputsChange, ReplayCounts, ReplayDescription, ReplayDifference, ReplayOutcome, ReplayVerdict,
@@ -15,12 +16,14 @@ pub struct DifferenceKind {
     before: ReplayVerdict,
     after: ReplayVerdict,
     outputs: OutputsChange,
-    /// See [`ReplayDifference::on_current_state`].
+    /// Whether the difference comes from a trial on the deployment's current state: see
+    /// [`ReplayDifference::on_current_state`].
     on_current_state: bool,
 }
 
 impl DifferenceKind {
-    /// The kind of a replayed record or timer. A decision is `None` for a timer that has not fired.
+    /// Creates the kind for a replayed record or timer from its earlier and its new outcome. An
+    /// outcome is `None` for a timer that has not fired.
     pub fn new(before: Option<Decision>, after: Option<Decision>, outputs: OutputsChange) -> Self {
         Self {
             before: before.map_or(ReplayVerdict::NOT_FIRED, ReplayVerdict::from),
@@ -65,7 +68,7 @@ pub struct KeptExamples {
 }
 
 impl KeptExamples {
-    /// The number of samples of each kind.
+    /// The number of examples of each kind that are kept even beyond the overall limits.
     pub const SAMPLES_PER_KIND: usize = 3;
 
     /// Whether another example of this kind may be kept.
@@ -75,7 +78,8 @@ impl KeptExamples {
         is_within_limits || self.lacks_samples_of(kind)
     }
 
-    /// Whether the next example of this kind is one of its samples.
+    /// Whether another example of this kind is needed as a sample: the kind has fewer than
+    /// [`SAMPLES_PER_KIND`](Self::SAMPLES_PER_KIND), and is or can still be tracked.
     pub fn lacks_samples_of(&self, kind: DifferenceKind) -> bool {
         match self.kinds.iter().find(|(known, _)| *known == kind) {
             Some((_, count)) => *count < Self::SAMPLES_PER_KIND,
@@ -104,7 +108,7 @@ impl KeptExamples {
         self.add_bytes(example.bytes());
     }
 
-    /// Removes the examples for which one replay would have had no room.
+    /// Removes the examples that exceed the limits, after those of several shards were merged.
     pub(super) fn trim(examples: &mut Vec<ReplayDifference>) {
         let mut kept = Self::default();
         examples.retain(|example| {

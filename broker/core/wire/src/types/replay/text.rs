@@ -1,4 +1,10 @@
 //! The lines in which the command line and the console report a replay.
+//!
+//! A *replay* runs a deployment's module again on past records. A *repair* is a replay whose result
+//! is applied: it replaces the module's state, and writes *corrections* for the outputs that
+//! differ. A *reader* consumes an output topic, and a *later stage* is a reader inside the broker.
+//! An *impact* is a risk that the user must accept to confirm the repair. A *safe call* is an HTTP
+//! request of the module that has no side effects.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,12 +17,18 @@ use super::{
 };
 
 impl ReplayDescription {
-    /// How the replayed range differs from the requested one, and what it has left out.
+    /// Returns lines that explain how the replayed range differs from the requested one, and which
+    /// records the replay has left out.
     pub fn notes(&self) -> Vec<String> {
-        let moved = self.moved_by.map(|repair| match self.is_candidate {
-            true => format!("the start was moved forward to the end of repair {repair}"),
-            false => format!("the start was moved back, because it was within repair {repair}"),
-        });
+        let mut lines = Vec::new();
+        if let Some(repair) = self.moved_by {
+            lines.push(if self.is_candidate {
+                format!("the start was moved forward to the end of repair {repair}")
+            } else {
+                format!("the start was moved back, because it was within repair {repair}")
+            });
+        }
+
         let counts = [
             (
                 self.counts.skipped,
@@ -28,19 +40,24 @@ impl ReplayDescription {
                 "omitted, which can cause differences: they no longer exist, or this version or token does not read their topic",
             ),
         ];
-        let counts = counts.into_iter().filter_map(|(count, what)| match count {
-            0 => None,
-            1 => Some(format!("1 record {what}")),
-            _ => Some(format!("{count} records {what}")),
-        });
-        let skipped = self.repair.iter().flat_map(|repair| &repair.skipped);
-        let lines = moved.into_iter().chain(counts).chain(skipped.map(ToString::to_string));
-        lines.chain(self.removed.iter().map(ToString::to_string)).collect()
+        for (count, what) in counts {
+            match count {
+                0 => {}
+                1 => lines.push(format!("1 record {what}")),
+                _ => lines.push(format!("{count} records {what}")),
+            }
+        }
+
+        if let Some(repair) = &self.repair {
+            lines.extend(repair.skipped.iter().map(ToString::to_string));
+        }
+        lines.extend(self.removed.iter().map(ToString::to_string));
+        lines
     }
 
-    /// The topics in which a confirmed repair has written corrections.
+    /// Returns the topics in which a repair has written corrections. Empty until it is confirmed.
     pub fn corrections_topics(&self) -> Vec<&TopicName> {
-        let Some(summary) = self.choices.as_ref().and(self.repair.as_ref()) else {
+        let (Some(_), Some(summary)) = (&self.choices, &self.repair) else {
             return Vec::new();
         };
         let counts = summary.counts;
@@ -48,12 +65,15 @@ impl ReplayDescription {
             if **topic == self.name.request_corrections_topic() {
                 return counts.requests_added + counts.requests_retracted > 0;
             }
-            topic.corrected_topic().is_some_and(|it| summary.topics_with_corrections.contains(&it))
+            topic
+                .corrected_topic()
+                .is_some_and(|corrected| summary.topics_with_corrections.contains(&corrected))
         };
         self.topics.iter().filter(has_corrections).collect()
     }
 
-    /// The changes of a repair. Empty until they are known, and for other replays.
+    /// Returns lines that describe a repair's changes, impacts and remaining problems. Empty until
+    /// they are known, and for other replays.
     pub fn repair_lines(&self) -> Vec<String> {
         let Some(repair) = &self.repair else { return Vec::new() };
         let counts = repair.counts;
@@ -76,11 +96,13 @@ impl ReplayDescription {
                 counts.dead_letters_closed, counts.new_failures
             ),
         ];
-        let left = repair.remaining;
-        let standing =
-            left.withheld_for_requests + left.withheld_for_readers + left.probable_duplicates;
+
+        let remaining = repair.remaining;
+        let withheld = remaining.withheld_for_requests
+            + remaining.withheld_for_readers
+            + remaining.probable_duplicates;
         let others = [
-            ("dead letters that stay open, although they no longer fail", standing),
+            ("dead letters that stay open, although they no longer fail", withheld),
             ("outputs that move to another place", counts.outputs_moved),
             (
                 "corrections without a place, which corrected reads and later stages reject",
@@ -92,16 +114,19 @@ impl ReplayDescription {
             ("idempotency keys claimed or released", counts.claims),
             (
                 "idempotency keys that only an earlier version claims, and that block records with those keys until their window ends",
-                repair.remaining.obsolete_claims,
+                remaining.obsolete_claims,
             ),
             ("retractions whose content is unavailable", counts.without_content),
             ("retracted requests that are withdrawn before they arrive", counts.requests_withdrawn),
             ("dead letters with a new value or reason", counts.dead_letters_updated),
-            ("keys that keep a later record of another writer", repair.remaining.overwritten_keys),
-            ("late records, which stay late without --admit-late", repair.remaining.late_records),
+            ("keys that keep a later record of another writer", remaining.overwritten_keys),
+            ("late records, which stay late without --admit-late", remaining.late_records),
         ];
-        let others = others.into_iter().filter(|(_, count)| *count > 0);
-        lines.extend(others.map(|(what, count)| format!("{what}: {count}")));
+        for (what, count) in others {
+            if count > 0 {
+                lines.push(format!("{what}: {count}"));
+            }
+        }
 
         for StillFailing { cause, records, example } in &repair.still_failing {
             lines.push(format!("still failing: {records}, such as {example}: {cause}"));
@@ -122,7 +147,8 @@ impl ReplayDescription {
         lines
     }
 
-    /// Names the readers that act on the outputs of a repair's deployment, and says what they miss.
+    /// Returns lines that name the readers of the repaired deployment's outputs, and state whether
+    /// they get the corrections.
     fn reader_lines(&self, repair: &RepairSummary) -> Vec<String> {
         let mut lines = Vec::new();
         for reader in &self.downstream {
@@ -156,26 +182,30 @@ impl ReplayDescription {
 }
 
 impl RepairSummary {
-    /// Whether a reader is a later stage that a repair of its own gives the corrections of its source.
+    /// Whether `reader` is a module that can get this repair's corrections through a repair of its
+    /// own. The client must be able to see it, and its topic must not be a compacted one that gets
+    /// new last values.
     fn is_repaired_next(&self, reader: &Downstream) -> bool {
         reader.kind == ReaderKind::Module
             && reader.name.is_some()
             && !self.rewritten_topics.contains(&reader.topic)
     }
 
-    /// The later stages that have read corrected topics. The pipeline is right only once each has had a repair of its own.
+    /// Returns the names of the later stages that have read corrected topics. The pipeline is right
+    /// only once each has had a repair of its own.
     pub fn later_stages(&self) -> BTreeSet<&str> {
         let stages = self.readers.iter().filter(|reader| self.is_repaired_next(reader));
         stages.filter_map(|stage| stage.name.as_deref()).collect()
     }
 
-    /// Describes the [safe calls](Self::unanswered_calls) that need consent, such as `12 to api.example.com:443`.
+    /// Describes the [safe calls](Self::unanswered_calls) that the repair may send only with the
+    /// user's consent, such as `12 to api.example.com:443`.
     pub fn unanswered_calls_text(&self) -> String {
         let hosts = self.unanswered_calls.iter().map(|(host, calls)| format!("{calls} to {host}"));
         Vec::from_iter(hosts).join(", ")
     }
 
-    /// The impacts that a confirmation must accept, each with its explanation.
+    /// Returns the impacts that a confirmation must accept, each with its explanation.
     pub fn impacts(&self) -> Vec<(RepairImpact, String)> {
         let mut impacts = Vec::new();
         if let Some(first) = &self.first_failure {
@@ -217,7 +247,9 @@ impl RepairSummary {
             impacts.push((RepairImpact::SkippedCorrections, text));
         }
 
-        // A failure stands for the outputs of its own attempt, but its timers fire only later in the replay.
+        // A failed record is withheld if a reader would miss the outputs of its own attempt. The
+        // timers that it sets fire only later in the replay, so their outputs are an impact
+        // instead.
         let missed = self.counts.missed_timer_outputs;
         if missed > 0 {
             let text = format!(
@@ -240,11 +272,11 @@ impl RepairSummary {
         impacts
     }
 
-    /// Checks that these choices accept all its impacts.
+    /// Checks that `choices` accepts all impacts of this repair.
     ///
     /// # Errors
     ///
-    /// A message that explains the first other impact, and how to accept it.
+    /// A message that explains the first impact that is not accepted, and how to accept it.
     pub fn check_accepted(&self, choices: &RepairChoices) -> Result<(), String> {
         match self.impacts().into_iter().find(|(impact, _)| !choices.accept.contains(impact)) {
             Some((impact, text)) => {
@@ -254,12 +286,13 @@ impl RepairSummary {
         }
     }
 
-    /// What remains wrong or undecided after the repair of the deployment `name`, and what the user can do about it.
-    /// Empty if the repair is complete.
+    /// Returns a line for each thing that remains wrong or undecided after the repair of the
+    /// deployment `name`, with what the user can do about it. Empty if the repair is complete.
     pub fn incomplete_reasons(&self, name: &str) -> Vec<String> {
         let remaining = self.remaining;
         let redrive = format!("`logmill dlq redrive {name}` processes them now");
         let conflicting = remaining.conflicting_requests;
+        // Each row has a count, what it counts, and the next step.
         let counted = [
             (
                 remaining.withheld_for_requests,
@@ -327,7 +360,7 @@ impl RepairSummary {
         ];
 
         let mut reasons = Vec::new();
-        for (count, what, advice) in self.remaining_input(name).into_iter().chain(counted) {
+        for (count, what, advice) in self.input_problems(name).into_iter().chain(counted) {
             if count > 0 {
                 reasons.push(format!("{what}: {count}; {advice}"));
             }
@@ -348,8 +381,9 @@ impl RepairSummary {
         reasons
     }
 
-    /// What remains of the corrected and the late records. Each row has a number, a description and the next step.
-    fn remaining_input(&self, name: &str) -> [(u64, &'static str, String); 6] {
+    /// Returns the problems that remain with corrected and late input records. Each row has a
+    /// count, what it counts, and the user's next step.
+    fn input_problems(&self, name: &str) -> [(u64, &'static str, String); 6] {
         let remaining = self.remaining;
         [
             (
@@ -390,6 +424,8 @@ impl RepairSummary {
         ]
     }
 
+    /// Returns the next step for records that could not be handled in their right place, with the
+    /// first cause.
     fn advice_for_not_inserted(&self) -> String {
         let Some(StillFailing { cause, example, .. }) = self.not_inserted.first() else {
             return "the next repair tries again".to_owned();
@@ -398,7 +434,7 @@ impl RepairSummary {
     }
 }
 
-/// `queue shipping`, or `a queue` if its name is hidden.
+/// Displays as `queue shipping`, or as `a queue` if the reader's name is hidden.
 impl fmt::Display for Downstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = if self.kind == ReaderKind::Table { ReaderKind::Module } else { self.kind };
@@ -409,12 +445,13 @@ impl fmt::Display for Downstream {
     }
 }
 
-/// `skipped (purged): orders/0@3-5, 9`, with inclusive ends.
+/// Displays as `skipped (purged): orders/0@3-5, 9`, with inclusive ends.
 impl fmt::Display for SkippedRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "skipped ({}): {}/{}", self.reason, self.topic, self.partition)?;
-        for (at, range) in self.offsets.iter().enumerate() {
-            write!(f, "{}{}", if at == 0 { "@" } else { ", " }, range.start)?;
+        for (index, range) in self.offsets.iter().enumerate() {
+            let separator = if index == 0 { "@" } else { ", " };
+            write!(f, "{separator}{}", range.start)?;
             if range.start.next() < range.end {
                 write!(f, "-{}", range.end.0 - 1)?;
             }
