@@ -16,7 +16,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{Hooks, Output, Result, cluster, usage};
 
-/// Printed by performance-sensitive commands in debug builds.
+/// The warning that performance-sensitive commands print in a debug build; `None` in a release
+/// build.
 pub(crate) const UNOPTIMIZED_WARNING: Option<&str> = if cfg!(debug_assertions) {
     Some(
         "this build is unoptimized and many times slower; for production and benchmarks, run target/release/logmill from `cargo build --release --bin logmill`",
@@ -25,16 +26,16 @@ pub(crate) const UNOPTIMIZED_WARNING: Option<&str> = if cfg!(debug_assertions) {
     None
 };
 
-/// What a broker is run for.
+/// The purpose of a broker, which determines how permissive it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// Rejects requests that name a nonexistent topic, so that a typo does not create one.
     Production,
-    /// Creates such topics, and gives clients without a token all rights.
+    /// Creates a topic when a request first names it, and gives clients without a token all rights.
     Development,
 }
 
-/// Creates a temporary directory in `dir`.
+/// Creates a temporary directory in `dir`, whose name starts with `prefix`. It is deleted on drop.
 pub(crate) fn temporary_dir(dir: &Path, prefix: &str) -> Result<TempDir> {
     let created = tempfile::Builder::new().prefix(prefix).tempdir_in(dir);
     created.with_context(|| format!("cannot create a temporary directory in {}", dir.display()))
@@ -45,11 +46,13 @@ pub(crate) fn connect_options(server: &Server) -> Result<ConnectOptions> {
     Ok(ConnectionFile::load(&server.connection().data)?.into())
 }
 
-/// Starts a broker. When this returns, clients can connect.
+/// Starts a standalone broker, or a cluster member if `settings` name an object store. When this
+/// returns, clients can connect.
 pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Result<Server> {
     if let Err(error) = logmill_platform::current().raise_open_file_limit() {
         tracing::warn!("{error}; set it with `ulimit -n` before starting the broker");
     }
+
     let data_dir = settings.data.clone();
     logmill_server::create_data_directory(&data_dir)?;
     let storage = DiskStorage::open(&data_dir)
@@ -61,6 +64,7 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
             data_dir.display()
         );
     }
+
     if let Some(store) = &settings.store {
         let restore_from = settings.restore_from.as_deref();
         let interval = settings.store_write_interval_ms.map(Duration::from_millis);
@@ -74,9 +78,10 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
             logmill_wasm::list_imports,
         ))
         .await?;
-        let options = |settings: &Settings, log| options(settings, log, mode, hooks);
+        let options = |settings: &Settings, log| engine_options(settings, log, mode, hooks);
         return Ok(logmill_server::serve_cluster(settings, options, cluster).await?);
     }
+
     if data_dir.join(CLUSTER_FILE).exists() {
         bail!(
             "{} belongs to a cluster member; start it with `logmill serve --store URL`, or use another data directory",
@@ -88,7 +93,8 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
             "only a cluster can be restored this way: `logmill serve --store URL --restore-from DIR`; to restore a standalone broker, run `logmill serve --data DIR` on a copy of the backup",
         ));
     }
-    let log = logmill_log::Settings {
+
+    let log_settings = logmill_log::Settings {
         journal_file_bytes: settings.journal_file_bytes.as_u64(),
         reserve_bytes: settings.reserve_bytes.as_u64(),
         segment_bytes: settings.segment_bytes.as_u64(),
@@ -101,12 +107,18 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
         Some(wrap) => wrap(storage),
         None => storage,
     };
-    let log = Arc::new(JournalStore::new(storage, log));
-    let options = options(&settings, log, mode, hooks);
+    let log = Arc::new(JournalStore::new(storage, log_settings));
+    let options = engine_options(&settings, log, mode, hooks);
     Ok(logmill_server::serve(settings, options).await?)
 }
 
-fn options(settings: &Settings, log: Arc<dyn LogStore>, mode: Mode, hooks: &Hooks) -> Options {
+/// Returns the options with which the engine opens `log`.
+fn engine_options(
+    settings: &Settings,
+    log: Arc<dyn LogStore>,
+    mode: Mode,
+    hooks: &Hooks,
+) -> Options {
     Options {
         log,
         data_dir: settings.data.clone(),
@@ -126,7 +138,7 @@ fn options(settings: &Settings, log: Arc<dyn LogStore>, mode: Mode, hooks: &Hook
         budgets: Budgets::new(|kind| settings.budget(kind).as_u64()),
         cluster: None,
         runtime: None,
-        // Loaded by the server.
+        // The server fills in the following fields.
         secrets_key: None,
         http_client: None,
         webhook_formats: Vec::new(),
@@ -152,7 +164,7 @@ pub(crate) fn show_ready(output: &mut Output, server: &Server, data: &Path) -> R
     output.show(&ready, format_args!("ready quic={quic} http={http}{others} data={data}"))
 }
 
-/// Waits for a signal to stop: SIGTERM or SIGINT (Ctrl-C).
+/// A listener for the signals that request a stop: SIGTERM and SIGINT (Ctrl-C).
 pub(crate) struct Stop {
     terminate: Signal,
     interrupt: Signal,
@@ -163,7 +175,8 @@ impl Stop {
     pub(crate) fn on_signals() -> Result<Self> {
         let listen = |kind| signal(kind).context("cannot handle signals");
         let terminate = listen(SignalKind::terminate())?;
-        Ok(Self { terminate, interrupt: listen(SignalKind::interrupt())? })
+        let interrupt = listen(SignalKind::interrupt())?;
+        Ok(Self { terminate, interrupt })
     }
 
     /// Runs `work` to completion, or drops it and returns `None` when a signal arrives.
@@ -174,6 +187,7 @@ impl Stop {
         }
     }
 
+    /// Waits until either signal arrives.
     pub(crate) async fn requested(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}

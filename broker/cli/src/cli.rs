@@ -126,16 +126,17 @@ pub fn command() -> Command {
     help::arrange(allow_negative_numbers(Cli::command()))
 }
 
+/// Lets every argument of `command` and its subcommands take a negative number as its value.
 fn allow_negative_numbers(command: Command) -> Command {
-    let command = command.mut_args(|arg| match arg.get_action().takes_values() {
-        true => arg.allow_negative_numbers(true),
-        false => arg,
+    let command = command.mut_args(|arg| {
+        if arg.get_action().takes_values() { arg.allow_negative_numbers(true) } else { arg }
     });
     command.mut_subcommands(allow_negative_numbers)
 }
 
 impl Cli {
-    /// Parses the command line.
+    /// Parses the command line. If it requests help or the version, prints that and returns
+    /// [`Failure::HelpShown`].
     pub(crate) fn read(args: &[OsString]) -> Result<Self, Failure> {
         parse(args).map_err(|error| {
             let is_help = error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
@@ -150,13 +151,15 @@ impl Cli {
         })
     }
 
-    /// Runs the command.
+    /// Starts logging, runs the parsed command, and then flushes its output and closes its
+    /// connection.
     pub(crate) async fn run(self, hooks: Hooks) -> Result<()> {
         logging::start(match self.command {
             // Include lifecycle events.
             Commands::Serve(_) => "info,quinn=warn,object_store=warn,slatedb=warn",
             _ => "warn,quinn=error",
         })?;
+
         let Global { output, connect, ca } = self.global;
         let is_local = matches!(
             self.command,
@@ -171,6 +174,7 @@ impl Cli {
                 "this command does not connect to a broker; remove --connect and --ca",
             ));
         }
+
         let output = Output::stdout(output);
         let mut session = Session { output, hooks, connect, ca, client: None };
         let result = self.command.run(&mut session).await;
@@ -182,7 +186,8 @@ impl Cli {
 }
 
 impl Commands {
-    /// Boxed, because the future is as large as that of the largest command.
+    /// Runs the command. The future is boxed, because it is as large as that of the largest
+    /// command.
     fn run(self, session: &mut Session) -> Pin<Box<dyn Future<Output = Result<()>> + '_>> {
         Box::pin(self.run_unboxed(session))
     }
@@ -237,18 +242,25 @@ fn hyphen_tip(error: &clap::Error, args: &[OsString]) -> Option<String> {
     if error.kind() != ErrorKind::UnknownArgument || !flag.starts_with('-') || is_similar {
         return None;
     }
-    let begins = |word: &OsString| word.to_str().is_some_and(|word| word.starts_with(&flag));
-    let at = args.iter().position(begins)?;
-    let before = args[at.checked_sub(1)?].to_str()?;
-    let value = args[at].to_str()?;
-    let works = |args: Vec<OsString>| parse(args).is_ok();
-    let joined = format!("{before}={value}");
-    let as_option_value = [&args[..at - 1], &[OsString::from(&joined)], &args[at + 1..]].concat();
-    if before.starts_with("--") && works(as_option_value) {
-        return Some(format!("; if it is the value of {before}, write {joined}"));
+
+    let begins_with_flag =
+        |word: &OsString| word.to_str().is_some_and(|word| word.starts_with(&flag));
+    let index = args.iter().position(begins_with_flag)?;
+    let previous = args[index.checked_sub(1)?].to_str()?;
+    let value = args[index].to_str()?;
+    let following = &args[index + 1..];
+
+    // Suggest only a form with which the command line parses.
+    let joined = format!("{previous}={value}");
+    let as_option_value = [&args[..index - 1], &[OsString::from(&joined)], following].concat();
+    if previous.starts_with("--") && parse(as_option_value).is_ok() {
+        return Some(format!("; if it is the value of {previous}, write {joined}"));
     }
-    let last = [&args[..at], &args[at + 1..], &["--".into(), value.into()]].concat();
-    works(last).then(|| format!("; if it is a value, end the command with -- {value}"))
+    let as_positional = [&args[..index], following, &["--".into(), value.into()]].concat();
+    if parse(as_positional).is_ok() {
+        return Some(format!("; if it is a value, end the command with -- {value}"));
+    }
+    None
 }
 
 /// Joins clap's error and suggestions into one line.
@@ -265,14 +277,14 @@ fn on_one_line(text: &str) -> String {
     lines.join("; ").replace(":; ", ": ")
 }
 
-/// The command as typed, such as `logmill topic create`.
+/// Returns the subcommands among `args` without their arguments, such as `logmill topic create`.
 fn command_path(args: &[OsString]) -> String {
     let mut path = String::from("logmill");
-    let mut at = Cli::command();
+    let mut current = Cli::command();
     for word in args.iter().skip(1).filter_map(|word| word.to_str()) {
-        let Some(found) = at.find_subcommand(word).cloned() else { continue };
+        let Some(subcommand) = current.find_subcommand(word).cloned() else { continue };
         path = format!("{path} {word}");
-        at = found;
+        current = subcommand;
     }
     path
 }

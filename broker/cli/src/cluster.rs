@@ -14,6 +14,7 @@ pub(crate) fn ensure_supported() -> Result<()> {
     Ok(())
 }
 
+/// Stands in for `logmill_cluster::join` in a build without cluster support, and always fails.
 #[cfg(not(feature = "cluster"))]
 pub(crate) async fn join(
     _url: &str,

@@ -1,4 +1,5 @@
-//! The user's cache of compiled modules, which local commands and development brokers share.
+//! The user's cache of WebAssembly modules that were compiled to machine code. Local commands and
+//! development brokers share it.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -9,7 +10,8 @@ use logmill_wasm::{Runtime, Settings};
 
 use crate::{Result, terminal};
 
-/// A runtime that compiles like a broker, on several cores and within the same limits, unless the code is cached.
+/// Creates a WebAssembly runtime that uses the cache. It compiles like a broker: on several cores,
+/// and within the same limits.
 pub(crate) fn runtime() -> Result<Runtime> {
     let settings = Settings {
         cache: dir(),
@@ -20,7 +22,8 @@ pub(crate) fn runtime() -> Result<Runtime> {
     Ok(Runtime::new(settings)?)
 }
 
-/// The directory of the cache. If it is unusable, this reports why, and commands work without it.
+/// Creates the cache's directory if necessary, and returns it. If it is unusable, prints why and
+/// returns `None`; commands then work without the cache.
 pub(crate) fn dir() -> Option<PathBuf> {
     let report = |error: &anyhow::Error| {
         terminal::note(&format!("compiled modules are not cached: {error:#}"));
@@ -32,15 +35,19 @@ fn create() -> Result<PathBuf> {
     create_in(&logmill_build::cache_dir()?, rustix::process::geteuid().as_raw())
 }
 
+/// Creates the directory `compiled` in `cache`, accessible only to the user with the ID `user`.
 fn create_in(cache: &Path, user: u32) -> Result<PathBuf> {
-    let dir = create_owned(&create_owned(cache, user)?.join("compiled"), user)?;
+    let cache = create_owned(cache, user)?;
+    let dir = create_owned(&cache.join("compiled"), user)?;
     fs::set_permissions(&dir, Permissions::from_mode(0o700))
         .with_context(|| format!("cannot use {}", dir.display()))?;
     Ok(dir)
 }
 
-/// Creates a directory, and returns its path without links. The cache holds machine code, so the owner of
-/// a directory could run code as this user, for example under `sudo`.
+/// Creates a directory if necessary, and returns its canonical path. Fails unless `user` owns it.
+///
+/// The cache holds machine code, so another owner could run code as this user, for example under
+/// `sudo`.
 fn create_owned(dir: &Path, user: u32) -> Result<PathBuf> {
     let failed = || format!("cannot use {}", dir.display());
     let real = fs::create_dir_all(dir).and_then(|()| dir.canonicalize()).with_context(failed)?;

@@ -1,4 +1,8 @@
 //! Confirmation of destructive actions, by prompt or with `--yes`.
+//!
+//! An *impact* is a destructive effect of a request, such as deleted records. The broker rejects a
+//! request unless its [`Mode`] accepts all its impacts, and returns them. The command shows them to
+//! the user, and then sends the request again with those accepted.
 
 use std::time::Duration;
 
@@ -9,7 +13,8 @@ use logmill_wire::{Change, ChangeReport, Deployed, Impact, Mode, RepairImpact};
 
 use crate::{Failure, Result, terminal, usage};
 
-/// How long a deletion with `--yes` waits for its impacts.
+/// How long a deletion with `--yes` waits for the dry run that determines its impacts, before it is
+/// forced.
 const IMPACTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The flag of every command that destroys data.
@@ -21,8 +26,8 @@ pub(crate) struct ConfirmFlag {
 }
 
 impl ConfirmFlag {
-    /// Sends a request that accepts no impacts. If the broker reports some, has them confirmed, and sends it again
-    /// with exactly those.
+    /// Sends a request that accepts no impacts. If the broker reports some, gets the user's
+    /// confirmation, and sends the request again with exactly those accepted.
     pub(crate) async fn send<T>(
         self,
         request: impl AsyncFn(Mode) -> Result<T, Error>,
@@ -35,7 +40,7 @@ impl ConfirmFlag {
         }
     }
 
-    /// [Sends](Self::send) changes of definitions.
+    /// Applies changes of definitions, after confirming their impacts as [`send`](Self::send) does.
     pub(crate) async fn apply(
         self,
         admin: &Admin,
@@ -49,25 +54,29 @@ impl ConfirmFlag {
         self.send(apply).await
     }
 
-    /// [Sends](Self::send) a change that activates a version.
+    /// Applies a change that activates a version of a deployment, after confirming its impacts as
+    /// [`send`](Self::send) does.
     pub(crate) async fn deploy(self, admin: &Admin, change: impl Into<Change>) -> Result<Deployed> {
         let report = self.apply(admin, &[change.into()]).await?.remove(0);
         Ok(*report.deployed.context("the broker reported no version")?)
     }
 
-    /// Makes a change that is always destructive, such as a deletion. With the flag, it is made even if its impacts
-    /// cannot be determined, since that may be how an operator ends an outage.
+    /// Confirms and makes a change that is always destructive, such as a deletion. With `--yes`, it
+    /// is made even if its impacts cannot be determined, since that may be how an operator ends an
+    /// outage.
     pub(crate) async fn destroy(self, admin: &Admin, change: impl Into<Change>) -> Result<()> {
         let changes = vec![change.into()];
         let limit = if self.yes { IMPACTS_TIMEOUT } else { Duration::MAX };
-        let mode =
-            match tokio::time::timeout(limit, admin.apply(changes.clone(), Mode::DryRun)).await {
-                Ok(Ok(reports)) => self.accept(&reports[0].impacts)?,
-                Ok(Err(error)) if !self.yes || error.code() == Some(ErrorCode::Forbidden) => {
-                    return Err(error.into());
-                }
-                _ => Mode::Force,
-            };
+        let dry_run = admin.apply(changes.clone(), Mode::DryRun);
+        let mode = match tokio::time::timeout(limit, dry_run).await {
+            Ok(Ok(reports)) => self.accept(&reports[0].impacts)?,
+            Ok(Err(error)) if !self.yes || error.code() == Some(ErrorCode::Forbidden) => {
+                return Err(error.into());
+            }
+            // With `--yes`, the dry run has failed or timed out.
+            _ => Mode::Force,
+        };
+
         let is_forced = mode == Mode::Force;
         admin.apply(changes, mode).await.map_err(with_new_impacts)?;
         if is_forced {
@@ -97,7 +106,8 @@ impl ConfirmFlag {
         Err(usage(format!("this would {what}; add --yes to do it")))
     }
 
-    /// Succeeds with the flag, or if the user confirms.
+    /// Succeeds if `--yes` was given, or if the user confirms at a prompt. `what` is the action, as
+    /// in `delete topic orders`.
     pub(crate) fn require(self, what: &str) -> Result<()> {
         self.check(what)?;
         if self.yes || terminal::confirm(&format!("This will {what}."))? {
@@ -115,7 +125,8 @@ pub(crate) fn impact_parser(
     PossibleValuesParser::new(names).try_map(|name| name.parse::<RepairImpact>())
 }
 
-/// Converts the error of a request whose impacts were confirmed.
+/// Converts the error of a request whose impacts were already confirmed. If the broker has found
+/// new ones, the result is a usage error that lists them.
 pub(crate) fn with_new_impacts(error: Error) -> anyhow::Error {
     match error {
         Error::Rejected { impacts, no_side_effects: true, .. } if !impacts.is_empty() => {

@@ -1,4 +1,7 @@
 //! Connection files that make a broker discoverable, besides the one in its data directory.
+//!
+//! A *connection file* is a JSON file with everything that a client needs to connect to a broker.
+//! Commands search for one if `--connect` is absent.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -9,19 +12,22 @@ use logmill_server::ConnectionFile;
 
 use crate::Result;
 
-/// A connection file that is removed when its broker stops.
+/// A connection file that this process has written. The caller must [`remove`](Self::remove) it
+/// when its broker stops.
 pub(crate) struct ConnectionFileGuard {
     path: PathBuf,
     file: ConnectionFile,
 }
 
 impl ConnectionFileGuard {
-    /// Makes a broker discoverable for commands in `dir` and below: `.logmill/connection.json`.
+    /// Writes `.logmill/connection.json` in `dir`, where commands that run in `dir` or below find
+    /// it.
     pub(crate) fn in_project(dir: &Path, file: &ConnectionFile) -> Result<Self> {
         Self::write(dir.join(".logmill").join("connection.json"), file)
     }
 
-    /// Makes a broker discoverable for all commands of this user, next to other brokers.
+    /// Writes a connection file to the user's private runtime directory, where all commands of this
+    /// user find it. It is named after the broker's address, so several brokers can coexist.
     pub(crate) fn for_user(file: &ConnectionFile) -> Result<Self> {
         let dir = logmill_client::runtime_dir();
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
@@ -39,7 +45,8 @@ impl ConnectionFileGuard {
         Ok(Self { path, file: file.clone() })
     }
 
-    /// Removes the file, unless another broker has replaced it.
+    /// Removes the file and, if it is then empty, its directory. Does nothing if another broker has
+    /// replaced the file.
     pub(crate) fn remove(self) {
         let ours = serde_json::to_value(&self.file).ok();
         let current =

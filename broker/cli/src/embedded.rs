@@ -3,22 +3,25 @@
 //! Each source file is a pair of its path from the root of the repository, and its content. The build script lists them with
 //! `embedded/walk.rs`.
 
+/// A list of embedded files, each as its path from the repository's root and its content.
 type Files = &'static [(&'static str, &'static str)];
 
-/// The build script writes calls of this.
+/// Includes the files at these paths from the repository's root, as [`Files`]. The build script
+/// generates the invocations.
 macro_rules! embedded {
     ($($path:literal),+) => {
         &[$(($path, include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../", $path)))),+]
     };
 }
 
-/// The directory of the Rust SDK.
+/// The directory of the Rust module SDK, from the repository's root.
 pub(crate) const RUST_SDK: &str = "sdk/module";
 
-/// The module SDKs of all languages, and the WIT package.
+/// The source files of the module SDKs of all languages, and the WIT package that defines the
+/// interface of modules.
 const SDK: Files = include!(concat!(env!("OUT_DIR"), "/SDK.rs"));
 
-/// The example that the demo runs, without [`DEMO_INPUT`].
+/// The source files of the example that `logmill demo` runs, without [`DEMO_INPUT`].
 pub(crate) const DEMO: Files = include!(concat!(env!("OUT_DIR"), "/DEMO.rs"));
 
 /// The compiled router of the demo's example. `cargo bless` regenerates it.
@@ -30,20 +33,23 @@ pub(crate) const DEMO_CONSUMER: &[u8] = include_bytes!("../demo/consumer.wasm");
 /// The templates of `logmill module new`.
 const TEMPLATES: Files = include!(concat!(env!("OUT_DIR"), "/TEMPLATES.rs"));
 
-/// The example's input, compressed with gzip by the build script.
+/// The path and content of the demo's input records. The build script has compressed the content
+/// with gzip.
 pub(crate) const DEMO_INPUT: (&str, &[u8]) = (
     "examples/data/github-webhooks.jsonl",
     include_bytes!(concat!(env!("OUT_DIR"), "/demo-input.gz")),
 );
 
-/// The SDK in a directory, such as [`RUST_SDK`], and the WIT package.
+/// Returns the path and content of each file of the SDK in `dir`, such as [`RUST_SDK`], and of the
+/// WIT package.
 pub(crate) fn sdk(dir: &str) -> Vec<(&'static str, &'static str)> {
     let prefix = format!("{dir}/");
     let files = SDK.iter().copied();
     files.filter(|(path, _)| path.starts_with(&prefix) || path.starts_with("wit/")).collect()
 }
 
-/// The files in a directory of `broker/cli/templates`, with their paths from there.
+/// Returns the files in a subdirectory of `broker/cli/templates`, each as its path from that
+/// subdirectory and its content.
 pub(crate) fn templates(dir: &str) -> Vec<(&'static str, &'static str)> {
     let prefix = format!("broker/cli/templates/{dir}/");
     TEMPLATES.iter().filter_map(|&(path, text)| Some((path.strip_prefix(&prefix)?, text))).collect()

@@ -15,13 +15,14 @@ pub(crate) enum Failure {
     /// The user did not confirm a destructive action at its prompt.
     #[error("canceled; nothing was changed")]
     Declined,
-    /// The command ran, and the result is negative.
+    /// The command ran, and the answer is no, as when a test or check fails. Holds the message.
     #[error("{0}")]
     Negative(String),
-    /// The result is negative, and the output has already said so.
+    /// The command ran and the answer is no, as for [`Negative`](Self::Negative), but its output
+    /// has already reported that.
     #[error("the result is negative")]
     NegativeShown,
-    /// A repair has done what it can, and the output has listed what remains.
+    /// `logmill replay --apply` has repaired what it can, and its output has listed what remains.
     #[error("the repair is incomplete")]
     Incomplete,
     /// Help or the version was printed, and this is clap's exit code.
@@ -32,7 +33,7 @@ pub(crate) enum Failure {
     StdoutClosed,
 }
 
-/// Creates a usage error.
+/// Creates the error for an invalid command line, which exits with code 2.
 pub(crate) fn usage(what: impl Display) -> anyhow::Error {
     Failure::Usage(what.to_string()).into()
 }
@@ -52,23 +53,29 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     }
 }
 
-/// Returns the line for stderr, if any: the error and those causes that its text does not already
-/// include.
+/// Returns the line to print on stderr: the error, and those of its causes that its text does not
+/// already include. Returns `None` if the output has already reported the outcome, or stdout was
+/// closed.
 pub(crate) fn message(error: &anyhow::Error) -> Option<String> {
     if let Some(Failure::HelpShown(_) | Failure::NegativeShown | Failure::StdoutClosed) =
         error.downcast_ref()
     {
         return None;
     }
+
     let mut text = String::new();
     for cause in error.chain() {
-        let cause = cause.downcast_ref().map_or_else(|| cause.to_string(), client_message);
+        let cause = match cause.downcast_ref() {
+            Some(client_error) => client_message(client_error),
+            None => cause.to_string(),
+        };
         if text.is_empty() {
             text = cause;
         } else if !text.contains(&cause) {
             text = format!("{text}: {cause}");
         }
     }
+
     let lines = text.split('\n').map(str::trim).filter(|line| !line.is_empty());
     Some(escaped(&lines.collect::<Vec<_>>().join(" ")).into_owned())
 }
@@ -86,15 +93,22 @@ pub(crate) fn client_message(error: &logmill_client::Error) -> String {
     })
 }
 
-/// Removes a record's index in its batch: commands send single records, and the client batches
-/// them.
+/// Replaces `record 3` by `the record` in an error text. The index in a batch means nothing to the
+/// user, since commands send single records and the client batches them.
 fn without_index(text: &str) -> String {
     let mut parts = text.split("record ");
-    let begin = parts.next().unwrap_or_default().to_owned();
-    parts.fold(begin, |text, part| match part.trim_start_matches(|c: char| c.is_ascii_digit()) {
-        rest if rest.len() < part.len() => format!("{text}the record{rest}"),
-        _ => format!("{text}record {part}"),
-    })
+    let mut result = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let after_digits = part.trim_start_matches(|character: char| character.is_ascii_digit());
+        if after_digits.len() < part.len() {
+            result.push_str("the record");
+            result.push_str(after_digits);
+        } else {
+            result.push_str("record ");
+            result.push_str(part);
+        }
+    }
+    result
 }
 
 #[cfg(test)]

@@ -8,18 +8,22 @@ use logmill_engine::clock::Clock;
 use logmill_log::storage::Storage;
 use logmill_model::{Message, Verdict};
 
+/// A function that wraps the broker's storage in another implementation, such as one that injects
+/// faults.
 type WrapStorage = Arc<dyn Fn(Arc<dyn Storage>) -> Arc<dyn Storage> + Send + Sync>;
 
-/// Replacements for parts of the broker, and additions to it.
+/// Replacements for parts of a broker that runs in this process, and additions to it. The default
+/// changes nothing.
 #[derive(Clone, Default)]
 pub struct Hooks {
     pub(crate) storage: Option<WrapStorage>,
-    /// Replaces the defaults for the settings of the log that the configuration does not have.
+    /// The base for the log's settings, instead of their defaults. The broker's configuration still
+    /// overrides those that it has.
     pub(crate) log: Option<logmill_log::Settings>,
     pub(crate) clock: Option<Clock>,
     pub(crate) before_call: Option<BeforeCall>,
     pub(crate) before_lane_poll: Option<Arc<dyn Fn() + Send + Sync>>,
-    /// Replaces the cache of compiled modules in the data directory.
+    /// A shared directory for compiled modules, which replaces the cache in the data directory.
     pub(crate) shared_code_cache: Option<PathBuf>,
 }
 
@@ -38,7 +42,8 @@ impl Hooks {
     #[must_use]
     pub fn with_log_caches(mut self, bytes: usize) -> Self {
         let log = self.log.get_or_insert_default();
-        (log.tail_bytes, log.points_cache_bytes) = (bytes, bytes);
+        log.tail_bytes = bytes;
+        log.points_cache_bytes = bytes;
         self
     }
 
@@ -54,8 +59,8 @@ impl Hooks {
         Self { shared_code_cache: Some(dir), ..self }
     }
 
-    /// Runs a function before each call of a consumer, so that a test can kill the broker at a
-    /// record.
+    /// Runs a function before each call of a consumer module, so that a test can kill the broker at
+    /// a certain record.
     #[must_use]
     pub fn call_before(self, before: impl Fn(&Message) + Send + Sync + 'static) -> Self {
         self.consume_with(move |message| {
@@ -64,13 +69,15 @@ impl Hooks {
         })
     }
 
-    /// Runs a function before the task of a lane is polled, so that a test can make the lane panic.
+    /// Runs a function each time before the task of a lane (one deployment on one partition) is
+    /// polled, so that a test can make the lane panic.
     #[must_use]
     pub fn call_before_lane_poll(self, before: impl Fn() + Send + Sync + 'static) -> Self {
         Self { before_lane_poll: Some(Arc::new(before)), ..self }
     }
 
-    /// Handles records in place of a consumer's module, unless the function returns None.
+    /// Handles records with a function in place of a consumer's module. If it returns `None`, the
+    /// module handles the record.
     #[must_use]
     pub(crate) fn consume_with(
         self,

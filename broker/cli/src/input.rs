@@ -1,11 +1,12 @@
-//! Reads records from a file or stdin, on its own thread.
+//! Reads records from a file or stdin, one per line, on a separate thread.
 //!
-//! Records arrive in groups of whatever the thread could read without blocking, so a slow pipe is
-//! forwarded line by line and a file in large chunks. Groups and lines are size-limited, which
-//! bounds the queue in bytes.
+//! The thread forwards records in *groups* of whatever it could read without blocking, so a slow
+//! pipe is forwarded line by line and a file in large chunks. Groups and lines are size-limited,
+//! which bounds the queue in bytes.
 //!
-//! Each pointer to a key or header must match one of the first lines: a misspelled pointer is an
-//! error before anything is produced. So is a binary file in the format `text`.
+//! A *pointer* is a JSON pointer that selects a record's key, value or header from its line. Each
+//! pointer to a key or header must match one of the first lines, so a misspelled one is an error
+//! before anything is produced. So is a binary file in the format `text`.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _, Write as _};
@@ -21,18 +22,22 @@ use crate::Result;
 use crate::mapping::{BadLine, LineFormat, Mapping};
 use crate::pointer_misses::PointerMisses;
 
-/// Maximum length of a line. More than a record may have, since it may be encoded, and pointers select a part of it.
+/// Maximum length of a line, in bytes. It exceeds the largest record, since a line may encode its
+/// record, or have more than the pointers select.
 const LINE_BYTES_MAX: u64 = 48 << 20;
-/// Size at which a group is forwarded.
+/// The total size of its lines at which a group is forwarded, in bytes. It is also the size of the
+/// read buffer.
 const GROUP_BYTES: usize = 64 << 10;
-/// Maximum groups in the queue.
+/// Maximum number of groups that wait for the command to take them.
 const GROUPS_MAX: usize = 8;
-/// Number of lines in which each pointer to a key or header must match once.
+/// The number of initial lines within which each pointer to a key or header must match at least
+/// once.
 const CHECKED_LINES_MAX: u64 = 1000;
-/// Bytes of these lines kept in memory; the rest spills to a temporary file.
+/// The number of bytes kept in memory while the initial lines are checked for pointer matches. The
+/// rest spills to a temporary file.
 const CHECKED_BYTES_IN_MEMORY: usize = 16 << 20;
 
-/// Why reading stopped before the end.
+/// The error that stops reading before the end of the input.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Stop {
     #[error("line {number} {why}")]
@@ -41,10 +46,12 @@ pub(crate) enum Stop {
     LongLine { number: u64 },
     #[error("cannot read line {number}: {why}")]
     Io { number: u64, why: io::Error },
+    /// None of the first `lines` lines matches these `pointers`.
     #[error("{} {pointers}; correct the pointer, or remove it", none_of(*.lines))]
     NeverFound { lines: u64, pointers: String },
 }
 
+/// Returns the start of the message for pointers that none of the first `lines` lines matches.
 fn none_of(lines: u64) -> String {
     match lines {
         1 => "the first line has no".to_owned(),
@@ -52,15 +59,15 @@ fn none_of(lines: u64) -> String {
     }
 }
 
-/// A line that is a record.
+/// A record, with the number of the input line that it came from.
 #[derive(Debug)]
 pub(crate) struct Line {
-    /// Its number in the source, from 1.
+    /// The line's number in the input, from 1.
     pub(crate) number: u64,
     pub(crate) record: Record,
 }
 
-/// The records of a source, in order.
+/// The records of a file or of stdin, in order, as a background thread reads them.
 #[derive(Debug)]
 pub(crate) struct Records {
     groups: mpsc::Receiver<Result<Vec<Line>, Stop>>,
@@ -91,12 +98,12 @@ impl Records {
         Self { groups, reading }
     }
 
-    /// The next records; None at the end of the source.
+    /// Returns the next group of records, or `None` at the end of the input.
     pub(crate) async fn next(&mut self) -> Option<Result<Vec<Line>, Stop>> {
         self.groups.recv().await
     }
 
-    /// Reads the source to its end.
+    /// Reads all records up to the end of the input.
     pub(crate) async fn read_all(mut self) -> Result<Vec<Line>, Stop> {
         let mut lines = Vec::new();
         while let Some(group) = self.next().await {
@@ -105,14 +112,15 @@ impl Records {
         Ok(lines)
     }
 
-    /// Unmatched pointers, after the end of the source.
+    /// Waits for the end of the input, and returns how many lines each pointer did not match.
     pub(crate) async fn misses(self) -> PointerMisses {
         // An error means that the process is exiting.
         self.reading.await.unwrap_or_default()
     }
 }
 
-/// The unchanged source, if each pointer to a key or header matches one of its first lines.
+/// Checks that each pointer to a key or header matches one of the first lines of `source`. Returns
+/// a reader that yields all of `source` again, including those lines.
 fn checked(
     mut source: Box<dyn Read + Send>,
     mapping: &Mapping,
@@ -127,7 +135,7 @@ fn checked(
     Ok(Box::new(seen.chain(source)))
 }
 
-/// A reader that tees its input into a file.
+/// A reader that also writes everything that it reads to a temporary file.
 struct Tee<'a, R> {
     from: R,
     to: &'a mut SpooledTempFile,
@@ -141,16 +149,22 @@ impl<R: Read> Read for Tee<'_, R> {
     }
 }
 
+/// Splits an input into lines, and converts them to records.
 struct Reader<R> {
     lines: BufReader<R>,
     mapping: Mapping,
+    /// The number of the line that was read last, from 1.
     number: u64,
     misses: PointerMisses,
 }
 
+/// The result of reading one line.
 enum Piece {
+    /// A line with a record, and the line's length in bytes.
     Line(Line, usize),
+    /// A blank line that the format skips.
     Blank,
+    /// The end of the input.
     End,
 }
 
@@ -160,7 +174,8 @@ impl<R: Read> Reader<R> {
         Self { lines, mapping, number: 0, misses: PointerMisses::default() }
     }
 
-    /// Reads until each pointer to a key or header has matched.
+    /// Reads until each pointer to a key or header has matched a line. Fails if one has not within
+    /// [`CHECKED_LINES_MAX`] lines, or by the end of the input.
     fn check_pointers(mut self) -> Result<(), Stop> {
         loop {
             let is_end = matches!(self.line()?, Piece::End) || self.number == CHECKED_LINES_MAX;
@@ -178,40 +193,45 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Forwards all records until the receiver is dropped. A group holds the lines that can be read
-    /// without blocking.
+    /// Sends all records to `to` in groups, until the input ends or the receiver is dropped. A
+    /// group holds the lines that can be read without blocking.
     fn forward(
         mut self,
         to: &mpsc::Sender<Result<Vec<Line>, Stop>>,
     ) -> Result<PointerMisses, Stop> {
+        // Returns whether the receiver still exists, or there was nothing to send.
+        let send = |group: Vec<Line>| group.is_empty() || to.blocking_send(Ok(group)).is_ok();
+
         let mut group = Vec::new();
         let mut group_bytes = 0;
         loop {
-            let end = match self.line() {
-                Ok(Piece::Blank) => continue,
+            match self.line() {
+                Ok(Piece::Blank) => {}
                 Ok(Piece::Line(line, bytes)) => {
                     group.push(line);
                     group_bytes += bytes;
-                    // The next line may take long to arrive.
+                    // Unless the next line is already buffered, it may take long to arrive.
                     if group_bytes < GROUP_BYTES && self.lines.buffer().contains(&b'\n') {
                         continue;
                     }
-                    None
+                    group_bytes = 0;
+                    if !send(std::mem::take(&mut group)) {
+                        return Ok(self.misses);
+                    }
                 }
-                Ok(Piece::End) => Some(Ok(())),
-                Err(stop) => Some(Err(stop)),
-            };
-            group_bytes = 0;
-            let lines = std::mem::take(&mut group);
-            let is_open = lines.is_empty() || to.blocking_send(Ok(lines)).is_ok();
-            match end {
-                None if is_open => {}
-                Some(Err(stop)) => return Err(stop),
-                _ => return Ok(self.misses),
+                Ok(Piece::End) => {
+                    send(group);
+                    return Ok(self.misses);
+                }
+                Err(stop) => {
+                    send(group);
+                    return Err(stop);
+                }
             }
         }
     }
 
+    /// Reads the next line, and converts it to a record.
     fn line(&mut self) -> Result<Piece, Stop> {
         self.number += 1;
         let number = self.number;
@@ -227,21 +247,26 @@ impl<R: Read> Reader<R> {
         if line.len() as u64 > LINE_BYTES_MAX {
             return Err(Stop::LongLine { number });
         }
+
         let text = self.mapping.strip_bom(&line, number == 1);
         let record = text.and_then(|text| self.mapping.record(text, &mut self.misses));
         let record = record.map_err(|why| Stop::Line { number, why })?;
-        // The first lines of a binary file may happen to be text.
+        // The first line of a binary file may happen to be text, so look at the buffered ones too.
         if number == 1
             && self.mapping.format == LineFormat::Text
             && let Some(index) = first_binary_line(self.lines.buffer())
         {
             return Err(Stop::Line { number: 2 + index as u64, why: BadLine::NotText });
         }
-        Ok(record.map_or(Piece::Blank, |record| Piece::Line(Line { number, record }, bytes)))
+        match record {
+            Some(record) => Ok(Piece::Line(Line { number, record }, bytes)),
+            None => Ok(Piece::Blank),
+        }
     }
 }
 
-/// The index of the first line that is not text. The bytes may end within a character.
+/// Returns the index of the first line in `bytes` that has a NUL byte or invalid UTF-8. A character
+/// that is cut off at the end does not count as invalid.
 fn first_binary_line(bytes: &[u8]) -> Option<usize> {
     bytes.split_inclusive(|byte| *byte == b'\n').position(|line| {
         line.contains(&0) || str::from_utf8(line).is_err_and(|error| error.error_len().is_some())

@@ -47,13 +47,13 @@ use error::{Failure, usage};
 use output::Output;
 use session::Session;
 
-/// Buffers are often freed on a different thread than they were allocated on, which the system
-/// allocator handles slowly.
+/// The memory allocator. Buffers are often freed on a different thread than they were allocated on,
+/// which the system allocator handles slowly.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Runs the command line `args` (program name first). Exit codes: 0 success, 1 failure, 2 usage
-/// error, 3 negative result.
+/// error, 3 negative result, 4 incomplete repair.
 #[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>, hooks: Hooks) -> ExitCode {
     let args: Vec<_> = args.into_iter().collect();
@@ -69,10 +69,12 @@ pub fn run(args: impl IntoIterator<Item = OsString>, hooks: Hooks) -> ExitCode {
     error::exit_code(&error).into()
 }
 
-/// Not generic, so that the commands are compiled once instead of once per binary.
+/// Parses `args`, and runs the command on a new async runtime. Unlike [`run`], this is not generic,
+/// so that the commands are compiled once instead of once per binary.
 fn run_command(args: &[OsString], hooks: Hooks) -> Result<()> {
     let cli = cli::Cli::read(args)?;
-    // Threads inherit this, so it precedes the runtime. If it is denied, they merely wait longer for a busy core.
+    // New threads inherit the scheduling preference, so it is set before the runtime starts. If it
+    // is denied, they merely wait longer for a busy core.
     let _ = logmill_platform::current().prefer_low_latency();
     let runtime = async_runtime().context("failed to start the async runtime")?;
     let result = runtime.block_on(cli.run(hooks));
@@ -81,9 +83,12 @@ fn run_command(args: &[OsString], hooks: Hooks) -> Result<()> {
     result
 }
 
-/// Starts a runtime that leaves one core to the journal's writer and to modules, which have threads of their own. A worker on
-/// that core would mostly be woken up to find nothing to do: on two cores, that is a fifth of the CPU time under live traffic.
-/// tokio's variable `TOKIO_WORKER_THREADS` overrides the number.
+/// Starts a Tokio runtime with one worker fewer than there are cores, unless `TOKIO_WORKER_THREADS`
+/// sets the number.
+///
+/// The log's writer and the modules have threads of their own. A worker that shared their core
+/// would mostly wake up to find nothing to do: on two cores, that costs a fifth of the CPU time
+/// under live traffic.
 fn async_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {

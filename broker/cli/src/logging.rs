@@ -15,10 +15,11 @@ use tracing_subscriber::{EnvFilter, Layer};
 use crate::terminal::escaped;
 use crate::{Result, usage};
 
+/// The environment variable that sets the log's filter.
 pub(crate) const VARIABLE: &str = "LOGMILL_LOG";
 
-/// Starts the log, with this filter unless the variable sets one. Only the first call in a process
-/// has an effect.
+/// Starts logging to stderr, with the filter `default` unless [`VARIABLE`] sets one. Only the first
+/// call in a process has an effect.
 pub(crate) fn start(default: &str) -> Result<()> {
     let filter = match std::env::var(VARIABLE) {
         Ok(filter) if !filter.is_empty() => EnvFilter::try_new(&filter)
@@ -31,7 +32,7 @@ pub(crate) fn start(default: &str) -> Result<()> {
     Ok(())
 }
 
-/// Forwards warnings and errors to the web console.
+/// A tracing layer that forwards warnings and errors to the web console.
 struct Warnings;
 
 impl<S: Subscriber> Layer<S> for Warnings {
@@ -49,7 +50,8 @@ impl<S: Subscriber> Layer<S> for Warnings {
     }
 }
 
-/// Writes each event on one line, whatever text modules, clients and records put into it.
+/// Returns a subscriber that writes each event on one line. It escapes line breaks and control
+/// characters, since modules, clients and records can put any text into an event.
 fn log(
     filter: EnvFilter,
     writer: impl for<'w> MakeWriter<'w> + Send + Sync + 'static,

@@ -1,4 +1,7 @@
-//! Maps a line of input to a record.
+//! Converts a line of input to a record.
+//!
+//! A *pointer* is a JSON pointer, such as `/user/id`, that selects the record's key, value or a
+//! header from a line of JSON.
 
 use bytes::Bytes;
 use logmill_model::{Header, Idempotency, NotUtf8, Pointer, Record, strip_bom};
@@ -21,19 +24,22 @@ pub(crate) enum LineFormat {
     Record,
 }
 
-/// How lines become records.
+/// The rules for converting input lines to records: their format, and pointers to the parts of a
+/// record.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Mapping {
     pub(crate) format: LineFormat,
     pub(crate) key: Option<Pointer>,
+    /// The pointer to the record's value. With `None`, the whole line is the value.
     pub(crate) value: Option<Pointer>,
+    /// The name of each header to take from the line, and the pointer to its value.
     pub(crate) headers: Vec<(String, Pointer)>,
     pub(crate) idempotency_key: Option<Pointer>,
-    /// Added to every record, before the headers from the line.
+    /// The headers that are added to every record, before those from the line.
     pub(crate) fixed_headers: Vec<Header>,
 }
 
-/// Why a line is not a record.
+/// The reason why a line cannot be converted to a record. The message follows `line N`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BadLine {
     #[error("is not JSON ({})", in_line(.0))]
@@ -46,13 +52,13 @@ pub(crate) enum BadLine {
     NotText,
     #[error("is not a record as consume -o json prints it ({})", in_line(.0))]
     NotRecord(serde_json::Error),
-    /// The pointer to the value has no match: a missing value would delete the key of a compacted
-    /// topic.
+    /// The pointer to the value has no match. This is an error, because a record without a value
+    /// would delete its key from a compacted topic.
     #[error("has no value at {0}; correct the pointer, or write null there for a tombstone")]
     NoValue(Pointer),
 }
 
-/// The error without its line, which is always 1.
+/// Formats the error of parsing a single line of JSON, without the line number, which is always 1.
 pub(crate) fn in_line(error: &serde_json::Error) -> String {
     error.to_string().replace(" at line 1 column ", " at column ")
 }
@@ -73,8 +79,9 @@ impl Mapping {
         !matches!(self.format, LineFormat::Text | LineFormat::Lines) || self.has_pointers()
     }
 
-    /// Removes a UTF-8 byte order mark, and rejects other encodings. Any line of JSON may have one,
-    /// as in concatenated files. Other lines may be binary, so only the first is examined.
+    /// Removes a UTF-8 byte order mark from `line`, and rejects other encodings. Any line of JSON
+    /// may have one, as in concatenated files. Lines in other formats may be binary, so only the
+    /// input's first line is examined.
     pub(crate) fn strip_bom<'a>(
         &self,
         line: &'a [u8],
@@ -88,9 +95,11 @@ impl Mapping {
         }
     }
 
-    /// The record of a line without its newline; None for a blank line, except in format `lines`.
-    /// A record without a create time is stamped when it is sent. Pointers to the key and
-    /// headers that have no match are counted in `misses`.
+    /// Converts a line, without its newline, to a record. Returns `None` for a blank line if lines
+    /// must be JSON.
+    ///
+    /// A record without a create time gets one when it is sent. Pointers to the key and headers
+    /// that have no match are counted in `misses`.
     pub(crate) fn record(
         &self,
         line: &[u8],
@@ -104,7 +113,7 @@ impl Mapping {
             LineFormat::Record => {
                 logmill_wire::record_from_json(line).map_err(BadLine::NotRecord)?
             }
-            _ if is_json => self.pointed(line, misses)?,
+            _ if is_json => self.record_from_pointers(line, misses)?,
             LineFormat::Text if line.contains(&0) || str::from_utf8(line).is_err() => {
                 return Err(BadLine::NotText);
             }
@@ -114,10 +123,16 @@ impl Mapping {
         Ok(Some(record))
     }
 
-    fn pointed(&self, line: &[u8], misses: &mut PointerMisses) -> Result<Record, BadLine> {
+    /// Parses `line` as JSON, and builds a record from the parts that the pointers select.
+    fn record_from_pointers(
+        &self,
+        line: &[u8],
+        misses: &mut PointerMisses,
+    ) -> Result<Record, BadLine> {
         let document: &RawValue = serde_json::from_slice(line)?;
         let value = match (&self.value, self.format) {
             (Some(pointer), _) => match pointer.bytes(document)? {
+                // An explicit null is a tombstone, but a missing value is an error.
                 None if pointer.range(document)?.is_none() => {
                     return Err(BadLine::NoValue(pointer.clone()));
                 }
@@ -126,9 +141,13 @@ impl Mapping {
             (None, LineFormat::Text | LineFormat::Lines) => Some(Bytes::copy_from_slice(line)),
             (None, _) => Some(Bytes::copy_from_slice(document.get().as_bytes())),
         };
+
         let mut missed = Vec::new();
         let mut find = |pointer| find_optional(pointer, document, &mut missed);
-        let key = self.key.as_ref().map(&mut find).transpose()?.flatten();
+        let key = match &self.key {
+            Some(pointer) => find(pointer)?,
+            None => None,
+        };
         let mut headers = Vec::with_capacity(self.headers.len() + 1);
         for (name, pointer) in &self.headers {
             headers.extend(find(pointer)?.map(|value| Header::new(name, value)));
@@ -141,8 +160,8 @@ impl Mapping {
     }
 }
 
-/// The bytes that a pointer selects. None if they are null or missing; a missing one is added to
-/// `missed`.
+/// Returns the bytes that `pointer` selects in `document`, or `None` if the value is null or
+/// missing. If it is missing, adds the pointer to `missed`.
 fn find_optional<'p>(
     pointer: &'p Pointer,
     document: &RawValue,

@@ -28,16 +28,17 @@ pub(crate) enum OutputFormat {
     Json,
 }
 
-/// Stdout in one of the two formats.
+/// A command's standard output, as text or as JSON. Each method prints only in the format that it
+/// is for, so a command can call both kinds.
 pub(crate) struct Output {
     format: OutputFormat,
     out: Box<dyn Write + Send>,
-    /// The prefix of each line.
+    /// The spaces that are printed before each line.
     indent: &'static str,
 }
 
 impl Output {
-    /// The process's stdout.
+    /// Creates a buffered output to the process's stdout.
     pub(crate) fn stdout(format: OutputFormat) -> Self {
         Self { format, out: Box::new(BufWriter::new(io::stdout())), indent: "" }
     }
@@ -53,7 +54,7 @@ impl Output {
         self.text(line)
     }
 
-    /// Like [`Self::show`], for multi-line text.
+    /// Prints `value` with `-o json`, and otherwise `lines`, which may have line breaks.
     pub(crate) fn show_lines(&mut self, value: &impl Serialize, lines: impl Display) -> Result<()> {
         self.json(value)?;
         self.lines(lines)
@@ -69,7 +70,8 @@ impl Output {
         text.to_string().lines().try_for_each(|line| self.text(line))
     }
 
-    /// Like [`Self::show`], for text that may end with a stack trace.
+    /// Prints `value` with `-o json`, and otherwise `text` as a [`block`](Self::block), with later
+    /// lines indented.
     pub(crate) fn show_block(&mut self, value: &impl Serialize, text: impl Display) -> Result<()> {
         self.json(value)?;
         self.block(text)
@@ -109,7 +111,8 @@ impl Output {
         self.table(head, items.iter().map(row))
     }
 
-    /// Prints a table; nothing with `-o json` or without rows.
+    /// Prints a table with the column titles `head`. Prints nothing with `-o json`, or if there are
+    /// no rows.
     pub(crate) fn table(
         &mut self,
         head: &[&str],
@@ -119,6 +122,7 @@ impl Output {
         if self.is_json() || rows.is_empty() {
             return Ok(());
         }
+
         let mut table = Table::new();
         table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
         table.set_header(head.iter().map(|title| title.to_uppercase()));
@@ -145,11 +149,14 @@ impl Output {
         self.out.flush().map_err(closed_or_failed)
     }
 
+    /// Prints a line as it is, in either format.
     fn raw(&mut self, line: impl Display) -> Result<()> {
         writeln!(self.out, "{}{line}", self.indent).map_err(closed_or_failed)
     }
 }
 
+/// Converts an error of writing to stdout. A closed pipe becomes [`Failure::StdoutClosed`], which
+/// exits successfully.
 fn closed_or_failed(error: io::Error) -> anyhow::Error {
     match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::StdoutClosed.into(),

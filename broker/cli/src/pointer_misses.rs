@@ -1,4 +1,4 @@
-//! Counts lines in which a pointer to a key or header has no match.
+//! Counts the input lines in which a JSON pointer to a record's key or header has no match.
 //!
 //! Key and headers are optional, so such lines are only reported. A pointer without any match is an
 //! error instead: see [`Records`](crate::input::Records).
@@ -6,7 +6,7 @@
 use logmill_model::Pointer;
 use serde::Serialize;
 
-/// The number of lines, and the pointers that some of them lack.
+/// The number of input lines that were read, and the pointers that some of them do not match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PointerMisses {
     lines: u64,
@@ -17,7 +17,7 @@ pub(crate) struct PointerMisses {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct MissedPointer {
     pointer: String,
-    /// The number of lines that lack it.
+    /// The number of lines in which the pointer has no match.
     lines: u64,
 }
 
@@ -38,7 +38,7 @@ impl PointerMisses {
         }
     }
 
-    /// The number of lines.
+    /// Returns the number of lines that were counted, with or without unmatched pointers.
     pub(crate) fn lines(&self) -> u64 {
         self.lines
     }
@@ -48,7 +48,7 @@ impl PointerMisses {
         &self.pointers
     }
 
-    /// The pointers without a match in any line.
+    /// Returns the pointers that have not matched a single line.
     pub(crate) fn never_found(&self) -> Vec<&str> {
         let never = self.pointers.iter().filter(|missed| missed.lines == self.lines);
         never.map(|missed| missed.pointer.as_str()).collect()

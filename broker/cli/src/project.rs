@@ -1,4 +1,8 @@
 //! Loads and builds the modules of a directory or file.
+//!
+//! A *project* is a directory whose *project file*, `logmill.toml`, declares modules and other
+//! resources. An *environment* is a named set of overrides in that file. A *component* is a
+//! module's compiled `.wasm` file.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -23,7 +27,7 @@ pub(crate) struct EnvironmentFlag {
 }
 
 impl EnvironmentFlag {
-    /// The selected environment.
+    /// Returns the environment from `--env`, or else from `LOGMILL_ENV`, or else the default one.
     pub(crate) fn name(&self) -> Result<EnvironmentName> {
         match (&self.env, std::env::var_os("LOGMILL_ENV")) {
             (Some(name), _) => Ok(name.clone()),
@@ -35,22 +39,24 @@ impl EnvironmentFlag {
     }
 }
 
-/// Loads a directory with a project file or a crate, or a component. The result has a module.
+/// Loads the project at `path`: a directory with a project file or a Rust crate, or a component.
+/// Fails unless it has at least one module.
 pub(crate) fn load(path: &Path) -> Result<Project> {
     load_environment(path, DEFAULT_ENVIRONMENT)
 }
 
-/// Like [`load`], with the overrides of an environment if there is a project file.
+/// Loads the project at `path` like [`load`], with the overrides of `environment` if there is a
+/// project file.
 pub(crate) fn load_environment(path: &Path, environment: &str) -> Result<Project> {
     if path.is_file() {
         let name = path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
-        return Ok(single(path, name, Source::Component(path.to_owned())));
+        return Ok(single_module_project(path, name, Source::Component(path.to_owned())));
     }
     match Project::load_environment(path, environment) {
         Err(logmill_build::Error::NoProjectFile { .. }) if path.join("Cargo.toml").is_file() => {
             let dir = std::path::absolute(path).context("cannot find the current directory")?;
             let name = dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            Ok(single(path, name, Source::Cargo))
+            Ok(single_module_project(path, name, Source::Cargo))
         }
         Err(_) if !path.exists() => {
             let shown = path.display();
@@ -64,7 +70,8 @@ pub(crate) fn load_environment(path: &Path, environment: &str) -> Result<Project
     }
 }
 
-fn single(path: &Path, name: &str, source: Source) -> Project {
+/// Returns a project of one module with default settings, for a path without a project file.
+fn single_module_project(path: &Path, name: &str, source: Source) -> Project {
     let module = Module {
         shard_offset: None,
         has_project_file: false,
@@ -85,7 +92,8 @@ fn single(path: &Path, name: &str, source: Source) -> Project {
     }
 }
 
-/// The validated input of a project.
+/// The validated `input` table of a project file: a file of sample records, their topic, and how
+/// its lines become records.
 pub(crate) struct ProjectInput {
     pub(crate) topic: TopicName,
     pub(crate) file: PathBuf,
@@ -95,14 +103,18 @@ pub(crate) struct ProjectInput {
 impl ProjectInput {
     pub(crate) fn new(input: &Input) -> Result<Self> {
         let pointer = |text: &Option<String>| text.as_deref().map(parse_input).transpose();
-        let headers = input.headers.iter();
-        let headers = headers
-            .map(|(name, text)| Ok((Header::typed_name(name).to_owned(), parse_input(text)?)));
+        let key = pointer(&input.key)?;
+        let value = pointer(&input.value)?;
+        let mut headers = Vec::new();
+        for (name, text) in &input.headers {
+            headers.push((Header::typed_name(name).to_owned(), parse_input(text)?));
+        }
+
         let mapping = Mapping {
             format: LineFormat::Ndjson,
-            key: pointer(&input.key)?,
-            value: pointer(&input.value)?,
-            headers: headers.collect::<Result<_>>()?,
+            key,
+            value,
+            headers,
             idempotency_key: pointer(&input.idempotency_key)?,
             fixed_headers: Vec::new(),
         };
@@ -110,17 +122,18 @@ impl ProjectInput {
     }
 }
 
-/// Parses a value of the project's input.
+/// Parses a value in the `input` table of a project file.
 fn parse_input<T: FromStr<Err: Display>>(text: &str) -> Result<T> {
     text.parse().map_err(|why| anyhow!("invalid `input` in logmill.toml: {why}"))
 }
 
-/// The paths that builds depend on.
+/// The files and directories that builds have read, so that a change of one calls for a rebuild.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Inputs {
-    /// See [`Progress::Input`].
+    /// The paths that builds have reported as [`Progress::Input`].
     pub(crate) paths: BTreeSet<PathBuf>,
-    /// See [`Progress::InputTree`].
+    /// The directories that builds have reported as [`Progress::InputTree`], with everything below
+    /// them.
     pub(crate) trees: BTreeSet<PathBuf>,
 }
 
@@ -134,13 +147,15 @@ impl Inputs {
 /// The components that one command has built. Modules with the same directory and source share a build.
 #[derive(Default)]
 pub(crate) struct Builds {
+    /// The built components, by the canonical directory and the source of their module.
     components: Vec<((PathBuf, Source), Built)>,
-    /// Includes those of failed builds.
+    /// The paths that the builds so far depend on, including failed builds.
     pub(crate) inputs: Inputs,
 }
 
 impl Builds {
-    /// Like [`component`], unless the same source was built before.
+    /// Builds a module's component and shows the progress, or reuses an earlier build of the same
+    /// source.
     pub(crate) async fn component(&mut self, module: &Module) -> Result<Built> {
         // If the directory is missing, the build reports that.
         let dir = module.dir.canonicalize().unwrap_or_else(|_| module.dir.clone());
@@ -149,6 +164,7 @@ impl Builds {
             component.check_world(module)?;
             return Ok(component.clone());
         }
+
         let module = module.clone();
         let (built, inputs) = tokio::task::spawn_blocking(move || build(&module))
             .await
@@ -165,17 +181,22 @@ pub(crate) async fn component(module: &Module) -> Result<Built> {
     Builds::default().component(module).await
 }
 
+/// Builds a module's component on this thread, and also returns the paths that the build depends
+/// on.
 fn build(module: &Module) -> (Result<Built>, Inputs) {
     let title = format!("building {}", module.name);
     with_progress(title, |options| logmill_build::build_module(module, &options))
 }
 
-/// Installs what a module in Python, TypeScript or JavaScript needs, and shows the progress.
+/// Installs the dependencies of a module in Python, TypeScript or JavaScript, and shows the
+/// progress.
 pub(crate) fn install_dependencies(module: &Module) -> Result<()> {
     let title = format!("preparing {}", module.name);
     with_progress(title, |options| logmill_build::install_dependencies(module, &options)).0
 }
 
+/// Runs a build step under a spinner with this title. Returns its result, and the paths that it has
+/// reported as inputs.
 fn with_progress<T>(
     title: String,
     work: impl FnOnce(Options<'_>) -> Result<T, logmill_build::Error>,
@@ -193,19 +214,22 @@ fn with_progress<T>(
             inputs.borrow_mut().trees.insert(dir.to_owned());
         }
     };
+
     let options = Options { may_install: &may_install, progress: &progress, ..Options::default() };
     let result = work(options);
     spinner.finish_and_clear();
     (result.map_err(failure), inputs.take())
 }
 
-/// Prompts the user before `command` installs system packages. Without a terminal, it must not run.
+/// Prompts the user before `command` installs system packages. Returns false if there is no
+/// terminal to prompt on.
 fn may_install(command: &str) -> bool {
     terminal::is_interactive()
         && terminal::confirm(&format!("This will run `{command}`.")).unwrap_or(false)
 }
 
-/// Prints the long output of a compiler before the one-line error.
+/// Converts a build error to a one-line error. If it includes a tool's long output, prints that on
+/// stderr first.
 fn failure(error: logmill_build::Error) -> anyhow::Error {
     let (what, output) = match &error {
         logmill_build::Error::Compile { dir, output } => {

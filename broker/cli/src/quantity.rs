@@ -9,7 +9,7 @@ use crate::{Result, usage};
 pub(crate) use logmill_build::values::parse_assignment;
 pub(crate) use logmill_build::{InvalidQuantity, parse_bytes, parse_ms};
 
-/// Parses a rate, as in `20000/s`.
+/// Parses a positive number per second, as in `20000/s` or `20000`.
 pub(crate) fn parse_rate(text: &str) -> Result<u64> {
     let number = text.strip_suffix("/s").unwrap_or(text);
     match number.parse() {
@@ -29,7 +29,7 @@ pub(crate) fn counted(count: impl Into<u64>, noun: &str) -> String {
     }
 }
 
-/// Formats a size.
+/// Formats a size with a binary unit, such as `1.5 MiB`.
 pub(crate) fn format_bytes(bytes: u64) -> String {
     bytesize::ByteSize::b(bytes).display().iec().to_string()
 }

@@ -1,4 +1,5 @@
-//! JSON representations of records, dead letters and module outputs.
+//! The JSON forms in which commands print records, dead letters, replay differences and module
+//! outputs with `-o json`.
 
 use bytes::Bytes;
 use logmill_client::ConsumedRecord;
@@ -12,7 +13,7 @@ use logmill_wire::{
 };
 use serde::Serialize;
 
-/// A record with its position.
+/// The JSON form of a record with its position, and with its failure if it is a dead letter.
 #[derive(Debug, Serialize)]
 pub(crate) struct PositionedRecord<'a> {
     #[serde(flatten)]
@@ -34,6 +35,7 @@ impl<'a> PositionedRecord<'a> {
     }
 }
 
+/// The JSON form of a dead letter's status and cause.
 #[derive(Debug, Serialize)]
 struct DeadLetterJson<'a> {
     status: DeadLetterStatus,
@@ -41,7 +43,8 @@ struct DeadLetterJson<'a> {
     cause: &'a DeadLetter,
 }
 
-/// The fields of a [`DeadLetter`] that are shown.
+/// The fields of a [`DeadLetter`] that are printed. Serde uses this as a remote definition of that
+/// type.
 #[derive(Serialize)]
 #[serde(remote = "DeadLetter")]
 struct Cause {
@@ -59,7 +62,7 @@ struct Cause {
     edited_from: Option<Offset>,
 }
 
-/// A record whose outcome differs in a replay.
+/// The JSON form of a record or timer whose outcome in a replay differs from its earlier one.
 #[derive(Serialize)]
 pub(crate) struct DifferenceJson<'a> {
     topic: &'a TopicName,
@@ -92,7 +95,7 @@ struct OutcomeJson<'a> {
     missing: Option<&'a str>,
 }
 
-/// An output of a module, without the times of a record.
+/// The JSON form of a record that has no position or times, such as the output of a module.
 #[derive(Serialize)]
 pub(crate) struct OutputJson<'a> {
     topic: &'a TopicName,
@@ -121,7 +124,7 @@ impl<'a> OutputJson<'a> {
     }
 }
 
-/// A delayed record, for `schedule describe`.
+/// The JSON form of a delayed record, for `schedule describe`.
 #[derive(Serialize)]
 pub(crate) struct DelayedJson<'a> {
     id: ScheduleId,
@@ -139,7 +142,7 @@ impl<'a> From<&'a DelayedRecord> for DelayedJson<'a> {
     }
 }
 
-/// A cron entry, for `cron ls`.
+/// The JSON form of a cron entry, for `cron ls`.
 #[derive(Serialize)]
 pub(crate) struct CronJson<'a> {
     name: &'a CronName,
@@ -176,15 +179,6 @@ impl<'a> From<&'a ReplayOutcome> for OutcomeJson<'a> {
 
 impl<'a> From<&'a ReplayDifference> for DifferenceJson<'a> {
     fn from(difference: &'a ReplayDifference) -> Self {
-        let &ReplayDifference {
-            ref topic,
-            partition,
-            offset,
-            on_current_state,
-            ref before,
-            ref after,
-            ..
-        } = difference;
         let timer = difference.timer.as_ref().map(|timer| TimerJson {
             key: BytesJson(timer.key.clone()),
             name: &timer.name,
@@ -192,13 +186,13 @@ impl<'a> From<&'a ReplayDifference> for DifferenceJson<'a> {
             at: timer.at.0,
         });
         Self {
-            topic,
-            partition,
-            offset,
+            topic: &difference.topic,
+            partition: difference.partition,
+            offset: difference.offset,
             timer,
-            on_current_state,
-            before: before.into(),
-            after: after.into(),
+            on_current_state: difference.on_current_state,
+            before: OutcomeJson::from(&difference.before),
+            after: OutcomeJson::from(&difference.after),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Formats a record as one human-readable line.
+//! Formats a record as one human-readable line, either in full or as an *excerpt* whose long parts
+//! are truncated.
 
 use bytes::Bytes;
 use logmill_headers::readable_value;
@@ -9,19 +10,22 @@ use crate::terminal::escaped;
 
 /// Maximum bytes of a key, value or header in an excerpt.
 const EXCERPT_BYTES_MAX: usize = 400;
-/// Maximum headers in an excerpt.
+/// Maximum number of headers in an excerpt.
 const EXCERPT_HEADERS_MAX: usize = 16;
 
-/// Formats key, headers and value. Binary data and control characters are escaped.
+/// Formats a record's key, headers and value in full. Binary data and control characters are
+/// escaped.
 pub(crate) fn format_record(record: &Record) -> String {
     line(record, text, usize::MAX)
 }
 
-/// Like [`format_record`], but truncates long parts.
+/// Formats a record like [`format_record`], but truncates long parts and omits headers beyond a
+/// limit.
 pub(crate) fn excerpt(record: &Record) -> String {
     line(record, excerpt_of, EXCERPT_HEADERS_MAX)
 }
 
+/// Formats a record with at most `headers_max` headers, and uses `text` for its key and values.
 fn line(record: &Record, text: fn(&Bytes) -> String, headers_max: usize) -> String {
     let mut line = String::new();
     if let Some(key) = &record.key {
@@ -42,17 +46,20 @@ fn line(record: &Record, text: fn(&Bytes) -> String, headers_max: usize) -> Stri
     line
 }
 
-/// Truncates a long value and appends its size.
+/// Formats bytes like [`text`]. A long value is truncated, and followed by its size.
 pub(crate) fn excerpt_of(bytes: &Bytes) -> String {
     if bytes.len() <= EXCERPT_BYTES_MAX {
         return text(bytes);
     }
+    // Avoid cutting a UTF-8 character, which has at most four bytes.
     let is_boundary = |at: &usize| std::str::from_utf8(&bytes[..*at]).is_ok();
     let end = (EXCERPT_BYTES_MAX - 3..=EXCERPT_BYTES_MAX).rev().find(is_boundary);
     let beginning = text(&bytes.slice(..end.unwrap_or(EXCERPT_BYTES_MAX)));
     format!("{beginning}… ({}; -o json shows all)", format_bytes(bytes.len() as u64))
 }
 
+/// Formats bytes for one line of output. Control characters are escaped, and so is every non-ASCII
+/// byte unless the bytes are UTF-8.
 pub(crate) fn text(bytes: &Bytes) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => escaped(text).into_owned(),

@@ -7,14 +7,17 @@ use logmill_build::values::SecretSource;
 
 use crate::Result;
 
-/// Reads the secret, without trailing newlines. Errors name it as the secret of `owner`.
+/// Reads a secret from its variable or file, without trailing newlines. Fails if it is empty.
+/// `owner` describes what the secret is for, as in "the secret of `owner`" in errors.
 pub(crate) fn read(source: &SecretSource, owner: &str) -> Result<String> {
     let (text, place) = match source {
         SecretSource::Variable(name) => {
             // A `VarError` would quote the value.
-            let text = std::env::var(name).ok().with_context(|| {
-                    format!("cannot read the secret of {owner}: the variable {name} is not set, or is not UTF-8")
-                })?;
+            let Ok(text) = std::env::var(name) else {
+                bail!(
+                    "cannot read the secret of {owner}: the variable {name} is not set, or is not UTF-8"
+                );
+            };
             (text, format!("the variable {name}"))
         }
         SecretSource::File(path) => {
@@ -31,7 +34,7 @@ pub(crate) fn read(source: &SecretSource, owner: &str) -> Result<String> {
     Ok(secret.to_owned())
 }
 
-/// Reads a file, unless other users can access it.
+/// Reads a text file with a secret. Fails if other users can access it.
 fn read_file(path: &Path) -> Result<String> {
     let metadata = std::fs::metadata(path)?;
     // A pipe or terminal, such as /dev/stdin, does not store the secret.

@@ -7,15 +7,16 @@ use logmill_client::{Admin, Client, ConnectOptions, ConnectTarget};
 
 use crate::{Hooks, Output, Result};
 
+/// How long a finished command waits for its connection to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// One run of a command.
+/// The context of one run of a command: its output, and its connection to the broker.
 pub(crate) struct Session {
     pub(crate) output: Output,
     pub(crate) hooks: Hooks,
-    /// The value of --connect.
+    /// The value of `--connect`, which names the broker. With `None`, the broker is discovered.
     pub(crate) connect: Option<String>,
-    /// The value of --ca.
+    /// The value of `--ca`: a PEM file of certificate authorities to trust.
     pub(crate) ca: Option<PathBuf>,
     /// The open connection, if any.
     pub(crate) client: Option<Client>,
@@ -42,11 +43,14 @@ impl Session {
 
     /// Returns the connection options for the `--connect` or discovered broker.
     pub(crate) fn discover(&self) -> Result<ConnectOptions, logmill_client::Error> {
-        let (connect, ca) = (self.connect.clone(), self.ca.clone());
-        ConnectOptions::discover_with(&ConnectTarget { connect, ca, ..ConnectTarget::default() })
+        ConnectOptions::discover_with(&ConnectTarget {
+            connect: self.connect.clone(),
+            ca: self.ca.clone(),
+            ..ConnectTarget::default()
+        })
     }
 
-    /// The client for control requests.
+    /// Returns the client for administrative requests, connecting on first use.
     pub(crate) async fn admin(&mut self) -> Result<Admin> {
         Ok(self.client().await?.admin())
     }

@@ -14,20 +14,22 @@ use crate::Result;
 const TICK: Duration = Duration::from_millis(120);
 /// How often progress is printed if stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
-/// If this is `1`, no progress is shown.
+/// The environment variable that hides all progress output if it is `1`.
 const NO_PROGRESS_VARIABLE: &str = "LOGMILL_NO_PROGRESS";
 
 /// Escapes control characters, line breaks and bidirectional overrides, so that untrusted text from
 /// records, logs or errors stays on one harmless line.
 pub(crate) fn escaped(text: &str) -> Cow<'_, str> {
-    escaped_as(text, |c| c.escape_default().to_string())
+    escaped_as(text, |character| character.escape_default().to_string())
 }
 
-/// Like [`escaped`], for JSON text, preserving its meaning.
+/// Escapes the same characters as [`escaped`] in JSON text, as `\uXXXX`, so that it keeps its
+/// meaning.
 pub(crate) fn escaped_json(json: &str) -> Cow<'_, str> {
-    escaped_as(json, |c| format!("\\u{:04x}", u32::from(c)))
+    escaped_as(json, |character| format!("\\u{:04x}", u32::from(character)))
 }
 
+/// Replaces each character that is unsafe to display by the result of `escape`.
 fn escaped_as(text: &str, escape: impl Fn(char) -> String) -> Cow<'_, str> {
     if !text.contains(is_unsafe_to_display) {
         return Cow::Borrowed(text);
@@ -43,7 +45,7 @@ fn escaped_as(text: &str, escape: impl Fn(char) -> String) -> Cow<'_, str> {
     Cow::Owned(shown)
 }
 
-/// Whether the user can be prompted.
+/// Whether the user can be prompted, because stdin and stderr are terminals.
 pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
@@ -53,12 +55,12 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Announces an action and prompts for confirmation.
+/// Announces an action with the sentence `what`, and returns whether the user agrees to continue.
 pub(crate) fn confirm(what: &str) -> Result<bool> {
     ask(&format!("{what} Continue?"))
 }
 
-/// Prompts for yes or no.
+/// Prompts with `question` on stderr, and returns whether the user enters `y` or `yes`.
 pub(crate) fn ask(question: &str) -> Result<bool> {
     write!(io::stderr(), "{question} [y/N] ").context("cannot write the prompt")?;
     let mut answer = String::new();
@@ -78,17 +80,20 @@ pub(crate) fn spinner(activity: impl Into<Cow<'static, str>>) -> ProgressBar {
     progress("{spinner} {prefix} {wide_msg:.dim}", line).with_prefix(activity)
 }
 
-/// A terminal gets one line that is redrawn. Anything else gets a new `line` at an interval.
+/// Starts a progress display on stderr. A terminal gets one line in the form of `template`, which
+/// is redrawn. Anything else, such as a CI log, gets the result of `line` every [`LINE_INTERVAL`].
 fn progress(template: &str, line: impl Fn(&ProgressBar) -> String + Send + 'static) -> ProgressBar {
     if std::env::var_os(NO_PROGRESS_VARIABLE).is_some_and(|value| value == "1") {
         return ProgressBar::hidden();
     }
+
     let style = ProgressStyle::with_template(template).expect("the templates are valid");
     let bar = ProgressBar::new_spinner().with_style(style).with_finish(ProgressFinish::AndClear);
     if !bar.is_hidden() {
         bar.enable_steady_tick(TICK);
         return bar;
     }
+
     let weak = bar.downgrade();
     std::thread::spawn(move || {
         loop {

@@ -1,6 +1,10 @@
-//! `logmill plan` and `logmill apply`: bring a broker to the state that a project file declares.
-//! `resources` turns the file into changes, and the broker checks them all in one dry run. `steps` keeps those
-//! with an effect, `report` shows them, and `execute` applies them in one request.
+//! `logmill plan` and `logmill apply`: bring a broker to the state that a project's `logmill.toml`
+//! declares.
+//!
+//! `resources` turns the file into changes, and the broker checks them all in one dry run. `steps`
+//! keeps those with an effect, `report` shows them, and `execute` applies them in one request. A
+//! *step* creates, changes or deletes one resource, and a *plan* is the list of steps. To *prune*
+//! is to delete the resources that the project owns but no longer declares.
 
 mod execute;
 mod report;
@@ -24,7 +28,7 @@ use crate::project::{Builds, EnvironmentFlag};
 use crate::quantity::parse_ms;
 use crate::{Failure, Result, Session, terminal};
 use resources::Desired;
-use steps::{Changes, Options, Step};
+use steps::{Changes, Options, Proposal, Step};
 
 pub(crate) use resources::Live;
 
@@ -73,7 +77,7 @@ struct Flags {
 }
 
 impl Flags {
-    /// Reads the project, and builds its modules.
+    /// Reads the project file, connects to the broker, and builds the project's modules.
     async fn load(&self, session: &mut Session) -> Result<(Admin, Desired)> {
         let environment = self.environment.name()?;
         let declarations = Declarations::load(&self.dir, environment.as_str())?;
@@ -118,23 +122,25 @@ impl PlanArgs {
 impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         // Elsewhere a closed stdout is a success, but here it leaves steps undone.
-        Box::pin(self.apply(session)).await.map_err(|error| {
-            match matches!(error.downcast_ref(), Some(Failure::StdoutClosed)) {
-                true => anyhow!("stdout was closed before all steps were applied; apply again"),
-                false => error,
+        match Box::pin(self.apply(session)).await {
+            Err(error) if matches!(error.downcast_ref(), Some(Failure::StdoutClosed)) => {
+                Err(anyhow!("stdout was closed before all steps were applied; apply again"))
             }
-        })
+            result => result,
+        }
     }
 
     async fn apply(self, session: &mut Session) -> Result<()> {
         let (admin, desired) = self.flags.load(session).await?;
         let options = Options { uploads: true, ..self.flags.options() };
         let changes = Box::pin(plan(&admin, &desired, options)).await?;
+
         let output = &mut session.output;
         report::show_plan(output, &changes)?;
         if let Some(consequences) = consequences(&changes) {
             self.confirm.require(&consequences)?;
         }
+
         if !changes.steps.is_empty() {
             output.text("")?;
             Box::pin(execute::run(output, &admin, &changes.steps)).await?;
@@ -144,8 +150,8 @@ impl Args {
     }
 }
 
-/// Applies a project to a development broker, without a plan or a prompt. Unless `may_destroy`, it
-/// rejects destructive steps.
+/// Applies a project to the broker of `logmill dev`, without showing a plan or prompting. Fails if
+/// a step is destructive, unless `may_destroy` is set.
 pub(crate) async fn develop(
     session: &mut Session,
     dir: &Path,
@@ -167,16 +173,18 @@ pub(crate) async fn develop(
     Box::pin(execute::run(&mut session.output, &admin, &changes.steps)).await
 }
 
-/// Everything that needs confirmation, as a phrase that starts with a verb.
+/// Returns all effects of the plan that need confirmation, as one phrase that starts with a verb,
+/// or `None` if there are none.
 fn consequences(changes: &Changes<'_>) -> Option<String> {
     let all = changes.steps.iter().flat_map(Step::consequences).join(", and ");
     (!all.is_empty()).then_some(all)
 }
 
-/// Validates all resources with the broker, and returns the steps. Prints the notes of the plan.
+/// Has the broker validate all declared resources in a dry run, and returns the steps that would
+/// change anything. Prints the plan's notes on stderr.
 async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Result<Changes<'a>> {
     let live = Live::read(admin).await?;
-    let (mut proposed, mut undeclared) =
+    let Proposal { declared: mut proposed, deletions: mut undeclared } =
         steps::propose(desired, &live, options, Clock::machine().now())?;
     if options.uploads {
         execute::upload(admin, &proposed).await?;
@@ -190,6 +198,7 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
             .map_err(|error| steps::locate(&proposed, error))
             .with_context(|| format!("with --shards {count}"))?;
     }
+
     if options.prune {
         proposed.append(&mut undeclared);
     }
@@ -198,6 +207,7 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
         Err(error) => {
             let may_prune = !undeclared.is_empty() && !error.is_retryable();
             let error = steps::locate(&proposed, error);
+            // If the plan is valid with the deletions, an undeclared resource is in its way.
             proposed.append(&mut undeclared);
             if may_prune && admin.apply(steps::changes(&proposed), Mode::DryRun).await.is_ok() {
                 bail!("{error:#}; the cause is no longer declared, so add --prune");
@@ -205,28 +215,42 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
             return Err(error);
         }
     };
+
     let mut changes = steps::decide(proposed, reports, undeclared)?;
-    // Last, because the client may lose the rights that the other steps need.
+    // The client's own token changes last, because it may lose the rights that the other steps need.
     changes.steps.sort_by_key(|step| execute::is_own_token(admin, step));
-    for step in &mut changes.steps {
-        let Some(resource) = step.resource else {
-            continue;
-        };
-        if let (Some(request), Some(last_ms)) = (resource.deploy(), options.check_last_ms)
-            && request.world == Some(World::Consumer)
-            && step.plan.changed.iter().any(|change| change.setting != "state")
-        {
-            let replayed = Box::pin(dry_run(admin, request, last_ms)).await;
-            step.replay = replayed.with_context(|| resource.to_string())?;
-            if let Some(found) =
-                step.replay.as_ref().filter(|found| found.state != ReplayState::Done)
-            {
-                replay::check(found).with_context(|| resource.to_string())?;
-            }
-        }
+    if let Some(last_ms) = options.check_last_ms {
+        replay_changed_consumers(admin, &mut changes.steps, last_ms).await?;
     }
     for note in &changes.notes {
         terminal::note(&terminal::escaped(note));
     }
     Ok(changes)
+}
+
+/// Dry-runs each consumer that a step changes on the records of the last `last_ms` milliseconds,
+/// and stores the result in that step. Fails if a replay does not complete.
+async fn replay_changed_consumers(
+    admin: &Admin,
+    steps: &mut [Step<'_>],
+    last_ms: u64,
+) -> Result<()> {
+    for step in steps {
+        let Some(resource) = step.resource else { continue };
+        let Some(request) = resource.deploy() else { continue };
+        // The setting `state` only says whether the deployment is paused.
+        let is_changed = step.plan.changed.iter().any(|change| change.setting != "state");
+        if request.world != Some(World::Consumer) || !is_changed {
+            continue;
+        }
+
+        let replayed = Box::pin(dry_run(admin, request, last_ms)).await;
+        step.replay = replayed.with_context(|| resource.to_string())?;
+        if let Some(found) = &step.replay
+            && found.state != ReplayState::Done
+        {
+            replay::check(found).with_context(|| resource.to_string())?;
+        }
+    }
+    Ok(())
 }

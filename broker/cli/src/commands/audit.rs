@@ -29,6 +29,7 @@ pub(crate) struct Args {
     max: u32,
 }
 
+/// Parses a time given as `@TIME`, or as `-DURATION` before now on this machine's clock.
 pub(super) fn parse_time(text: &str) -> Result<Timestamp> {
     match text.parse() {
         Ok(StartPosition::Time(time)) => Ok(time),

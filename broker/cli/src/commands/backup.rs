@@ -1,6 +1,6 @@
 //! `logmill backup`: copies the data directory of a running broker.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -10,7 +10,7 @@ use logmill_model::BackupReport;
 use crate::quantity::format_bytes;
 use crate::{Result, Session, cluster, terminal, usage};
 
-/// Interval between progress requests.
+/// The interval between two requests for the progress of a running backup.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Back up a running broker to a directory
@@ -31,57 +31,68 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    pub(crate) async fn run(mut self, session: &mut Session) -> Result<()> {
-        let store = self.to.to_str().filter(|to| to.contains("://")).map(str::to_owned);
-        let Some(store) = store else { return self.copy(session).await };
-        cluster::ensure_supported()?;
-        let scratch = tempfile::tempdir().context("cannot create a directory for the copy")?;
-        let copy = scratch.path().join("copy");
-        let data = scratch.path().join("broker");
-        self.to.clone_from(&copy);
-        self.copy(session).await?;
-        if !copy.exists() {
-            bail!(
-                "the broker is on another machine; run this command there, because the log is first copied to a local directory"
-            );
+    pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
+        match self.to.to_str() {
+            Some(store) if store.contains("://") => back_up_to_store(session, store).await,
+            _ => back_up_to_directory(session, &self.to).await,
         }
-        std::fs::create_dir(&data)?;
-        Box::pin(cluster::join(
-            &store,
-            &data,
-            Some(&copy),
-            true,
-            None,
-            None,
-            logmill_wasm::list_imports,
-        ))
-        .await?;
-        let report = serde_json::json!({"store": store});
-        session.output.show(&report, format_args!("uploaded the backup to {store}"))
-    }
-
-    async fn copy(self, session: &mut Session) -> Result<()> {
-        let to = std::path::absolute(&self.to).context("cannot find the current directory")?;
-        let to = to.into_os_string().into_string().map_err(|to| {
-            usage(format!("invalid path {}: must be UTF-8; choose another directory", to.display()))
-        })?;
-        let admin = session.admin().await?;
-        let report = tokio::select! {
-            report = Box::pin(admin.backup(to)) => report?,
-            never = show_progress(&admin) => match never {},
-        };
-        let BackupReport { csn, files, to, .. } = &report;
-        let [size, copied] = [report.bytes, report.copied_bytes].map(format_bytes);
-        let what = match report.all_shards {
-            true => "all shards".to_owned(),
-            false => format!("everything up to commit {csn}"),
-        };
-        let text = format!("backed up {what}: {files} files, {size} ({copied} copied), to {to}");
-        session.output.show(&report, text)
     }
 }
 
-/// Shows progress until the future is dropped.
+/// Backs up to a temporary directory, and seeds a new cluster in the object store at the URL
+/// `store` from that copy.
+async fn back_up_to_store(session: &mut Session, store: &str) -> Result<()> {
+    cluster::ensure_supported()?;
+    let scratch = tempfile::tempdir().context("cannot create a directory for the copy")?;
+    let copy = scratch.path().join("copy");
+    let data = scratch.path().join("broker");
+    back_up_to_directory(session, &copy).await?;
+    if !copy.exists() {
+        bail!(
+            "the broker is on another machine; run this command there, because the log is first copied to a local directory"
+        );
+    }
+
+    std::fs::create_dir(&data)?;
+    Box::pin(cluster::join(
+        store,
+        &data,
+        Some(&copy),
+        true,
+        None,
+        None,
+        logmill_wasm::list_imports,
+    ))
+    .await?;
+    let report = serde_json::json!({"store": store});
+    session.output.show(&report, format_args!("uploaded the backup to {store}"))
+}
+
+/// Has the broker copy its data to the directory `to` on its own machine, and prints the report.
+async fn back_up_to_directory(session: &mut Session, to: &Path) -> Result<()> {
+    let to = std::path::absolute(to).context("cannot find the current directory")?;
+    let to = to.into_os_string().into_string().map_err(|to| {
+        usage(format!("invalid path {}: must be UTF-8; choose another directory", to.display()))
+    })?;
+    let admin = session.admin().await?;
+    let report = tokio::select! {
+        report = Box::pin(admin.backup(to)) => report?,
+        never = show_progress(&admin) => match never {},
+    };
+
+    let BackupReport { csn, files, to, .. } = &report;
+    let [size, copied] = [report.bytes, report.copied_bytes].map(format_bytes);
+    let what = if report.all_shards {
+        "all shards".to_owned()
+    } else {
+        format!("everything up to commit {csn}")
+    };
+    let text = format!("backed up {what}: {files} files, {size} ({copied} copied), to {to}");
+    session.output.show(&report, text)
+}
+
+/// Polls the broker for the progress of its backup, and shows that on stderr until the future is
+/// dropped.
 async fn show_progress(admin: &Admin) -> std::convert::Infallible {
     let line = terminal::spinner("copying");
     let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);

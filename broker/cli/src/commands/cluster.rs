@@ -1,4 +1,7 @@
-//! `logmill cluster`: shows and drains the members of a cluster.
+//! `logmill cluster`: shows and drains the brokers of a cluster.
+//!
+//! A cluster's log is divided into *shards*, each of which one broker owns. To *drain* a broker is
+//! to move its shards to the others.
 
 use std::time::Duration;
 
@@ -13,13 +16,14 @@ use crate::output::row;
 use crate::quantity::format_duration;
 use crate::{Result, Session, terminal};
 
-/// How long a drain waits for the shards to move, and how often it checks.
+/// How long `cluster drain` waits for the shards to move.
 const DRAIN_WAIT: Duration = Duration::from_secs(60);
+/// The interval between two checks of whether the shards have moved.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long `status` waits for the topics of all shards, one of which may be failing over.
 const TOPICS_WAIT: Duration = Duration::from_secs(2);
-/// The smallest difference between the partition counts of two shards that is reported.
+/// The smallest difference between the partition counts of two shards that is reported as skew.
 const SKEW_MIN: usize = 8;
 
 /// Show and drain the brokers of a cluster
@@ -72,6 +76,7 @@ async fn status(session: &mut Session) -> Result<()> {
         rows.push(row![broker.id, broker.address, broker.http, "-", state]);
     }
     session.output.table(&["id", "broker", "http", "shards", "state"], rows)?;
+
     if unowned_shards.is_empty() {
         return show_skew(session, &brokers).await;
     }
@@ -79,19 +84,24 @@ async fn status(session: &mut Session) -> Result<()> {
     session.output.show(&json!({"unowned_shards": unowned_shards}), line)
 }
 
-/// Shows the partitions per shard if one has more than twice as many as another.
+/// Shows the number of partitions per shard if one has more than twice as many as another, and at
+/// least [`SKEW_MIN`] more.
 async fn show_skew(session: &mut Session, brokers: &[BrokerDescription]) -> Result<()> {
     let admin = session.admin().await?;
     let Ok(Ok(topics)) = timeout(TOPICS_WAIT, Box::pin(admin.topics())).await else {
         terminal::note("partitions were not counted, because a shard did not respond");
         return Ok(());
     };
-    let found = topics
+
+    let counts_by_shard = topics
         .iter()
-        .flat_map(|topic| topic.partitions.iter().filter_map(|each| topic.shard_of(each.partition)))
+        .flat_map(|topic| {
+            topic.partitions.iter().filter_map(|found| topic.shard_of(found.partition))
+        })
         .counts();
     let shards = brokers.iter().flat_map(|broker| &broker.shards).sorted().dedup();
-    let counts: Vec<_> = shards.map(|shard| found.get(shard).copied().unwrap_or(0)).collect();
+    let counts: Vec<_> =
+        shards.map(|shard| counts_by_shard.get(shard).copied().unwrap_or(0)).collect();
     let (least, most) = counts.iter().copied().minmax().into_option().unwrap_or_default();
     if most <= 2 * least || most - least < SKEW_MIN {
         return Ok(());
@@ -112,6 +122,8 @@ fn state(broker: &BrokerDescription) -> &'static str {
     }
 }
 
+/// Drains the broker with this ID or address, waits for its shards to move, and prints their new
+/// owners. With `undo`, lets the broker take shards again instead.
 async fn drain(session: &mut Session, name: String, undo: bool) -> Result<()> {
     let admin = session.admin().await?;
     let before = admin.call(ops::ClusterDrain { broker: name.clone(), undo }).await?;
@@ -121,6 +133,7 @@ async fn drain(session: &mut Session, name: String, undo: bool) -> Result<()> {
         let line = format!("broker {id} takes shards again");
         return session.output.show(&json!({"id": id, "is_drained": false}), line);
     }
+
     let deadline = Instant::now() + DRAIN_WAIT;
     let progress = terminal::spinner(format!("moving the shards of broker {id}"));
     let after = loop {
@@ -138,6 +151,7 @@ async fn drain(session: &mut Session, name: String, undo: bool) -> Result<()> {
         sleep(POLL_INTERVAL).await;
     };
     drop(progress);
+
     let mut moved = Vec::new();
     for owner in &after.brokers {
         for shard in owner.shards.iter().filter(|shard| broker.shards.contains(shard)) {

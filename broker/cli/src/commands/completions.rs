@@ -37,8 +37,8 @@ impl Args {
     }
 }
 
-/// Replaces placeholders such as `HOST:PORT`. A colon separates the fields of an option in zsh, and
-/// `clap_complete` does not escape it.
+/// Replaces each value name that has a colon, such as `HOST:PORT`, by `VALUE`. A colon separates
+/// the fields of an option in zsh, and `clap_complete` does not escape it.
 fn without_colons(command: Command) -> Command {
     let command = command.mut_args(|arg| {
         let names = arg.get_value_names().unwrap_or_default();

@@ -1,4 +1,8 @@
-//! `logmill consume`: reads a topic to its stable end, or follows it.
+//! `logmill consume`: prints the records that a topic has now, or follows it.
+//!
+//! A *repair* reprocesses a module's past input, and writes *corrections* for the outputs that were
+//! wrong. A module is *stale* while its input has corrections that no repair of its own has
+//! applied. A *route-only* topic passes its records on to other topics, and stores none.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -17,9 +21,11 @@ use crate::{Output, Result, Session, record_text, terminal, usage};
 
 /// How long output is buffered, so that many records are written at once.
 const BUFFER_TIME: Duration = Duration::from_millis(20);
-/// After how long without a record it looks for an open transaction, and how long that may take.
+/// The timeout of a request that only serves a hint. It is also how long the command waits without
+/// a record before it looks for the cause, such as an open transaction.
 const BLOCKED_TIME: Duration = Duration::from_secs(5);
-/// The minimum time between two warnings about unevaluated records, with `--follow`.
+/// The minimum time between two warnings about records that `--where` could not evaluate, with
+/// `--follow`.
 const WARNING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Read a topic
@@ -90,7 +96,7 @@ fn parse_end(text: &str) -> Result<StartPosition> {
 }
 
 impl Args {
-    /// Whether either position is an offset, which requires a partition.
+    /// Whether `--from` or `--to` is an offset, which refers to a single partition.
     fn has_offset(&self) -> bool {
         [Some(self.from), self.to]
             .iter()
@@ -139,8 +145,9 @@ impl Args {
         self.print(&mut session.output, &client).await
     }
 
-    /// Opens the subscription. On-demand topic creation is triggered by reading a partition, not by
-    /// requesting the partition count.
+    /// Opens the subscription at `from`. If the topic is unknown, first reads its partition 0: a
+    /// broker that creates topics on demand does so for such a read, but not when the client
+    /// requests the partition count.
     async fn open(&self, client: &Client, from: StartPosition) -> Result<Subscriber> {
         match client.subscribe(self.options().from(from)).await {
             Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => {
@@ -155,6 +162,7 @@ impl Args {
         }
     }
 
+    /// Prints records until the end, `--max` or an interruption.
     async fn print(&self, output: &mut Output, client: &Client) -> Result<()> {
         let mut subscriber = self.open(client, self.from).await?;
         if self.corrected {
@@ -162,17 +170,19 @@ impl Args {
         } else {
             self.warn_of_corrections(client).await;
         }
-        let mut left = self.max.unwrap_or(u64::MAX);
+
+        let mut remaining = self.max.unwrap_or(u64::MAX);
         let mut interrupted = pin!(interrupted(self.group.is_some()));
         let mut warning = UnevaluatedWarning::new(self.follow);
-        while left > 0 {
+
+        while remaining > 0 {
             let next = tokio::select! {
                 biased;
                 stopped = &mut interrupted => {
                     stopped?;
                     break;
                 }
-                next = next(output, &mut subscriber, &mut warning) => next?,
+                next = next_record(output, &mut subscriber, &mut warning) => next?,
                 never = self.watch_transactions(client) => match never {},
             };
             match next {
@@ -188,7 +198,7 @@ impl Args {
                 Some(consumed) => {
                     let consumed = consumed.inspect_err(|_| warning.print(&subscriber))?;
                     show(output, &self.topic, &consumed)?;
-                    left -= 1;
+                    remaining -= 1;
                 }
                 None => {
                     output.flush()?;
@@ -199,18 +209,22 @@ impl Args {
                 }
             }
         }
+
         output.flush()?;
         warning.print(&subscriber);
         subscriber.close().await;
         Ok(())
     }
 
-    /// Warns if a stage before the topic has yet to be repaired, as far as the token may see that.
+    /// Warns about each stale module that writes the topic, directly or through other topics, as
+    /// far as the token may see them.
     async fn warn_of_stale_stages(&self, client: &Client) {
         let admin = client.admin();
         let Ok(Ok(mut stages)) = timeout(BLOCKED_TIME, Box::pin(admin.deployments())).await else {
             return;
         };
+
+        // Walk upstream. Removing each visited deployment ends the walk even in a cycle.
         let mut topics = vec![self.topic.clone()];
         while let Some(topic) = topics.pop() {
             for writer in stages
@@ -227,7 +241,8 @@ impl Args {
         }
     }
 
-    /// Warns if the records that are read have corrections. A failure to describe the topic does not fail the command.
+    /// Warns if the topic has corrections, which a read without `--corrected` ignores. A failure to
+    /// describe the topic does not fail the command.
     async fn warn_of_corrections(&self, client: &Client) {
         let topic = &self.topic;
         let admin = client.admin();
@@ -241,7 +256,8 @@ impl Args {
         }
     }
 
-    /// Reports the topic's note while no record arrives.
+    /// Prints the [reason why no record arrives](Self::topic_note) whenever it changes. The caller
+    /// drops this future when a record arrives.
     async fn watch_transactions(&self, client: &Client) -> Infallible {
         let mut reported = None;
         loop {
@@ -255,9 +271,9 @@ impl Args {
         }
     }
 
-    /// Explains missing records: the topic is route-only, or an open transaction holds them back in a
-    /// requested partition. The note is only a hint, so a failure to describe the topic does not fail the
-    /// command.
+    /// Returns a hint about missing records, if the topic is route-only, or an open transaction
+    /// holds them back in a requested partition. Also returns `None` if the topic cannot be
+    /// described.
     async fn topic_note(&self, client: &Client) -> Option<String> {
         let topic = &self.topic;
         let admin = client.admin();
@@ -268,6 +284,7 @@ impl Args {
                 "topic {topic} is route-only and stores no records; consume a topic that its bindings or routers write to"
             ));
         }
+
         let partitions = described.partitions;
         let is_requested = |partition: u32, first: Offset| {
             self.partition.is_none_or(|only| only == partition)
@@ -275,7 +292,7 @@ impl Args {
         };
         let mut blocked = partitions
             .iter()
-            .filter_map(|each| Some((each.partition, each.stable_end?)))
+            .filter_map(|found| Some((found.partition, found.stable_end?)))
             .filter(|(partition, first)| is_requested(*partition, *first));
         let (partition, first) = blocked.next()?;
         let others = match blocked.count() {
@@ -298,8 +315,9 @@ async fn interrupted(is_member: bool) -> Result<()> {
     Ok(())
 }
 
-/// Returns the next record, flushing the output before a longer wait.
-async fn next(
+/// Returns the subscriber's next record or error, or `None` at its end. Flushes the output before
+/// a longer wait. The outer error is a failure to write the output.
+async fn next_record(
     output: &mut Output,
     subscriber: &mut Subscriber,
     warning: &mut UnevaluatedWarning,
@@ -317,11 +335,12 @@ async fn next(
     }
 }
 
-/// Reports how many records `--where` could not evaluate.
+/// Warns on stderr about the number of records that `--where` could not evaluate, and so omitted.
 struct UnevaluatedWarning {
-    /// The count in the last warning.
+    /// The number of records that the last warning reported.
     reported: u64,
-    /// The earliest time of the next warning; None if there is only one, at the end.
+    /// The earliest time of the next warning. `None` without `--follow`, which warns only once, at
+    /// the end.
     due: Option<Instant>,
 }
 
@@ -336,11 +355,13 @@ impl UnevaluatedWarning {
         }
     }
 
-    /// Prints the total, if it has changed.
+    /// Prints the total number of omitted records, if it has grown since the last warning.
     fn print(&mut self, subscriber: &Subscriber) {
-        let Some(records) = subscriber.unevaluated().filter(|all| all.count > self.reported) else {
+        let Some(records) = subscriber.unevaluated() else { return };
+        if records.count <= self.reported {
             return;
-        };
+        }
+
         let UnevaluatedRecords { count, first_partition, first_offset, first_error, .. } = records;
         terminal::note(&format!(
             "warning: omitted {} that --where could not evaluate; the first is {first_partition}@{first_offset}: {}",
@@ -348,7 +369,9 @@ impl UnevaluatedWarning {
             terminal::escaped(first_error)
         ));
         self.reported = *count;
-        self.due = self.due.map(|_| Instant::now() + WARNING_INTERVAL);
+        if let Some(due) = &mut self.due {
+            *due = Instant::now() + WARNING_INTERVAL;
+        }
     }
 }
 

@@ -74,7 +74,7 @@ impl Commands {
                 let entry =
                     CronEntry { name, topic: out, expression, timezone, record, owner: None };
                 let cron = session.admin().await?.create_cron(entry).await?;
-                let text = format!("created {}; next: {}", cron.entry.name, next(&cron));
+                let text = format!("created {}; next: {}", cron.entry.name, next_times(&cron));
                 session.output.show(&CronJson::from(&cron), text)
             }
             Self::Ls => {
@@ -82,18 +82,14 @@ impl Commands {
                 crons.iter().try_for_each(|cron| session.output.json(&CronJson::from(cron)))?;
                 let rows = crons.iter().map(|cron| {
                     let CronEntry { name, topic, expression, timezone, .. } = &cron.entry;
-                    row![name, topic, expression, timezone, next(cron)]
+                    row![name, topic, expression, timezone, next_times(cron)]
                 });
                 session.output.table(&["name", "topic", "expression", "timezone", "next"], rows)
             }
             Self::Delete { name, confirm } => {
                 let admin = session.admin().await?;
-                confirm
-                    .destroy(
-                        &admin,
-                        logmill_wire::ops::CronDelete { name: name.clone(), owner: None },
-                    )
-                    .await?;
+                let delete = logmill_wire::ops::CronDelete { name: name.clone(), owner: None };
+                confirm.destroy(&admin, delete).await?;
                 let deleted = serde_json::json!({"deleted": name});
                 session.output.show(&deleted, format_args!("deleted cron entry {name}"))
             }
@@ -101,7 +97,8 @@ impl Commands {
     }
 }
 
-fn next(cron: &CronDescription) -> String {
+/// Formats the next run times of a cron entry, or `never`.
+fn next_times(cron: &CronDescription) -> String {
     let next = cron.next.iter().copied().map(format_time).join(", ");
     if next.is_empty() { "never".to_owned() } else { next }
 }

@@ -1,4 +1,7 @@
-//! Sends the requests of confirmed steps.
+//! Applies the confirmed steps of `logmill apply`, and prints their results.
+//!
+//! A *step* creates, changes or deletes one resource. An *impact* is a destructive effect that the
+//! request must accept, and a *component* is a module's `.wasm` file.
 
 use std::time::Duration;
 
@@ -15,16 +18,21 @@ use crate::commands::module::deploy::summary_with_arrow;
 use crate::commands::token::format_secrets;
 use crate::{Output, Result};
 
-/// How long a deployment may take to start.
+/// How long to wait for an applied deployment to start.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
-/// Interval for polling its state.
+/// The interval between two checks of whether a deployment has started.
 const START_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Applies the steps with the impacts that their plan has shown, and prints the results.
+/// Applies the steps, accepting the impacts that their plan has shown, and prints the results.
+/// Waits until the changed modules and webhooks have started. A step for the client's own token
+/// must be last.
 pub(super) async fn run(output: &mut Output, admin: &Admin, steps: &[Step<'_>]) -> Result<()> {
-    // The broker removes an unused component after a while, which a prompt may outlast.
+    // Upload again, because the broker removes an unused component after a while, which a prompt
+    // may outlast.
     upload(admin, steps).await?;
-    // The broker disconnects the clients of a changed token, which would lose the secrets of the other steps.
+
+    // The broker disconnects the clients of a changed token, which would lose the secrets that the
+    // other steps return. So the client's own token changes in a separate request.
     let (others, own) = steps.split_at(steps.partition_point(|step| !is_own_token(admin, step)));
     if !others.is_empty() {
         for (step, report) in others.iter().zip(send(admin, others).await?) {
@@ -32,14 +40,17 @@ pub(super) async fn run(output: &mut Output, admin: &Admin, steps: &[Step<'_>]) 
         }
         output.flush()?;
     }
-    for step in others
-        .iter()
-        .filter(|step| step.resume.is_some() || matches!(step.kind, Kind::Module | Kind::Webhook))
-    {
+
+    for step in others {
+        let starts = step.resume.is_some() || matches!(step.kind, Kind::Module | Kind::Webhook);
+        if !starts {
+            continue;
+        }
         let Some(resource) = step.resource else { continue };
         let started = Box::pin(wait_until_started(admin, step.name.parse()?)).await;
         started.with_context(|| format!("{resource} was applied"))?;
     }
+
     if let [step] = own {
         let changed = Box::pin(change_own_token(admin, step)).await;
         changed.with_context(|| format!("stopped at the last step, token {}", step.name))?;
@@ -48,22 +59,26 @@ pub(super) async fn run(output: &mut Output, admin: &Admin, steps: &[Step<'_>]) 
     output.flush()
 }
 
-/// Uploads the components that are not deployed.
+/// Uploads the component of each step whose module differs from the deployed one.
 pub(super) async fn upload(admin: &Admin, steps: &[Step<'_>]) -> Result<()> {
-    for resource in
-        steps.iter().filter(|step| step.has_new_component).filter_map(|step| step.resource)
-    {
-        resource.upload(admin).await?;
+    for step in steps {
+        if step.has_new_component
+            && let Some(resource) = step.resource
+        {
+            resource.upload(admin).await?;
+        }
     }
     Ok(())
 }
 
+/// Applies the steps in one request, and returns a report for each, in order.
 async fn send(admin: &Admin, steps: &[Step<'_>]) -> Result<Vec<ChangeReport>> {
     let mode = Mode::accepting(steps.iter().flat_map(|step| &step.plan.impacts));
     admin.apply(changes(steps), mode).await.map_err(|error| locate(steps, error))
 }
 
-/// The connection may end before the response arrives.
+/// Applies a step that changes the client's own token. The broker may then close the connection
+/// before it responds, so an unknown outcome is resolved by listing the tokens.
 async fn change_own_token(admin: &Admin, step: &Step<'_>) -> Result<()> {
     let Err(error) = send(admin, std::slice::from_ref(step)).await else { return Ok(()) };
     if !matches!(error.downcast_ref(), Some(logmill_client::Error::OutcomeUnknown { .. })) {
@@ -76,6 +91,7 @@ async fn change_own_token(admin: &Admin, step: &Step<'_>) -> Result<()> {
     }
 }
 
+/// Prints the result of an applied step, including any secret that it has created.
 fn show(output: &mut Output, step: &Step<'_>, report: ChangeReport) -> Result<()> {
     let Step { kind, name, .. } = step;
     let verb = match step.action() {
@@ -85,8 +101,10 @@ fn show(output: &mut Output, step: &Step<'_>, report: ChangeReport) -> Result<()
     };
     let mut text = format!("{verb} {kind} {name}");
     let mut object = report::step_json(step);
-    if let Some(deployed) =
-        report.deployed.filter(|_| *kind != Kind::Webhook && !step.plan.is_unchanged())
+
+    if let Some(deployed) = report.deployed
+        && *kind != Kind::Webhook
+        && !step.plan.is_unchanged()
     {
         object["version"] = json!(deployed.version);
         if *kind == Kind::Module {
@@ -122,8 +140,8 @@ pub(super) fn is_own_token(admin: &Admin, step: &Step<'_>) -> bool {
     step.kind == Kind::Token && admin.token_name().is_some_and(|own| own.as_str() == step.name)
 }
 
-/// Whether the client's own token is as a step leaves it. Lists the tokens, because it may have lost the
-/// right to plan them.
+/// Whether a step that changes or revokes the client's own token has taken effect. This lists the
+/// tokens instead of planning again, because the client may have lost the right to plan.
 async fn took_effect(admin: &Admin, step: &Step<'_>) -> Result<bool> {
     let tokens = match admin.tokens().await {
         Err(error)
@@ -144,7 +162,8 @@ async fn took_effect(admin: &Admin, step: &Step<'_>) -> Result<bool> {
     })
 }
 
-/// Waits until a deployment runs or is paused.
+/// Waits until a deployment runs or is paused. Fails if the deployment fails, or after
+/// [`START_TIMEOUT`].
 async fn wait_until_started(admin: &Admin, name: DeploymentName) -> Result<()> {
     let deadline = tokio::time::Instant::now() + START_TIMEOUT;
     while tokio::time::Instant::now() < deadline {

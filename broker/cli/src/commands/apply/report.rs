@@ -1,4 +1,9 @@
-//! Shows a plan, in the keys and units of the project file.
+//! Shows the plan of `logmill plan` and `logmill apply`, as text or JSON.
+//!
+//! A *step* of the plan creates, changes or deletes one resource. The broker reports *settings* by
+//! its own names and in raw units, such as `lease_ms = 30000`. This file converts them to the
+//! *keys* and units of `logmill.toml`, such as `lease = 30s`, and hides values that may hold
+//! credentials.
 
 use itertools::Itertools as _;
 use logmill_build::format_size;
@@ -12,7 +17,8 @@ use crate::commands::replay;
 use crate::quantity::counted;
 use crate::{Output, Result};
 
-/// Prints the steps and their summary as text, and flushes them.
+/// Prints the steps and their summary as text, and flushes the output. Prints nothing with
+/// `-o json`.
 pub(super) fn show_plan(output: &mut Output, changes: &Changes<'_>) -> Result<()> {
     if output.is_json() {
         return Ok(());
@@ -20,7 +26,9 @@ pub(super) fn show_plan(output: &mut Output, changes: &Changes<'_>) -> Result<()
     for step in &changes.steps {
         let (sign, verb) = sign_and_verb(step.action());
         output.text(format_args!("{sign} {verb} {} {}", step.kind, step.name))?;
-        if let Some(keys) = new_keys(step).filter(|keys| !keys.is_empty()) {
+        if let Some(keys) = new_keys(step)
+            && !keys.is_empty()
+        {
             let keys = keys.iter().map(|(key, value)| format!("{key} = {value}")).join(", ");
             output.text(format_args!("    {keys}"))?;
         }
@@ -36,22 +44,25 @@ pub(super) fn show_plan(output: &mut Output, changes: &Changes<'_>) -> Result<()
             output.indented(|output| replay::show(output, replayed, replay::EXAMPLES_SHOWN))?;
         }
     }
+
     let [create, change, delete] = counts(changes);
     let unchanged = changes.unchanged;
     let destructive = match destructive(changes) {
         0 => String::new(),
         count => format!("; {}", counted(count as u64, "destructive step")),
     };
-    output.lines(match changes.steps.is_empty() {
-        true => format!("No changes: {} up to date.", counted(unchanged as u64, "resource")),
-        false => format!(
+    let summary = if changes.steps.is_empty() {
+        format!("No changes: {} up to date.", counted(unchanged as u64, "resource"))
+    } else {
+        format!(
             "\nPlan: {create} to create, {change} to change, {delete} to delete, {unchanged} unchanged{destructive}."
-        ),
-    })?;
+        )
+    };
+    output.lines(summary)?;
     output.flush()
 }
 
-/// The last line of an apply.
+/// Returns the summary line that `logmill apply` prints at its end.
 pub(super) fn applied(changes: &Changes<'_>) -> String {
     let [create, change, delete] = counts(changes);
     format!("Applied: {create} created, {change} changed, {delete} deleted.")
@@ -99,28 +110,37 @@ fn sign_and_verb(action: Action) -> (char, &'static str) {
     }
 }
 
+/// Returns the numbers of steps that create, change and delete a resource.
 fn counts(changes: &Changes<'_>) -> [usize; 3] {
     [Action::Create, Action::Change, Action::Delete]
         .map(|action| changes.steps.iter().filter(|step| step.action() == action).count())
 }
 
+/// Returns the number of steps that need confirmation.
 fn destructive(changes: &Changes<'_>) -> usize {
     changes.steps.iter().filter(|step| !step.consequences().is_empty()).count()
 }
 
-/// The declared keys of the resource, if the step creates it.
+/// Returns the keys and values that the file declares for the resource that a step creates, without
+/// credentials. Returns `None` for any other step.
 fn new_keys(step: &Step<'_>) -> Option<Vec<(String, Value)>> {
-    let mut keys = step.resource.filter(|_| !step.plan.exists)?.keys.clone();
-    for (key, value) in keys.iter_mut().filter(|_| step.kind == Kind::Webhook) {
-        mask(key, value);
+    if step.plan.exists {
+        return None;
+    }
+    let mut keys = step.resource?.keys.clone();
+    if step.kind == Kind::Webhook {
+        for (key, value) in &mut keys {
+            mask(key, value);
+        }
     }
     Some(keys)
 }
 
-/// The changes of a step, as the project file would have them.
+/// Returns the settings that a step changes, in the keys and units of the project file. Resuming a
+/// deployment counts as one.
 pub(super) fn changed_keys(step: &Step<'_>) -> Vec<SettingChange> {
-    let resume = step.resume.as_ref().map(|(state, _)| {
-        let (key, before, after) = match state {
+    let resume = step.resume.as_ref().map(|resume| {
+        let (key, before, after) = match resume.from {
             DeploymentStatus::Failed => ("state", "failed", "running"),
             _ => ("paused", "true", "false"),
         };
@@ -133,10 +153,12 @@ pub(super) fn changed_keys(step: &Step<'_>) -> Vec<SettingChange> {
     step.plan.changed.iter().map(|change| to_key(step.kind, change)).chain(resume).collect()
 }
 
-/// Converts the broker's name and values of a setting.
+/// Converts a changed setting from the broker's name and values to the key and values of the
+/// project file.
 fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
     let SettingChange { setting, before, after } = change;
     let is_alternate = |value: &Option<String>| value.as_deref().and_then(alternate).is_some();
+    // `format` converts a value. Where it returns `None`, the value is shown as it is.
     let (key, format): (&str, fn(&str) -> Option<String>) = match setting.as_str() {
         "retention_time_ms" => ("retention_time", duration),
         "dedupe_window_ms" => ("dedupe_window", duration),
@@ -168,6 +190,8 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
         "expression" => ("schedule", |_| None),
         other => (other, |_| None),
     };
+
+    // How the file writes a setting that the broker reports as absent.
     let unset = match key {
         "retention_time" | "retention_bytes" | "ttl" => Some("unlimited"),
         "dedupe_window" | "webhook_secret" | "webhook_key" => Some("off"),
@@ -180,6 +204,7 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
         "misplaced_keys" => Some("halt"),
         _ => None,
     };
+
     let header = key.strip_prefix("header.").or_else(|| key.strip_prefix("secret_header."));
     let setting = header.map_or_else(|| key.to_owned(), |name| format!("headers.{name}"));
     let [before, mut after] = [before, after].map(|value| match value {
@@ -190,6 +215,8 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
         }
         None => unset.map(str::to_owned),
     });
+
+    // Values that are hidden would otherwise look unchanged.
     if kind == Kind::Webhook && after.is_some() {
         match key.split_once('.') {
             Some(("secret_header", _)) => after = Some("(new secret)".to_owned()),
@@ -203,7 +230,8 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
     SettingChange { setting, before, after }
 }
 
-/// Replaces the values of a webhook's key that may hold credentials.
+/// Hides the parts of `value` that may be credentials. `key` is its key in the declaration of a
+/// webhook.
 fn mask(key: &str, value: &mut Value) {
     match value {
         Value::Object(table) => {
@@ -221,8 +249,9 @@ fn mask(key: &str, value: &mut Value) {
     }
 }
 
-/// What is shown of a webhook's key that may hold credentials: nothing of a header, and only the scheme,
-/// host and port of the URL. None for other keys.
+/// Returns the text to show for a webhook's key that may hold credentials: nothing of a header, and
+/// only the scheme, host and port of the URL. Returns `None` for other keys, whose values may be
+/// shown.
 fn masked(key: &str, value: &str) -> Option<String> {
     match (key, value.split_once("://")) {
         ("url", Some((scheme, rest))) => {
@@ -241,6 +270,8 @@ fn size(bytes: &str) -> Option<String> {
     bytes.parse().ok().map(format_size)
 }
 
+/// Converts a deployment's outputs from the broker's JSON to the file's list of `ALIAS=TOPIC` or
+/// `TOPIC`.
 fn outputs(json: &str) -> Option<String> {
     let grants: Vec<OutputGrant> = serde_json::from_str(json).ok()?;
     let names = grants.into_iter().map(|OutputGrant { alias, topic }| match alias {
@@ -250,6 +281,7 @@ fn outputs(json: &str) -> Option<String> {
     Some(Value::from_iter(names).to_string())
 }
 
+/// Returns the alternate topic in the JSON of an [`Unrouted`] policy, if it names one.
 fn alternate(json: &str) -> Option<String> {
     serde_json::from_str::<Unrouted>(json).ok()?.alternate().map(ToString::to_string)
 }

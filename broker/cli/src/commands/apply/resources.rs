@@ -1,4 +1,9 @@
-//! The resources that a project declares, as requests, and those that a broker has.
+//! The two sides that `logmill apply` compares: the resources that a project declares
+//! ([`Desired`]), and those that a broker has ([`Live`]).
+//!
+//! A *project file* is a `logmill.toml`. An *owner* is the project and environment that created a
+//! resource. A *deployment* is a module, queue, binding or webhook, and a *component* is a module's
+//! `.wasm` file.
 
 use std::fmt;
 use std::path::Path;
@@ -22,7 +27,7 @@ use logmill_wire::{
 use crate::commands::webhook::header;
 use crate::{Result, project, secret_source, terminal};
 
-/// The kind of a resource: the name of its table in a project file.
+/// The kind of a resource. It displays as the name of its table in a project file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Kind {
     Topic,
@@ -59,8 +64,9 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Applies the `shard_offset` of the project.
-fn inherit(change: &mut Change, shard_offset: Option<u16>) {
+/// Gives a change the project's `shard_offset`, which places new topics in a cluster. A topic keeps
+/// an offset of its own, and gets none if it must be in shard 0.
+fn inherit_shard_offset(change: &mut Change, shard_offset: Option<u16>) {
     match change {
         Change::TopicDefine(topic) if !needs_controller(&topic.topic, &topic.policy) => {
             topic.placement.shard_offset = topic.placement.shard_offset.or(shard_offset);
@@ -71,19 +77,20 @@ fn inherit(change: &mut Change, shard_offset: Option<u16>) {
     }
 }
 
-/// A declared resource. It is displayed with its place in the file, as the context of errors.
+/// A resource that the project file declares. It displays with its position in that file, for use
+/// in errors.
 pub(super) struct Resource {
     pub(super) kind: Kind,
     pub(super) name: String,
-    /// `FILE:LINE:COLUMN`.
+    /// The position of the declaration, as `FILE:LINE:COLUMN`.
     place: String,
-    /// Its whole specification, without its owner.
+    /// The change that defines the whole resource, without its owner.
     change: Change,
-    /// The key `paused` of a deployment.
+    /// The value of a deployment's key `paused`, or `None` if the file omits it.
     pub(super) paused: Option<bool>,
-    /// Its keys and values in the file, without secrets.
+    /// The keys and values that the file declares for the resource, without secrets.
     pub(super) keys: Vec<(String, serde_json::Value)>,
-    /// The component of a module.
+    /// The built component if the resource is a module.
     component: Option<Bytes>,
 }
 
@@ -94,7 +101,8 @@ impl fmt::Display for Resource {
 }
 
 impl Resource {
-    /// The change that brings it to its declaration.
+    /// Returns the change that makes the broker's resource match this declaration, on behalf of
+    /// `owner`.
     pub(super) fn change(&self, owner: Option<Owner>) -> Change {
         let mut change = self.change.clone();
         match &mut change {
@@ -108,7 +116,7 @@ impl Resource {
         change
     }
 
-    /// The request of a module, queue or binding.
+    /// Returns the deploy request if the resource is a module, queue or binding.
     pub(super) fn deploy(&self) -> Option<&DeployRequest> {
         match &self.change {
             Change::ModuleDeploy(deploy) => Some(&deploy.0),
@@ -116,7 +124,8 @@ impl Resource {
         }
     }
 
-    /// Uploads the component of a module.
+    /// Uploads the resource's component, which the broker compiles. Does nothing unless it is a
+    /// module.
     pub(super) async fn upload(&self, admin: &Admin) -> Result<()> {
         if let Some(component) = self.component.clone() {
             let _progress = terminal::spinner(format!("compiling {self}"));
@@ -126,19 +135,31 @@ impl Resource {
     }
 }
 
-/// A project in one environment.
+/// The resources that a project declares for one environment.
 pub(super) struct Desired {
-    /// None if the file names no project.
+    /// The project and environment, or `None` if the file names no project.
     pub(super) owner: Option<Owner>,
-    /// Topics, modules, queues, bindings, webhooks, cron entries and tokens, each in the order of the file.
+    /// The declared topics, modules, queues, bindings, webhooks, cron entries and tokens, in that
+    /// order of kinds.
     pub(super) resources: Vec<Resource>,
 }
 
-/// A change, and the key `paused` and the component of a deployment.
-type Converted = (Change, Option<bool>, Option<Bytes>);
+/// The parts of a [`Resource`] that depend on its kind.
+struct Definition {
+    change: Change,
+    paused: Option<bool>,
+    component: Option<Bytes>,
+}
+
+impl From<Change> for Definition {
+    fn from(change: Change) -> Self {
+        Self { change, paused: None, component: None }
+    }
+}
 
 impl Desired {
-    /// Reads the secrets and builds the modules of the project in `dir`.
+    /// Converts the declarations of the project in `dir` to changes. This reads its secrets and
+    /// builds its modules.
     pub(super) async fn load(
         dir: &Path,
         declared: &Declarations,
@@ -149,47 +170,50 @@ impl Desired {
         let owner = project.map(|project| Owner { project, environment });
         let mut resources = Vec::new();
         let mut all_keys = declared.settings();
-        let mut add = |kind: Kind, name: &str, location: Location, converted: Result<Converted>| {
+        let mut add = |kind: Kind, name: &str, location: Location, defined: Result<Definition>| {
             let place = format!("{}:{location}", dir.join(FILE).display());
             let context = || format!("{place}: {kind} {name}");
-            let (mut change, paused, component) = converted.with_context(context)?;
-            inherit(&mut change, declared.shard_offset);
+            let Definition { mut change, paused, component } = defined.with_context(context)?;
+            inherit_shard_offset(&mut change, declared.shard_offset);
             let name = name.to_owned();
             let keys = all_keys.remove(&format!("{kind} {name}")).unwrap_or_default();
             resources.push(Resource { kind, name, place, change, paused, keys, component });
             anyhow::Ok(())
         };
-        // An exchange cannot be created while the topic of its plain name serves as one.
+
+        // Exchanges come first: one cannot be created while the topic of its plain name serves as one.
         let is_ordinary = |topic: &TopicName| ForeignName::strip_exchange_prefix(topic).is_none();
-        for each in declared.topics.iter().sorted_by_key(|topic| is_ordinary(&topic.name)) {
-            add(Kind::Topic, each.name.as_str(), each.location, topic(dir, each))?;
+        for topic in declared.topics.iter().sorted_by_key(|topic| is_ordinary(&topic.name)) {
+            add(Kind::Topic, topic.name.as_str(), topic.location, define_topic(dir, topic))?;
         }
-        for each in &declared.modules {
-            let converted = module(dir, each, builds).await;
-            add(Kind::Module, each.name.as_str(), each.location, converted)?;
+        for module in &declared.modules {
+            let definition = define_module(dir, module, builds).await;
+            add(Kind::Module, module.name.as_str(), module.location, definition)?;
         }
-        for each in &declared.queues {
-            let request = DeployRequest::queue(each.name.clone(), None, each.patch());
-            let converted = deployment(request, each.paused, None);
-            add(Kind::Queue, each.name.as_str(), each.location, Ok(converted))?;
+        for queue in &declared.queues {
+            let request = DeployRequest::queue(queue.name.clone(), None, queue.patch());
+            let definition = define_deployment(request, queue.paused, None);
+            add(Kind::Queue, queue.name.as_str(), queue.location, Ok(definition))?;
         }
-        for each in &declared.bindings {
-            add(Kind::Binding, each.name.as_str(), each.location, Ok(binding(each)))?;
+        for binding in &declared.bindings {
+            let definition = define_binding(binding);
+            add(Kind::Binding, binding.name.as_str(), binding.location, Ok(definition))?;
         }
-        for each in &declared.webhooks {
-            add(Kind::Webhook, each.name.as_str(), each.location, webhook(dir, each))?;
+        for webhook in &declared.webhooks {
+            let definition = define_webhook(dir, webhook);
+            add(Kind::Webhook, webhook.name.as_str(), webhook.location, definition)?;
         }
-        for each in &declared.crons {
-            add(Kind::Cron, each.name.as_str(), each.location, Ok(cron(each)))?;
+        for cron in &declared.crons {
+            add(Kind::Cron, cron.name.as_str(), cron.location, Ok(define_cron(cron)))?;
         }
-        for each in &declared.tokens {
-            add(Kind::Token, each.name.as_str(), each.location, Ok(token(each)))?;
+        for token in &declared.tokens {
+            add(Kind::Token, token.name.as_str(), token.location, Ok(define_token(token)))?;
         }
         Ok(Self { owner, resources })
     }
 }
 
-fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
+fn define_topic(dir: &Path, topic: &file::Topic) -> Result<Definition> {
     let webhook = match &topic.webhook_secret {
         Some((scheme, source)) => {
             let secret = secret_source::read(&in_project(dir, source), "the webhook sender")?;
@@ -214,14 +238,15 @@ fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
         webhook_key: topic.webhook_key.clone(),
         owner: None,
     };
-    Ok((Change::TopicDefine(Box::new(request)), None, None))
+    Ok(Change::TopicDefine(Box::new(request)).into())
 }
 
-async fn module(
+/// Builds a declared module, and returns its definition.
+async fn define_module(
     dir: &Path,
     declared: &ModuleDeclaration,
     builds: &mut project::Builds,
-) -> Result<Converted> {
+) -> Result<Definition> {
     let module = declared.module(dir);
     let component = builds.component(&module).await?;
     let world = match (module.world, component.worlds.as_slice()) {
@@ -235,21 +260,26 @@ async fn module(
         patch: module.deploy,
         ..DeployRequest::new(declared.name.clone(), component.digest.parse()?)
     };
-    Ok(deployment(request, declared.deploy.paused, Some(component.content.into())))
+    Ok(define_deployment(request, declared.deploy.paused, Some(component.content.into())))
 }
 
-fn binding(binding: &file::Binding) -> Converted {
+fn define_binding(binding: &file::Binding) -> Definition {
     let name = binding.name.clone();
     let empty = DeployRequest::binding(name, RecordConditions::default(), Default::default());
-    deployment(DeployRequest { patch: binding.patch(), ..empty }, binding.paused, None)
+    define_deployment(DeployRequest { patch: binding.patch(), ..empty }, binding.paused, None)
 }
 
-fn deployment(request: DeployRequest, paused: Option<bool>, component: Option<Bytes>) -> Converted {
+/// Defines a module, queue or binding completely, so that undeclared settings get their defaults.
+fn define_deployment(
+    request: DeployRequest,
+    paused: Option<bool>,
+    component: Option<Bytes>,
+) -> Definition {
     let request = DeployRequest { complete: true, paused: paused == Some(true), ..request };
-    (ops::ModuleDeploy(Box::new(request)).into(), paused, component)
+    Definition { change: ops::ModuleDeploy(Box::new(request)).into(), paused, component }
 }
 
-fn webhook(dir: &Path, webhook: &file::Webhook) -> Result<Converted> {
+fn define_webhook(dir: &Path, webhook: &file::Webhook) -> Result<Definition> {
     let webhook = webhook.clone();
     let headers = webhook.headers.into_iter().map(|(name, value)| {
         let secret = value.secret.map(|source| in_project(dir, &source));
@@ -274,10 +304,11 @@ fn webhook(dir: &Path, webhook: &file::Webhook) -> Result<Converted> {
         shard_offset: None,
         owner: None,
     };
-    Ok((Change::WebhookDefine(Box::new(request)), webhook.paused, None))
+    let change = Change::WebhookDefine(Box::new(request));
+    Ok(Definition { change, paused: webhook.paused, component: None })
 }
 
-fn cron(cron: &file::Cron) -> Converted {
+fn define_cron(cron: &file::Cron) -> Definition {
     let entry = CronEntry {
         name: cron.name.clone(),
         topic: cron.out.clone(),
@@ -286,10 +317,10 @@ fn cron(cron: &file::Cron) -> Converted {
         record: cron.record(),
         owner: None,
     };
-    (Change::CronDefine(Box::new(entry)), None, None)
+    Change::CronDefine(Box::new(entry)).into()
 }
 
-fn token(token: &file::Token) -> Converted {
+fn define_token(token: &file::Token) -> Definition {
     let request = ops::TokenCreate {
         name: token.name.clone(),
         rights: token.rights(),
@@ -299,10 +330,11 @@ fn token(token: &file::Token) -> Converted {
         replace: false,
         owner: None,
     };
-    (Change::TokenDefine(Box::new(request)), None, None)
+    Change::TokenDefine(Box::new(request)).into()
 }
 
-/// Resolves a path relative to the project's directory.
+/// Resolves the path of a secret's file relative to the project's directory. A variable stays as it
+/// is.
 fn in_project(dir: &Path, source: &SecretSource) -> SecretSource {
     match source {
         SecretSource::File(path) => SecretSource::File(dir.join(path)),
@@ -321,7 +353,8 @@ pub(crate) struct Live {
 }
 
 impl Live {
-    /// Reads all shards. Any token may do so.
+    /// Lists the resources of all shards. This needs no particular right, since each list has only
+    /// what the token may see.
     pub(crate) async fn read(admin: &Admin) -> Result<Self> {
         Ok(Self {
             topics: Box::pin(admin.topics()).await?,
@@ -337,15 +370,16 @@ impl Live {
         self.resources().filter_map(|(_, _, owner)| owner)
     }
 
-    /// The kind, name and owner of each resource. Users precede their topics.
+    /// Returns the kind, name and owner of each resource. Topics follow the cron entries and
+    /// deployments that may use them.
     pub(super) fn resources(&self) -> impl Iterator<Item = (Kind, &str, Option<&Owner>)> {
         let Self { topics, deployments, crons, tokens, .. } = self;
-        let crons = crons.iter().map(|each| (Kind::Cron, each.name.as_str(), &each.owner));
-        let deployments = deployments
-            .iter()
-            .map(|each| (Kind::from(each.world), each.name.as_str(), &each.owner));
-        let topics = topics.iter().map(|each| (Kind::Topic, each.name.as_str(), &each.owner));
-        let tokens = tokens.iter().map(|each| (Kind::Token, each.name.as_str(), &each.owner));
+        let crons = crons.iter().map(|cron| (Kind::Cron, cron.name.as_str(), &cron.owner));
+        let deployments = deployments.iter().map(|deployment| {
+            (Kind::from(deployment.world), deployment.name.as_str(), &deployment.owner)
+        });
+        let topics = topics.iter().map(|topic| (Kind::Topic, topic.name.as_str(), &topic.owner));
+        let tokens = tokens.iter().map(|token| (Kind::Token, token.name.as_str(), &token.owner));
         let all = crons.chain(deployments).chain(topics).chain(tokens);
         all.map(|(kind, name, owner)| (kind, name, owner.as_ref()))
     }

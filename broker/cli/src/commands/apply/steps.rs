@@ -1,4 +1,9 @@
-//! Turns a project into changes, and the broker's reports on them into steps. Pure.
+//! Decides the steps of `logmill apply`, without any I/O.
+//!
+//! A *step* creates, changes or deletes one resource. [`propose`] makes one for every declared
+//! resource, the broker reports their effects in a dry run, and [`decide`] keeps those that change
+//! anything. A resource's *owner* is the project and environment that created it. A *note* is a
+//! hint for the user that causes no step.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -14,15 +19,17 @@ use crate::Result;
 use crate::confirm::with_new_impacts;
 use crate::quantity::{counted, format_time};
 
+/// The options that determine how a project is planned.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Options {
     /// Whether to delete owned resources that are not declared.
     pub(super) prune: bool,
-    /// Whether to upload new components, so that the broker checks them.
+    /// Whether to upload the `.wasm` files of changed modules before the dry run, so that the
+    /// broker checks them.
     pub(super) uploads: bool,
-    /// The size of a cluster in which the project must be valid too.
+    /// The number of shards of an empty cluster in which the project must be valid too.
     pub(super) shards: Option<u16>,
-    /// The period on which changed consumers are replayed.
+    /// The period of recent records on which to replay each changed consumer, in milliseconds.
     pub(super) check_last_ms: Option<u64>,
     /// Whether a new version resumes a paused module, unless the file pauses it.
     pub(super) resumes_changed_modules: bool,
@@ -39,20 +46,28 @@ pub(super) enum Action {
 pub(super) struct Step<'a> {
     pub(super) kind: Kind,
     pub(super) name: String,
-    /// None for a deletion.
+    /// The resource's declaration, or `None` for a deletion.
     pub(super) resource: Option<&'a Resource>,
     pub(super) change: Change,
-    /// The result of its dry run.
+    /// The broker's report on the step's dry run. It is the default until [`decide`] sets it.
     pub(super) plan: ChangeReport,
-    /// Whether its module differs from the deployed one.
+    /// Whether the resource's module differs from the deployed one.
     pub(super) has_new_component: bool,
-    /// The state that the deployment is resumed from, if it is.
-    pub(super) resume: Option<(DeploymentStatus, ops::ModuleResume)>,
+    /// Set if the step also resumes its paused or failed deployment.
+    pub(super) resume: Option<Resume>,
     /// The owner of a declared resource, if that is another project or environment.
     other_owner: Option<Owner>,
     note: Option<String>,
-    /// The dry run of a changed consumer.
+    /// The replay of recent records with the new version of a consumer, if `--check-last` requested
+    /// one.
     pub(super) replay: Option<ReplayDescription>,
+}
+
+/// The resumption of a deployment, as part of a [`Step`].
+pub(super) struct Resume {
+    /// The deployment's status before the step: paused or failed.
+    pub(super) from: DeploymentStatus,
+    request: ops::ModuleResume,
 }
 
 impl<'a> Step<'a> {
@@ -79,47 +94,63 @@ impl<'a> Step<'a> {
         }
     }
 
-    /// The effects that need confirmation, as phrases that start with a verb.
+    /// Returns the step's effects that need confirmation, as phrases that start with a verb.
     pub(super) fn consequences(&self) -> Vec<String> {
-        let counts = self.replay.as_ref().map(|replay| &replay.counts);
-        let differences = counts.map(|counts| counts.differences - counts.state_failures);
-        let outcomes = differences.filter(|count| *count > 0).map(|count| {
-            let records = counted(count, "replayed record");
-            format!("deploy a version of {} that handles {records} differently", self.name)
-        });
-        let failures = counts
-            .filter(|counts| counts.state_failures > 0)
-            .map(|_| format!("deploy a version of {} that fails on the current state", self.name));
-        let unchecked = self.replay.as_ref().filter(|replay| replay.is_all_removed()).map(|_| {
-            format!(
-                "deploy a version of {} unchecked, because retention removed the latest records",
-                self.name
-            )
-        });
-        let impacts = Some(Impact::join(&self.plan.impacts)).filter(|text| !text.is_empty());
-        impacts.into_iter().chain(outcomes).chain(failures).chain(unchecked).collect()
+        let mut consequences = Vec::new();
+        let impacts = Impact::join(&self.plan.impacts);
+        if !impacts.is_empty() {
+            consequences.push(impacts);
+        }
+
+        let Some(replay) = &self.replay else { return consequences };
+        let name = &self.name;
+        let differences = replay.counts.differences - replay.counts.state_failures;
+        if differences > 0 {
+            let records = counted(differences, "replayed record");
+            consequences
+                .push(format!("deploy a version of {name} that handles {records} differently"));
+        }
+        if replay.counts.state_failures > 0 {
+            consequences
+                .push(format!("deploy a version of {name} that fails on the current state"));
+        }
+        if replay.is_all_removed() {
+            consequences.push(format!(
+                "deploy a version of {name} unchecked, because retention removed the latest records"
+            ));
+        }
+        consequences
     }
 }
 
-/// A valid plan for a project.
+/// The plan for a project, which the broker has accepted in a dry run.
 pub(super) struct Changes<'a> {
     pub(super) steps: Vec<Step<'a>>,
     /// The number of declared resources without a step.
     pub(super) unchanged: usize,
-    /// The owned resources that are neither declared nor deleted.
+    /// The resources that the project owns and no longer declares, but that the plan keeps because
+    /// `--prune` is absent.
     pub(super) undeclared: Vec<(Kind, String)>,
-    /// Findings that cause no step.
+    /// The hints for the user that cause no step.
     pub(super) notes: Vec<String>,
 }
 
-/// A step for each declared resource, and the deletion of each owned one that is not declared.
+/// The steps that a project may need, before the broker has reported their effects.
+pub(super) struct Proposal<'a> {
+    /// A step for each declared resource, whether or not it has changed.
+    pub(super) declared: Vec<Step<'a>>,
+    /// The deletion of each resource that the project owns but no longer declares.
+    pub(super) deletions: Vec<Step<'a>>,
+}
+
+/// Proposes the steps that bring the `live` resources to the `desired` ones.
 pub(super) fn propose<'a>(
     desired: &'a Desired,
     live: &Live,
     options: Options,
     now: Timestamp,
-) -> Result<(Vec<Step<'a>>, Vec<Step<'a>>)> {
-    let own = desired.owner.as_ref();
+) -> Result<Proposal<'a>> {
+    let project = desired.owner.as_ref();
     let owners: HashMap<_, _> =
         live.resources().filter_map(|(kind, name, owner)| Some(((kind, name), owner?))).collect();
     let deployments: HashMap<_, _> = live
@@ -127,50 +158,59 @@ pub(super) fn propose<'a>(
         .iter()
         .map(|found| ((Kind::from(found.world), found.name.as_str()), found))
         .collect();
-    let new = desired
+    let declared_topics = desired
         .resources
         .iter()
         .filter(|resource| resource.kind == Kind::Topic)
         .map(|topic| topic.name.as_str());
-    let topics = live.topics.iter().map(|topic| topic.name.as_str()).chain(new).collect();
-    let mut declared = HashSet::new();
-    let mut steps = Vec::new();
+    let topics =
+        live.topics.iter().map(|topic| topic.name.as_str()).chain(declared_topics).collect();
+
+    let mut declared_keys = HashSet::new();
+    let mut declared = Vec::new();
     for resource in &desired.resources {
         let key = (resource.kind, resource.name.as_str());
-        declared.insert(key);
+        declared_keys.insert(key);
         let deployed = deployments.get(&key).copied();
-        let other_owner =
-            owners.get(&key).copied().filter(|owner| own.is_some_and(|own| own != *owner));
-        // Without an owner, the broker also compares a resource of another project.
-        let owner = own.filter(|_| other_owner.is_none()).cloned();
+        let other_owner = match (owners.get(&key).copied(), project) {
+            (Some(owner), Some(project)) if owner != project => Some(owner.clone()),
+            _ => None,
+        };
+
+        // The broker compares a resource of another project only if the request names no owner.
+        let owner = if other_owner.is_some() { None } else { project.cloned() };
         let change = resource.change(owner.clone());
-        let resume =
-            deployed.filter(|found| may_resume(resource, found.state, options)).map(|found| {
-                (
-                    found.state,
-                    ops::ModuleResume { name: found.name.clone(), skip_lost: false, owner },
-                )
-            });
-        steps.push(Step {
+        let resume = match deployed {
+            Some(found) if may_resume(resource, found.state, options) => Some(Resume {
+                from: found.state,
+                request: ops::ModuleResume { name: found.name.clone(), skip_lost: false, owner },
+            }),
+            _ => None,
+        };
+        declared.push(Step {
             resource: Some(resource),
-            other_owner: other_owner.cloned(),
+            other_owner,
             has_new_component: resource.deploy().and_then(|request| request.digest)
                 != deployed.and_then(|found| found.digest),
             resume,
-            note: missing_route(resource, &topics)
-                .or_else(|| note(resource, deployed, live, now))
-                .or_else(|| confinement(resource, desired, deployed, live, options)),
+            note: missing_route_note(resource, &topics)
+                .or_else(|| inactive_note(resource, deployed, live, now))
+                .or_else(|| single_shard_note(resource, desired, deployed, live, options)),
             ..Step::new(resource.kind, &resource.name, change)
         });
     }
-    let undeclared = live.resources().filter(|(kind, name, owner)| {
-        own.is_some() && *owner == own && !declared.contains(&(*kind, *name))
-    });
-    let deletions = undeclared.map(|(kind, name, owner)| deletion(kind, name, owner.cloned()));
-    Ok((steps, deletions.collect::<Result<_>>()?))
+
+    let mut deletions = Vec::new();
+    for (kind, name, owner) in live.resources() {
+        if project.is_some() && owner == project && !declared_keys.contains(&(kind, name)) {
+            deletions.push(deletion(kind, name, owner.cloned())?);
+        }
+    }
+    Ok(Proposal { declared, deletions })
 }
 
-/// The broker checks the owner, since the resource may be replaced after the plan.
+/// Returns the step that deletes a resource. The request names its `owner` for the broker to check,
+/// since the resource may be replaced after the plan.
 fn deletion<'a>(kind: Kind, name: &str, owner: Option<Owner>) -> Result<Step<'a>> {
     let change = match kind {
         Kind::Topic => ops::TopicDelete { topic: name.parse()?, owner }.into(),
@@ -183,14 +223,18 @@ fn deletion<'a>(kind: Kind, name: &str, owner: Option<Owner>) -> Result<Step<'a>
     Ok(Step::new(kind, name, change))
 }
 
-/// The change of each step, and then their resumes.
+/// Returns the changes to send for these steps: the change of each, in order, followed by those
+/// that resume deployments.
 pub(super) fn changes(steps: &[Step<'_>]) -> Vec<Change> {
-    let resumes = steps.iter().filter_map(|step| Some(step.resume.clone()?.1.into()));
+    let resumes = steps.iter().filter_map(|step| step.resume.as_ref());
+    let resumes = resumes.map(|resume| resume.request.clone().into());
     steps.iter().map(|step| step.change.clone()).chain(resumes).collect()
 }
 
-/// Adds the responsible step to the rejection of their [`changes`].
+/// Converts the broker's rejection of the [`changes`] of these steps to an error that names the
+/// responsible step.
 pub(super) fn locate(steps: &[Step<'_>], error: Error) -> anyhow::Error {
+    // The error's index refers to the order of `changes`.
     let mut all = steps.iter().chain(steps.iter().filter(|step| step.resume.is_some()));
     let step = match error {
         Error::Rejected { code, index: Some(index), .. } if code != ErrorCode::OtherShard => {
@@ -210,7 +254,9 @@ pub(super) fn locate(steps: &[Step<'_>], error: Error) -> anyhow::Error {
     anyhow::Error::new(error).context(context)
 }
 
-/// Keeps the steps that change anything, given the dry run of their [`changes`].
+/// Keeps the proposed steps that change anything, given the `reports` from a dry run of their
+/// [`changes`]. `undeclared` are the deletions that the plan omits. Fails if a step would change a
+/// resource of another owner.
 pub(super) fn decide<'a>(
     proposed: Vec<Step<'a>>,
     reports: Vec<ChangeReport>,
@@ -219,6 +265,7 @@ pub(super) fn decide<'a>(
     let total = proposed.len();
     let mut steps = Vec::new();
     let mut notes = Vec::new();
+    // The number of unchanged declared resources that belong to each other owner.
     let mut shared = BTreeMap::<String, u64>::new();
     for (step, plan) in proposed.into_iter().zip(reports) {
         let mut step = Step { plan, ..step };
@@ -226,11 +273,17 @@ pub(super) fn decide<'a>(
             steps.push(step);
             continue;
         };
+
+        // Unless the file requests it, only a new version resumes a paused deployment.
         let is_unchanged = step.plan.is_unchanged();
-        step.resume.take_if(|(state, _)| {
-            is_unchanged && *state == DeploymentStatus::Paused && resource.paused.is_none()
+        step.resume.take_if(|resume| {
+            is_unchanged && resume.from == DeploymentStatus::Paused && resource.paused.is_none()
         });
-        notes.extend(step.note.take().filter(|_| step.resume.is_none()));
+        if let Some(note) = step.note.take()
+            && step.resume.is_none()
+        {
+            notes.push(note);
+        }
         match (&step.other_owner, is_unchanged && step.resume.is_none()) {
             (Some(owner), true) => *shared.entry(owner.to_string()).or_default() += 1,
             (Some(owner), false) => bail!(
@@ -240,6 +293,7 @@ pub(super) fn decide<'a>(
             (None, false) => steps.push(step),
         }
     }
+
     notes.extend(shared.iter().map(|(owner, count)| {
         let resources = counted(*count, "declared resource");
         format!("{owner} owns {resources}, which this project and environment cannot change")
@@ -251,7 +305,9 @@ pub(super) fn decide<'a>(
     Ok(Changes { unchanged: total - steps.len(), steps, undeclared, notes })
 }
 
-/// Whether a deployment is resumed if it changes. A pause stays unless the file ends it.
+/// Whether applying `resource` may resume its deployment, which has the status `state`. A failed
+/// one is resumed unless the file pauses it. A paused one stays paused unless the file or `options`
+/// end the pause.
 fn may_resume(resource: &Resource, state: DeploymentStatus, options: Options) -> bool {
     match (state, resource.paused) {
         (DeploymentStatus::Running | DeploymentStatus::Compiling, _) | (_, Some(true)) => false,
@@ -262,8 +318,9 @@ fn may_resume(resource: &Resource, state: DeploymentStatus, options: Options) ->
     }
 }
 
-/// Points out a resource that matches its declaration, but does not work.
-fn note(
+/// Returns a note if the resource stays inactive although it matches its declaration: a token has
+/// expired, or a deployment is paused.
+fn inactive_note(
     resource: &Resource,
     deployed: Option<&DeploymentDescription>,
     live: &Live,
@@ -277,14 +334,18 @@ fn note(
             "token {name} expired at {expired}; for a new one, run `logmill token revoke {name}` and apply again"
         ));
     }
+
     let deployment = deployed?;
+    if deployment.state != DeploymentStatus::Paused || resource.paused.is_some() {
+        return None;
+    }
     let reason = deployment.reason.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
-    (deployment.state == DeploymentStatus::Paused && resource.paused.is_none())
-        .then(|| format!("{kind} {name} stays paused{reason}; `paused = false` resumes it"))
+    Some(format!("{kind} {name} stays paused{reason}; `paused = false` resumes it"))
 }
 
-/// Points out a new topic or module that a cluster cannot spread, because it deduplicates across record keys.
-fn confinement(
+/// Returns a note if a cluster cannot spread a new topic or module over its shards, because it
+/// deduplicates across record keys.
+fn single_shard_note(
     resource: &Resource,
     desired: &Desired,
     deployed: Option<&DeploymentDescription>,
@@ -317,14 +378,28 @@ fn confinement(
         }
         _ => return None,
     };
-    let applies =
-        options.shards.map_or_else(|| live.has_several_shards && !exists(), |count| count > 1);
-    applies.then(|| format!("{kind} {name} deduplicates across all keys, which confines it to one broker; if duplicates have the same record key, set `{key} = \"key\"`"))
+
+    let is_new_in_cluster = match options.shards {
+        Some(count) => count > 1,
+        None => live.has_several_shards && !exists(),
+    };
+    if !is_new_in_cluster {
+        return None;
+    }
+    Some(format!(
+        "{kind} {name} deduplicates across all keys, which confines it to one broker; if duplicates have the same record key, set `{key} = \"key\"`"
+    ))
 }
 
-/// Points out a route to a topic that is not among these.
-fn missing_route(queue: &Resource, topics: &HashSet<&str>) -> Option<String> {
+/// Returns a note if `queue` routes its failed records to a topic that is not among `topics`.
+fn missing_route_note(queue: &Resource, topics: &HashSet<&str>) -> Option<String> {
     let Update::Set(route) = queue.deploy()?.patch.route.as_ref()? else { return None };
     let RouteTarget::Topic(topic) = &route.target else { return None };
-    (!topics.contains(topic.as_str())).then(|| format!("queue {} drops its failed records while topic {topic} does not exist; declare it in a [[topic]] table", queue.name))
+    if topics.contains(topic.as_str()) {
+        return None;
+    }
+    Some(format!(
+        "queue {} drops its failed records while topic {topic} does not exist; declare it in a [[topic]] table",
+        queue.name
+    ))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// Significant digits of each latency.
+/// The number of significant digits with which the histogram stores each latency.
 const DIGITS: u8 = 3;
 
 /// A histogram of latencies, in nanoseconds.
@@ -25,10 +25,11 @@ impl Latencies {
     }
 
     pub(super) fn add(&mut self, other: &Self) {
-        // As above.
+        // The histogram grows as needed, so this cannot fail.
         let _ = self.0.add(&other.0);
     }
 
+    /// Returns the latency at `quantile`, from 0 to 1, rounded up to microseconds.
     fn us(&self, quantile: f64) -> u64 {
         self.0.value_at_quantile(quantile).div_ceil(1000)
     }
@@ -38,7 +39,7 @@ impl Latencies {
         (!self.0.is_empty()).then(|| Tail { p50: self.us(0.5), p99: self.us(0.99) })
     }
 
-    /// All percentiles.
+    /// Returns all percentiles that a report shows. They are 0 if the histogram is empty.
     pub(super) fn percentiles(&self) -> Percentiles {
         Percentiles {
             p50: self.us(0.5),
@@ -50,7 +51,7 @@ impl Latencies {
     }
 }
 
-/// In microseconds.
+/// The percentiles and the maximum of some latencies, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(super) struct Percentiles {
     pub(super) p50: u64,
@@ -60,7 +61,7 @@ pub(super) struct Percentiles {
     pub(super) max: u64,
 }
 
-/// In microseconds.
+/// The median and the 99th percentile of some latencies, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(super) struct Tail {
     pub(super) p50: u64,

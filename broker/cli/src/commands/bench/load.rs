@@ -1,4 +1,7 @@
-//! Produces records at full speed or at a fixed rate, and measures the latency of each.
+//! Produces the records of a benchmark at full speed or at a fixed rate, and measures the latency
+//! of each.
+//!
+//! Each connection has one task that sends batches, and one that waits for their acks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,28 +22,29 @@ use super::plan::Plan;
 use crate::Result;
 use crate::codec::Codec;
 
-/// Connected producers that have sent nothing yet.
+/// The connected producers of a benchmark, before they have sent anything.
 pub(super) struct Load {
     plan: Plan,
     payload: Arc<Payload>,
     connections: Vec<(Client, Producer)>,
 }
 
-/// The result of a run.
+/// The latencies and duration of producing or reading a benchmark's records.
 #[derive(Debug, Clone)]
 pub(super) struct LoadResult {
     /// Per-record latencies.
     pub(super) latencies: Latencies,
-    /// From the first send to the last ack.
+    /// The time from the start of the run until its last record was acknowledged or read.
     pub(super) elapsed: Duration,
 }
 
-/// A batch in flight. Its ack releases the permit.
+/// A batch that was sent, and awaits its ack.
 struct Sent {
     /// The scheduled send time, or the actual one without a rate limit.
     since: Instant,
     records: u32,
     delivery: DeliveryHandle,
+    /// The batch's share of the in-flight limit, which is released when its ack has arrived.
     _slot: OwnedSemaphorePermit,
 }
 
@@ -51,12 +55,15 @@ struct LoadConnection {
     producer: Producer,
     connection: u32,
     started: Instant,
+    /// With a rate limit, the schedule and the number of batches that are due so far.
     beat: Option<(Pace, watch::Receiver<u64>)>,
+    /// Where to store each batch's send time, if subscribers measure end-to-end latency.
     sent_at: Option<Arc<SendTimes>>,
 }
 
 impl Load {
-    /// Connects. Each connection has its own partition.
+    /// Opens the plan's connections, each with a producer for `topic`. Each will write its own
+    /// partition.
     pub(super) async fn connect(
         plan: Plan,
         payload: Arc<Payload>,
@@ -81,7 +88,8 @@ impl Load {
         Ok(Self { plan, payload, connections })
     }
 
-    /// Sends all records. Returns after the last ack or the first failure.
+    /// Sends all records, and returns after the last ack or the first failure. If `sent_at` is
+    /// given, stores each batch's send time there.
     pub(super) async fn run(
         self,
         sent_at: Option<Arc<SendTimes>>,
@@ -91,6 +99,7 @@ impl Load {
         let (due, due_batches) = watch::channel(0);
         let pace = plan.rate.map(|rate| Pace::new(rate, plan.batch));
         let started = Instant::now();
+
         let mut receiving = JoinSet::new();
         let mut sending = JoinSet::new();
         for ((_, producer), connection) in connections.iter().zip(0..) {
@@ -104,6 +113,7 @@ impl Load {
             sending.spawn(sender.send(sent));
             receiving.spawn(receive(batches, progress.clone()));
         }
+
         drop(due_batches);
         if let Some(pace) = pace {
             let total = plan.batches();
@@ -112,6 +122,7 @@ impl Load {
                 .spawn(move || beat(pace, total, started, &due))
                 .context("failed to spawn the pacing thread")?;
         }
+
         let mut latencies = Latencies::new();
         while let Some(received) = receiving.join_next().await {
             latencies.add(&received??);
@@ -132,6 +143,8 @@ pub(super) async fn close(clients: impl IntoIterator<Item = Client>) {
 }
 
 impl LoadConnection {
+    /// Sends this connection's batches within the rate and in-flight limits, and passes each to
+    /// `sent` for its ack to be awaited.
     async fn send(mut self, sent: mpsc::Sender<Sent>) -> Result<()> {
         let slots = Arc::new(Semaphore::new(self.plan.in_flight as usize));
         let partition = self.connection % self.producer.partitions();
@@ -144,6 +157,7 @@ impl LoadConnection {
                 Codec::None => batch,
                 codec => tokio::task::block_in_place(|| batch.compress(codec.into())),
             };
+
             let due = self.wait_until_due(number).await;
             let slot = Arc::clone(&slots).acquire_owned().await.context("semaphore closed")?;
             let since = due.unwrap_or_else(Instant::now);
@@ -168,7 +182,8 @@ impl LoadConnection {
     }
 }
 
-/// Waits for the acks of one connection, which come in the order of its batches.
+/// Waits for the acks of one connection's batches, which come in order, and returns their
+/// latencies.
 async fn receive(mut batches: mpsc::Receiver<Sent>, progress: ProgressBar) -> Result<Latencies> {
     let mut latencies = Latencies::new();
     while let Some(sent) = batches.recv().await {
@@ -179,11 +194,12 @@ async fn receive(mut batches: mpsc::Receiver<Sent>, progress: ProgressBar) -> Re
     Ok(latencies)
 }
 
-/// The actual or scheduled send time of each batch.
+/// The send time of each batch, from which subscribers compute end-to-end latency. With a rate
+/// limit, it is the scheduled time.
 #[derive(Debug)]
 pub(super) struct SendTimes {
     started: Instant,
-    /// Nanoseconds since the start.
+    /// The send times by batch number, in nanoseconds since `started`.
     times: Vec<AtomicU64>,
 }
 
@@ -198,6 +214,7 @@ impl SendTimes {
         self.times[batch as usize].store(ns, Ordering::Release);
     }
 
+    /// Returns the time since the batch with this number was sent.
     pub(super) fn elapsed(&self, batch: u64) -> Duration {
         let sent = Duration::from_nanos(self.times[batch as usize].load(Ordering::Acquire));
         self.started.elapsed().saturating_sub(sent)

@@ -15,7 +15,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// Describes this machine.
+    /// Describes this machine, and the file system of the directory `data` if one is given.
     pub(super) fn here(data: Option<&Path>) -> Self {
         let platform = logmill_platform::current();
         Self {

@@ -1,4 +1,7 @@
 //! `logmill bench module`: benchmarks consumer throughput on an in-process broker.
+//!
+//! A *task* is the work that the consumer does per record. Each runs as a WebAssembly module and,
+//! if possible, as native code. The *baseline* calls the module directly, without a broker.
 
 mod batched;
 mod consumer;
@@ -36,11 +39,11 @@ use consumer::Task;
 
 /// Duration of the baseline, which calls the module without a broker.
 const BASELINE_DURATION: Duration = Duration::from_millis(700);
-/// Batches in flight while the input is produced.
+/// The number of batches that may await their ack while the input topic is filled.
 const IN_FLIGHT: usize = 16;
-/// Records per batch, if they fit.
+/// The default number of records per batch. Fewer are used if they do not fit.
 const BATCH: u32 = 500;
-/// Interval for polling the deployment's counts.
+/// The interval between two checks of how many records the consumer has processed.
 const POLL: Duration = Duration::from_millis(2);
 const CANCELED: &str = "canceled; the remaining benchmarks were skipped";
 
@@ -68,6 +71,7 @@ pub(crate) struct Args {
     data: Option<PathBuf>,
 }
 
+/// The form in which the benchmarked consumer runs: as a module, or as native code in the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Handler {
@@ -75,7 +79,8 @@ enum Handler {
     Native,
 }
 
-/// The JSON report for one handler. Field names are stable.
+/// The result of one task with one handler and value size, as `-o json` prints it. Field names are
+/// stable.
 #[derive(Debug, Serialize)]
 struct Report {
     work: &'static str,
@@ -85,7 +90,7 @@ struct Report {
     size: usize,
     batch: u32,
     records_per_s: f64,
-    /// Throughput of values.
+    /// The throughput of record values, in MB/s.
     mb_per_s: f64,
     raw: Raw,
     ratio: Ratio,
@@ -93,11 +98,12 @@ struct Report {
     command: String,
 }
 
+/// The baselines of a [`Report`], measured without a broker in the same run.
 #[derive(Debug, Clone, Serialize)]
 struct Raw {
-    /// Baseline call rate without a broker, measured in the same run.
+    /// The records per second that the module handles with one call for each.
     calls_per_s: f64,
-    /// The same in records per second, with one call for each batch.
+    /// The records per second that the module handles with one call for each batch.
     batched_per_s: f64,
     disk_mb_s: f64,
     fdatasync_us: Option<Tail>,
@@ -105,6 +111,7 @@ struct Raw {
 
 #[derive(Debug, Serialize)]
 struct Ratio {
+    /// The throughput in the broker, as a fraction of [`Raw::calls_per_s`].
     of_calls: f64,
 }
 
@@ -115,14 +122,17 @@ impl Args {
         }
         let plans: Vec<Plan> =
             self.size.iter().map(|size| self.plan(*size).check()).collect::<Result<_>>()?;
+
         let mut stop = Stop::on_signals()?;
         let component = stop.unless_requested(consumer::build()).await.context(CANCELED)??;
+        // While this holds a task, the broker runs it as native code instead of calling the module.
         let native: Arc<Mutex<Option<Task>>> = Arc::default();
         let current = Arc::clone(&native);
         let hooks = session.hooks.clone().consume_with(move |message| {
             let task = *current.lock();
             task.and_then(|task| consumer::handle(task, message))
         });
+
         let target = Target::start(&hooks, self.data.clone()).await?;
         super::warn_if_unoptimized();
         let measuring = measure(&plans, &mut session.output, &target, &component, &native);
@@ -160,6 +170,8 @@ impl Report {
     }
 }
 
+/// Runs every task for each plan, with its baselines and both handlers, and prints the results.
+/// `native` selects the task that the broker runs as native code.
 async fn measure(
     plans: &[Plan],
     output: &mut Output,
@@ -176,13 +188,14 @@ async fn measure(
         let chunk = payload.batch(0, batch, Timestamp::ZERO)?.bytes().clone();
         for task in Task::for_size(size) {
             let disk = RawDisk::measure(data, &chunk)?;
-            let (calls_per_s, batched_per_s) = measure_baseline(component, &payload, batch, task)?;
+            let baseline = measure_baseline(component, &payload, batch, task)?;
             let raw = Raw {
-                calls_per_s: rounded(calls_per_s, 10.0),
-                batched_per_s: rounded(batched_per_s, 10.0),
+                calls_per_s: rounded(baseline.calls_per_s, 10.0),
+                batched_per_s: rounded(baseline.batched_per_s, 10.0),
                 disk_mb_s: rounded(disk.mb_per_s(), 1000.0),
                 fdatasync_us: disk.syncs.p50_and_p99(),
             };
+
             for handler in [Handler::Wasm, Handler::Native] {
                 let is_native = handler == Handler::Native;
                 if is_native && !task.is_native() {
@@ -211,6 +224,7 @@ async fn measure(
             }
         }
     }
+
     let head = [
         "task",
         "size",
@@ -231,14 +245,21 @@ async fn measure(
     ))
 }
 
-/// Calls the module without a broker and returns the records per second: with one call for each
-/// record, and with one for each batch.
+/// The records per second that a module handles without a broker.
+struct Baseline {
+    /// The rate with one call for each record.
+    calls_per_s: f64,
+    /// The rate with one call for each batch.
+    batched_per_s: f64,
+}
+
+/// Measures the module `component` on `task` without a broker, with batches of `batch` records.
 fn measure_baseline(
     component: &[u8],
     payload: &Payload,
     batch: u32,
     task: Task,
-) -> Result<(f64, f64)> {
+) -> Result<Baseline> {
     let module = crate::code_cache::runtime()?.compile(component)?;
     let config = task.config();
     let limits = Limits::from(ModuleLimits::default());
@@ -249,6 +270,7 @@ fn measure_baseline(
     let now = Timestamp::ZERO;
     let call = CallContext { now, seed: Seed::fixed(0), log: &mut log, state: None };
     let mut instance = module.instantiate(options, call)?;
+
     let topic: TopicName = "bench".parse()?;
     let batch = payload.batch(0, batch, now)?;
     let batch = batch.plain().context("the batch must not be compressed")?;
@@ -262,6 +284,7 @@ fn measure_baseline(
         first_failed_ts: None,
     };
     let messages: Vec<Message> = batch.to_records().map(message).collect();
+
     let started = Instant::now();
     let mut calls = 0_u64;
     while started.elapsed() < BASELINE_DURATION {
@@ -274,10 +297,12 @@ fn measure_baseline(
         }
     }
     let calls_per_s = calls as f64 / started.elapsed().as_secs_f64();
-    Ok((calls_per_s, batched::measure(&mut instance, &topic, &batch, BASELINE_DURATION)?))
+    let batched_per_s = batched::measure(&mut instance, &topic, &batch, BASELINE_DURATION)?;
+    Ok(Baseline { calls_per_s, batched_per_s })
 }
 
-/// Fills a topic and measures how long a consumer takes to process it.
+/// Fills a topic, and returns how long a consumer takes to process it. The topic and the deployment
+/// are named `name`, and are deleted afterward.
 async fn consume(
     engine: &Engine,
     component: &[u8],
@@ -286,9 +311,11 @@ async fn consume(
     task: Task,
     name: &str,
 ) -> Result<Duration> {
-    let (topic, out): (TopicName, TopicName) = (name.parse()?, format!("{name}-out").parse()?);
+    let topic: TopicName = name.parse()?;
+    let out: TopicName = format!("{name}-out").parse()?;
     let progress = terminal::counter("records");
     progress.set_length(plan.records);
+
     engine.topics().create(&topic, 1, TopicPolicy::default()).await?;
     let mut in_flight = VecDeque::new();
     for number in 0..plan.batches() {
@@ -305,6 +332,8 @@ async fn consume(
     for ack in in_flight {
         ack.await?;
     }
+
+    // The consumer starts paused, so that deploying it is not measured.
     let module = engine.components().upload(component.to_vec().into()).await?;
     let name: DeploymentName = name.parse()?;
     let request = DeployRequest {
@@ -323,6 +352,7 @@ async fn consume(
         engine.executor().apply_one(&Principal::Operator, change, Mode::Force).await
     };
     apply(ops::ModuleDeploy(request.into()).into()).await?;
+
     let started = Instant::now();
     apply(ops::ModuleResume { name: name.clone(), skip_lost: false, owner: None }.into()).await?;
     loop {
@@ -339,6 +369,7 @@ async fn consume(
     }
     let elapsed = started.elapsed();
     progress.finish_and_clear();
+
     apply(ops::ModuleDelete { name: name.clone(), owner: None, discards_messages: false }.into())
         .await?;
     for topic in [topic, out, name.dead_letter_topic()] {

@@ -11,25 +11,27 @@ use tokio::sync::watch;
 /// A fixed-rate batch schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Pace {
-    /// Records per batch, multiplied by nanoseconds per second.
+    /// The number of records per batch, multiplied by 10⁹. Divided by `rate`, this is the interval
+    /// between batches in nanoseconds.
     batch_ns: u128,
-    /// Records per second.
+    /// The target rate, in records per second.
     rate: u128,
 }
 
 impl Pace {
-    /// A schedule for batches of `batch` records, at `rate` records per second.
+    /// Creates a schedule for batches of `batch` records, at `rate` records per second.
     pub(crate) fn new(rate: u64, batch: u32) -> Self {
         Self { batch_ns: u128::from(batch) * 1_000_000_000, rate: u128::from(rate) }
     }
 
-    /// When a batch is due, measured from the start.
+    /// Returns the time after the start at which the batch with this number is due. Batch 0 is due
+    /// at once.
     pub(crate) fn due(&self, batch: u64) -> Duration {
         let ns = u128::from(batch) * self.batch_ns / self.rate;
         Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
     }
 
-    /// Returns the number of batches due after `since_start`.
+    /// Returns the number of batches that are due once `since_start` has elapsed.
     pub(crate) fn due_by(&self, since_start: Duration) -> u64 {
         // Round up to the end of the nanosecond, because `due` truncates.
         let batches = ((since_start.as_nanos() + 1) * self.rate - 1) / self.batch_ns;
@@ -37,8 +39,9 @@ impl Pace {
     }
 }
 
-/// Publishes the number of due batches until all are due or no receiver is left. Blocks, and needs
-/// a dedicated thread because Tokio's timers have millisecond resolution.
+/// Keeps publishing the number of batches that are due to `due`, until all `batches` are or no
+/// receiver is left. Blocks, and needs a dedicated thread because Tokio's timers have only
+/// millisecond resolution.
 pub(super) fn beat(pace: Pace, batches: u64, started: Instant, due: &watch::Sender<u64>) {
     loop {
         let elapsed = started.elapsed();

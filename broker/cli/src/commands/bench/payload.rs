@@ -1,5 +1,5 @@
-//! Generates deterministic keyed JSON events. Like real events, they compress to about two thirds,
-//! so disk and compression results are realistic.
+//! Generates the records of a benchmark: deterministic keyed JSON events. Like real events, they
+//! compress to about two thirds, so disk and compression results are realistic.
 
 use bytes::Bytes;
 use logmill_model::limits::{BATCH_RECORDS_MAX, SHARED_BATCH_BYTES_MAX};
@@ -9,18 +9,20 @@ use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 use crate::Result;
 
-/// Maximum number and total size of the distinct values that a run cycles through.
+/// Maximum number of distinct values that a benchmark cycles through.
 const VALUES_MAX: usize = 4096;
+/// Maximum total size of the distinct values, in bytes.
 const VALUES_BYTES: usize = 8 << 20;
-/// Minimum size at which values are valid JSON.
+/// The smallest size of a generated value that is valid JSON, in bytes. Smaller ones are cut off.
 pub(super) const JSON_BYTES_MIN: usize = 257;
+/// The number of distinct record keys that a benchmark cycles through.
 const KEYS: usize = 1000;
 const SEED: u64 = 0x6c6f_676d_696c_6c00;
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 const ACTIONS: [&str; 8] =
     ["opened", "closed", "labeled", "assigned", "edited", "reopened", "created", "deleted"];
 
-/// Records ready to be put into batches.
+/// The pregenerated keys and values that a benchmark's records cycle through.
 #[derive(Debug)]
 pub(super) struct Payload {
     keys: Vec<Bytes>,
@@ -28,7 +30,7 @@ pub(super) struct Payload {
 }
 
 impl Payload {
-    /// Records whose values have this many bytes.
+    /// Generates keys, and values of `size` bytes each.
     pub(super) fn new(size: usize) -> Self {
         let count = (VALUES_BYTES / size.max(1)).clamp(1, VALUES_MAX);
         let mut random = SplitMix64::seed_from_u64(SEED);
@@ -38,18 +40,18 @@ impl Payload {
         }
     }
 
-    /// The encoded size of a record with a value of this size.
+    /// Returns the encoded size of a record whose value has `size` bytes.
     pub(super) fn record_bytes(size: usize) -> usize {
         let record = Record { key: Some(Bytes::from(key(0))), ..Record::default() };
         BatchBuilder::encoded_bytes(&record) + size
     }
 
-    /// The encoded size of a batch.
+    /// Returns the encoded size of a batch of `records` records whose values have `size` bytes.
     pub(super) fn batch_bytes(size: usize, records: usize) -> usize {
         BatchBuilder::default().encoded_len() + records * Self::record_bytes(size)
     }
 
-    /// How many records of this size fit a batch.
+    /// Returns how many records with values of `size` bytes fit in one batch.
     pub(super) fn records_max(size: usize) -> usize {
         let room = SHARED_BATCH_BYTES_MAX - BatchBuilder::default().encoded_len();
         (room / Self::record_bytes(size)).min(BATCH_RECORDS_MAX)
@@ -92,6 +94,7 @@ fn value(size: usize, random: &mut SplitMix64) -> Vec<u8> {
     .into_bytes();
     while text.len() < size {
         let random_bits = random.next_u64();
+        // Each character takes 6 random bits.
         text.extend((0..10).map(|nth| ALPHABET[(random_bits >> (6 * nth)) as usize % 64]));
     }
     text.truncate(size);

@@ -9,7 +9,8 @@ use crate::codec::Codec;
 use crate::quantity::{parse_bytes, parse_rate};
 use crate::{Result, usage};
 
-/// Maximum bytes in flight over all connections: they are held in memory.
+/// Maximum total size of the unacknowledged batches of all connections, in bytes. They are held in
+/// memory.
 const IN_FLIGHT_BYTES_MAX: usize = 1 << 30;
 
 /// The benchmark workload. The JSON report uses the same field names.
@@ -38,27 +39,31 @@ pub(super) struct Plan {
     pub(super) rate: Option<u64>,
 }
 
+/// Parses a size such as `1KiB`. A huge one is capped, so that later sums cannot overflow.
 pub(super) fn parse_size(text: &str) -> Result<usize> {
     Ok(usize::try_from(parse_bytes(text)?).unwrap_or(usize::MAX).min(usize::MAX / 2))
 }
 
 impl Plan {
-    /// Rejects parameters that no broker accepts.
+    /// Returns the plan if its records, batches and in-flight data are within their limits, and
+    /// otherwise a usage error.
     pub(super) fn check(self) -> Result<Self> {
         let size = self.size;
-        let most = VALUE_BYTES_DEFAULT - Payload::record_bytes(0);
-        if size > most {
+        let size_max = VALUE_BYTES_DEFAULT - Payload::record_bytes(0);
+        if size > size_max {
             return Err(usage(format!(
-                "--size {size} is too large; at most {most} bytes fit a record"
+                "--size {size} is too large; at most {size_max} bytes fit a record"
             )));
         }
+
         let batch = self.batch as usize;
-        let most = Payload::records_max(size);
-        if batch > most {
+        let batch_max = Payload::records_max(size);
+        if batch > batch_max {
             return Err(usage(format!(
-                "--batch {batch} is too large; at most {most} records of {size} bytes fit a batch"
+                "--batch {batch} is too large; at most {batch_max} records of {size} bytes fit a batch"
             )));
         }
+
         let in_flight_bytes = u64::from(self.connections)
             * u64::from(self.in_flight)
             * Payload::batch_bytes(self.size, batch) as u64;
@@ -70,24 +75,26 @@ impl Plan {
         Ok(self)
     }
 
-    /// The number of batches.
+    /// Returns the number of batches that the benchmark sends over all connections.
     pub(super) fn batches(&self) -> u64 {
         self.records.div_ceil(u64::from(self.batch))
     }
 
-    /// The number of records in a batch; the last one may have fewer.
+    /// Returns the number of records in the batch with this number. Only the last batch may be
+    /// short.
     pub(super) fn records_of(&self, batch: u64) -> u32 {
         let before = batch * u64::from(self.batch);
         let left = self.records.saturating_sub(before).min(u64::from(self.batch));
         u32::try_from(left).unwrap_or(self.batch)
     }
 
-    /// Returns the batches assigned to a connection, round-robin.
+    /// Returns the numbers of the batches that a connection sends. Batches are assigned
+    /// round-robin.
     pub(super) fn batches_of(&self, connection: u32) -> impl Iterator<Item = u64> + use<> {
         (u64::from(connection)..self.batches()).step_by(self.connections as usize)
     }
 
-    /// Bytes of the records' values.
+    /// Returns the total size of all records' values, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.records * self.size as u64
     }

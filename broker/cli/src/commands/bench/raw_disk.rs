@@ -1,5 +1,6 @@
-//! Measures the raw disk: writes chunks of the broker's size to a file that is preallocated like
-//! the journal, with an `fdatasync` after each.
+//! Measures the disk without a broker, as a baseline. It writes chunks of a given size, such as
+//! that of a batch, to a file that is preallocated like the broker's log, with an `fdatasync` after
+//! each.
 
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -10,13 +11,14 @@ use super::latency::Latencies;
 
 /// Approximate duration of a measurement.
 const TIME: Duration = Duration::from_millis(700);
-/// Maximum bytes to write.
+/// The number of bytes after which a measurement ends early.
 const BYTES_MAX: u64 = 1 << 30;
+/// The number of chunks that a measurement writes at least, however long that takes.
 const CHUNKS_MIN: u64 = 8;
-/// The journal's preallocation step.
+/// The number of bytes by which the file is preallocated at a time, as for the broker's log.
 const STEP_BYTES: u64 = 16 << 20;
 
-/// The result of a measurement.
+/// The throughput and sync latency of the disk without a broker.
 #[derive(Debug, Clone)]
 pub(super) struct RawDisk {
     bytes: u64,
@@ -26,7 +28,8 @@ pub(super) struct RawDisk {
 }
 
 impl RawDisk {
-    /// Measures the file system of a directory, and leaves no file there. Blocks.
+    /// Measures the file system of `dir` by writing `chunk` repeatedly, and leaves no file there.
+    /// Blocks the thread.
     pub(super) fn measure(dir: &Path, chunk: &[u8]) -> io::Result<Self> {
         let file = tempfile::tempfile_in(dir)?;
         let mut measured = Self { bytes: 0, elapsed: Duration::ZERO, syncs: Latencies::new() };
@@ -50,7 +53,7 @@ impl RawDisk {
         Ok(measured)
     }
 
-    /// Adds another measurement.
+    /// Combines another measurement with this one, as if they had been one run.
     pub(super) fn add(&mut self, other: &Self) {
         self.bytes += other.bytes;
         self.elapsed += other.elapsed;

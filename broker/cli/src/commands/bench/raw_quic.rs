@@ -1,5 +1,6 @@
-//! Measures raw QUIC: sends broker-sized chunks over loopback to an in-process receiver that
-//! discards them, using the broker's and client's transport settings.
+//! Measures QUIC without a broker, as a baseline. It sends *chunks* of a batch's size over loopback
+//! to an in-process receiver that discards them, with the broker's and client's transport settings.
+//! An *echo* is the round trip of one chunk and its response.
 
 use std::time::{Duration, Instant};
 
@@ -15,23 +16,25 @@ use crate::Result;
 
 /// Duration of the throughput measurement.
 const THROUGHPUT_DURATION: Duration = Duration::from_millis(1000);
-/// Duration of the latency measurement, and its maximum number of echoes.
+/// Maximum duration of the latency measurement.
 const ECHO_DURATION: Duration = Duration::from_millis(500);
+/// The number of echoes after which the latency measurement ends early.
 const ECHOES_MAX: u32 = 2000;
 /// The response to a chunk, about the size of an ack.
 const RESPONSE: [u8; 64] = [0; 64];
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// The result of a measurement.
+/// The throughput and latency of QUIC without a broker.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RawQuic {
-    /// Throughput over all connections.
+    /// The throughput over all connections, in MB/s.
     pub(super) mb_per_s: f64,
-    /// Round trip of one chunk at a time.
+    /// The round-trip latency when one chunk is sent at a time.
     pub(super) echo: Option<Tail>,
 }
 
-/// Measures with this number of connections.
+/// Measures throughput on this number of connections, and then latency on one, by sending `chunk`
+/// repeatedly.
 pub(super) async fn measure(
     settings: &Settings,
     connections: u32,
@@ -42,10 +45,12 @@ pub(super) async fn measure(
     let options = ConnectOptions::new(endpoint.address().to_string(), trust, "");
     let mut receiver = JoinSet::new();
     receiver.spawn(serve(endpoint, chunk.len()));
+
     let mut open = Vec::with_capacity(connections as usize);
     for _ in 0..connections {
         open.push(RawConnection::open(&options).await?);
     }
+
     let mb_per_s = measure_throughput(&open, &chunk).await?;
     let echo = echo(&open[0], &chunk).await?.p50_and_p99();
     for connection in open {
@@ -54,7 +59,7 @@ pub(super) async fn measure(
     Ok(RawQuic { mb_per_s, echo })
 }
 
-/// Sends chunks on all connections at once.
+/// Sends chunks on all connections at once for [`THROUGHPUT_DURATION`], and returns the MB/s.
 async fn measure_throughput(connections: &[RawConnection], chunk: &Bytes) -> Result<f64> {
     let started = Instant::now();
     let mut flows: JoinSet<Result<u64>> = JoinSet::new();
@@ -86,7 +91,7 @@ async fn measure_throughput(connections: &[RawConnection], chunk: &Bytes) -> Res
     Ok(bytes as f64 / 1e6 / started.elapsed().as_secs_f64())
 }
 
-/// Sends one chunk at a time and waits for its response.
+/// Sends one chunk at a time, waits for each response, and returns the round-trip latencies.
 async fn echo(connection: &RawConnection, chunk: &Bytes) -> Result<Latencies> {
     let (mut send, mut receive) = open(connection).await?;
     let mut latencies = Latencies::new();
@@ -108,7 +113,7 @@ async fn open(connection: &RawConnection) -> Result<(SendStream, RecvStream)> {
     connection.quic().open_bi().await.context("raw QUIC")
 }
 
-/// Runs the receiver, which responds to each chunk.
+/// Runs the receiver, which responds to every `chunk` bytes that arrive on a stream.
 async fn serve(endpoint: RawEndpoint, chunk: usize) {
     let mut connections = JoinSet::new();
     while let Some(connection) = endpoint.accept().await {
@@ -121,7 +126,8 @@ async fn serve(endpoint: RawEndpoint, chunk: usize) {
     }
 }
 
-/// Fails if the client disconnects; the client reports the reason.
+/// Discards a stream's bytes, and sends a response for every `chunk` of them. Fails if the client
+/// disconnects; the client reports the reason.
 async fn serve_stream(
     mut send: SendStream,
     mut receive: RecvStream,

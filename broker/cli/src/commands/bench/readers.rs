@@ -1,4 +1,4 @@
-//! Subscribers: one for each connection and its partition.
+//! The subscribers of a benchmark: one for each of its connections, each reading its own partition.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -37,7 +37,8 @@ impl Readers {
         Ok(Self { plan, subscribers })
     }
 
-    /// Reads all records, measuring latency if they are being produced concurrently.
+    /// Reads all records, and measures the duration from `started`. If they are being produced
+    /// concurrently, `sent` has their send times, from which this measures latency.
     pub(super) async fn run(
         self,
         started: Instant,
@@ -60,6 +61,8 @@ impl Readers {
     }
 }
 
+/// Reads the batches that the producer with the number `connection` sends to its partition. Returns
+/// their end-to-end latencies, which are empty without `sent`.
 async fn read(
     plan: Plan,
     connection: u32,

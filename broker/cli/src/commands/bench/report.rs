@@ -1,4 +1,7 @@
-//! The report of a run, as JSON or a table, including the bottleneck.
+//! The report of a benchmark, as JSON or a table, including its bottleneck.
+//!
+//! The *raw* disk and raw QUIC are baselines that are measured without a broker. They write or send
+//! *chunks*, each the size of one batch as it is sent and stored.
 
 use logmill_model::{StartPosition, as_ms};
 use serde::Serialize;
@@ -18,9 +21,9 @@ use crate::{Output, Result};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Work {
     Produce,
-    /// Subscribers read existing records.
+    /// Subscribers read records that were produced beforehand.
     CatchUp,
-    /// Subscribers read new records.
+    /// Subscribers read records while they are produced.
     Follow,
     Roundtrip,
 }
@@ -45,35 +48,38 @@ impl Work {
     }
 }
 
-/// Utilization at which a resource counts as the bottleneck.
+/// The utilization, from 0 to 1, at which a resource counts as the bottleneck.
 const SATURATED: f64 = 0.8;
-/// Fraction of the requested rate at which it counts as reached.
+/// The fraction of the requested rate that a benchmark must achieve for that rate to count as its
+/// limit.
 const REACHED: f64 = 0.98;
 
 /// The measurements of one run.
 #[derive(Debug)]
 pub(super) struct Measured {
     pub(super) done: LoadResult,
-    /// Size of a batch as sent and stored.
+    /// The size of one batch as it is sent and stored, in bytes.
     pub(super) chunk_bytes: usize,
     pub(super) quic: RawQuic,
-    /// The raw disk in chunks of a batch, if the data directory is on this machine.
+    /// The raw disk's performance in chunks of one batch, if the data directory is on this machine.
     pub(super) disk: Option<RawDisk>,
     pub(super) synced: Option<Synced>,
     /// CPU utilization of this machine, from 0 to 1.
     pub(super) cpu: Option<f64>,
 }
 
-/// Average bytes per sync of the broker, and the raw disk at that size.
+/// The average number of bytes that the broker wrote per sync, and the raw disk's performance in
+/// chunks of that size.
 #[derive(Debug)]
 pub(super) struct Synced {
     pub(super) bytes: u64,
     pub(super) disk: RawDisk,
 }
 
-/// The JSON report. Field names are stable.
+/// The result of one benchmark, as `-o json` prints it. Field names are stable.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
+    /// The description of the benchmarked broker, for the text output.
     #[serde(skip)]
     description: String,
     work: &'static str,
@@ -85,9 +91,10 @@ pub(super) struct Report {
     broker: String,
     elapsed_ms: u64,
     records_per_s: f64,
-    /// Throughput of values.
+    /// The throughput of record values before compression, in MB/s.
     mb_per_s: f64,
-    /// `None` for catch-up reads.
+    /// The latency percentiles of the records. `None` when reading existing records, which has no
+    /// latency.
     latency_us: Option<Percentiles>,
     raw: Raw,
     ratio: Ratio,
@@ -97,20 +104,23 @@ pub(super) struct Report {
     command: String,
 }
 
+/// The baselines of a [`Report`], measured without a broker.
 #[derive(Debug, Serialize)]
 struct Raw {
-    /// Size of a batch as sent and stored, which the raw figures and ratios refer to.
+    /// The size of one batch as it is sent and stored, in bytes. The raw figures and ratios refer
+    /// to it.
     chunk_bytes: usize,
     disk_mb_s: Option<f64>,
     fdatasync_us: Option<Tail>,
     quic_mb_s: f64,
     quic_echo_us: Option<Tail>,
-    /// Average bytes per sync of the broker.
+    /// The average number of bytes that the broker wrote per sync.
     sync_bytes: Option<u64>,
-    /// The raw disk in chunks of `sync_bytes`.
+    /// The raw disk's throughput in chunks of `sync_bytes`, in MB/s.
     disk_at_sync_bytes_mb_s: Option<f64>,
 }
 
+/// The broker's throughput as fractions of the raw disk's and of raw QUIC's.
 #[derive(Debug, Serialize)]
 struct Ratio {
     of_disk: Option<f64>,
@@ -128,10 +138,11 @@ impl Report {
         let Measured { done, chunk_bytes, quic, disk, synced, cpu } = measured;
         let seconds = done.elapsed.as_secs_f64();
         let mb_per_s = plan.bytes() as f64 / 1e6 / seconds;
-        // Compressed, like the raw figures.
+        // The comparison with the raw figures uses the compressed size, as they do.
         let batches = plan.records as f64 / f64::from(plan.batch);
         let chunks_mb_per_s = batches * *chunk_bytes as f64 / 1e6 / seconds;
-        // Existing records are only read.
+        // Reading existing records writes nothing, so it has no ratio to the disk's write
+        // throughput.
         let disk_ratio =
             |baseline: f64| (work != Work::CatchUp).then(|| chunks_mb_per_s / baseline);
         let at_sync = synced.as_ref().map(|synced| synced.disk.mb_per_s());
@@ -142,6 +153,7 @@ impl Report {
             quic: chunks_mb_per_s / quic.mb_per_s,
             cpu: *cpu,
         };
+
         let round = |value| rounded(value, 1000.0);
         Self {
             description: target.describe(),
@@ -152,7 +164,11 @@ impl Report {
             elapsed_ms: as_ms(done.elapsed),
             records_per_s: rounded(plan.records as f64 / seconds, 10.0),
             mb_per_s: round(mb_per_s),
-            latency_us: done.latencies.p50_and_p99().map(|_| done.latencies.percentiles()),
+            latency_us: done
+                .latencies
+                .p50_and_p99()
+                .is_some()
+                .then(|| done.latencies.percentiles()),
             raw: Raw {
                 chunk_bytes: *chunk_bytes,
                 disk_mb_s: disk.as_ref().map(|disk| round(disk.mb_per_s())),
@@ -220,6 +236,7 @@ impl Report {
         rows
     }
 
+    /// Prints how the broker's throughput compares with the raw disk and raw QUIC.
     fn show_raw(&self, output: &mut Output) -> Result<()> {
         let percent = |ratio: f64| format!("{:.0} %", ratio * 100.0);
         match self.ratio.of_disk {
@@ -288,7 +305,8 @@ struct Utilization {
 }
 
 impl Utilization {
-    /// The first saturated resource, if any.
+    /// Returns the bottleneck: the requested rate if it was reached, the round trip if only one
+    /// batch was in flight, and otherwise the first saturated one of disk, network and CPU.
     fn limit(self) -> Limit {
         let is_saturated =
             |fraction: Option<f64>| fraction.is_some_and(|fraction| fraction >= SATURATED);
@@ -308,11 +326,12 @@ impl Utilization {
     }
 }
 
+/// Rounds `value` to a multiple of `1 / steps`, so that 1000 steps keep three decimals.
 pub(super) fn rounded(value: f64, steps: f64) -> f64 {
     (value * steps).round() / steps
 }
 
-/// Formats MB/s, including small values.
+/// Formats a number of MB/s, with more decimals if it is below 1.
 fn mb(mb: f64) -> String {
     if mb < 1.0 { format!("{mb:.3}") } else { format!("{mb:.1}") }
 }

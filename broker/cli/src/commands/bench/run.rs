@@ -1,4 +1,7 @@
-//! Benchmarks clients that produce to or consume from a temporary topic.
+//! Runs the benchmarks whose clients produce to or consume from a temporary topic.
+//!
+//! The *raw* disk and raw QUIC are baselines that are measured without a broker, with *chunks* the
+//! size of one batch.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,6 +34,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    /// Runs each of `works` on a temporary topic of its own, and prints its report.
     pub(super) async fn run(self, session: &mut Session, works: &[Work]) -> Result<()> {
         let plan = self.plan.check()?;
         let mut stop = Stop::on_signals()?;
@@ -42,6 +46,7 @@ impl Args {
                 "note: the data directory is in memory, so syncs are free; choose a disk with --data D",
             );
         }
+
         let run = async {
             for work in works {
                 let topic = target.create_topic(plan.connections).await?;
@@ -61,8 +66,8 @@ impl Args {
     }
 }
 
-/// Measures QUIC and the disk, then the broker, then the disk again, since a shared disk may slow
-/// down in between.
+/// Runs one benchmark with its baselines. It measures raw QUIC and the raw disk, then the broker,
+/// and then the disk again, since a shared disk may slow down in between.
 async fn measure(work: Work, plan: Plan, target: &Target, topic: &TopicName) -> Result<Measured> {
     let payload = Arc::new(Payload::new(plan.size));
     let now = logmill_engine::clock::now();
@@ -73,9 +78,11 @@ async fn measure(work: Work, plan: Plan, target: &Target, topic: &TopicName) -> 
 
     let quic = raw_quic::measure(&settings, plan.connections, chunk.clone()).await?;
     let mut disk = raw_disk(data, chunk.clone()).await?;
+
     let load = Load::connect(plan, Arc::clone(&payload), &target.options, topic).await?;
     let progress = terminal::counter("records");
     progress.set_length(plan.records);
+    // A catch-up read needs its records beforehand, and producing them is not measured.
     let load = if work == Work::CatchUp {
         load.run(None, &progress).await?;
         progress.reset();
@@ -83,25 +90,30 @@ async fn measure(work: Work, plan: Plan, target: &Target, topic: &TopicName) -> 
     } else {
         Some(load)
     };
-    let before = (target.synced(), logmill_platform::current().cpu_ticks());
+
+    let synced_before = target.synced();
+    let cpu_before = logmill_platform::current().cpu_ticks();
     let done = transfer(plan, load, work.from(), target, topic, &progress).await;
     progress.finish_and_clear();
     let done = done?;
-    let after = (target.synced(), logmill_platform::current().cpu_ticks());
+    let synced_after = target.synced();
+    let cpu_after = logmill_platform::current().cpu_ticks();
+
     if let (Some(disk), Some(again)) = (&mut disk, raw_disk(data, chunk.clone()).await?) {
         disk.add(&again);
     }
-    let synced = match (before.0, after.0) {
+    let synced = match (synced_before, synced_after) {
         (Some((bytes_before, syncs_before)), Some((bytes, syncs))) => {
-            synced(bytes - bytes_before, syncs - syncs_before, data, &chunk).await?
+            raw_disk_per_sync(bytes - bytes_before, syncs - syncs_before, data, &chunk).await?
         }
         _ => None,
     };
-    let cpu = before.1.zip(after.1).and_then(|(before, after)| after.busy_since(before));
+    let cpu = cpu_before.zip(cpu_after).and_then(|(before, after)| after.busy_since(before));
     Ok(Measured { done, chunk_bytes: chunk.len(), quic, disk, synced, cpu })
 }
 
-/// Sends the records, or reads them, or both at once.
+/// Produces the records with `load`, or reads them from the position `from`, or does both at once.
+/// If there are subscribers, the result is theirs.
 async fn transfer(
     plan: Plan,
     load: Option<Load>,
@@ -117,6 +129,7 @@ async fn transfer(
     };
     let readers = Readers::connect(plan, &target.options, topic, from).await?;
     let Some(load) = load else { return readers.run(started, None, progress).await };
+
     let started = Instant::now();
     let sent = Arc::new(SendTimes::new(plan));
     let hidden = ProgressBar::hidden();
@@ -125,8 +138,9 @@ async fn transfer(
     Ok(read)
 }
 
-/// Measures the raw disk at the broker's average write size per sync.
-async fn synced(
+/// Measures the raw disk at the broker's average write size, given that it wrote `bytes` in `syncs`
+/// syncs. Returns `None` if there was no sync, or the disk cannot be measured.
+async fn raw_disk_per_sync(
     bytes: u64,
     syncs: u64,
     data: Option<&Path>,
@@ -139,7 +153,8 @@ async fn synced(
     Ok(disk.map(|disk| Synced { bytes, disk }))
 }
 
-/// None if the data directory is on another machine or not writable.
+/// Measures the disk of the data directory by writing `chunk` repeatedly. Returns `None` if the
+/// directory is on another machine or not writable.
 async fn raw_disk(data: Option<&Path>, chunk: bytes::Bytes) -> Result<Option<RawDisk>> {
     let Some(data) = data.map(Path::to_owned) else { return Ok(None) };
     let shown = data.display().to_string();

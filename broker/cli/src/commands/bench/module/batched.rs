@@ -1,4 +1,5 @@
-//! The baseline of the batch call: a consumer handles batches without a broker.
+//! The batched baseline of `logmill bench module`: a consumer module handles a whole batch per
+//! call, without a broker.
 
 use std::any::Any;
 use std::time::{Duration, Instant};
@@ -9,7 +10,7 @@ use logmill_wasm::{Attempt, BatchDriver, Instance, Seed, StateBackend};
 
 use crate::Result;
 
-/// Handles `batch` repeatedly for `duration`, and returns the records per second.
+/// Has `instance` handle `batch` repeatedly for `duration`, and returns the records per second.
 pub(super) fn measure(
     instance: &mut Instance,
     topic: &TopicName,
@@ -37,11 +38,14 @@ pub(super) fn measure(
     Ok(handled as f64 / started.elapsed().as_secs_f64())
 }
 
-/// Ends a batch after its last record, or at the first that is not done.
+/// Feeds the records of one batch to a module. It ends the batch after the last record, or at the
+/// first whose verdict is not `Done`.
 struct Records {
     topic: TopicName,
     records: Vec<EncodedRecord>,
+    /// The index of the record that the module is handling.
     current: usize,
+    /// The result that ended the batch early, as text for the error.
     unexpected: Option<String>,
 }
 

@@ -16,7 +16,7 @@ const SOURCE: &str = include_str!("../../../../templates/bench.rs");
 const DEPENDENCIES: &str =
     "serde = { version = \"1\", features = [\"derive\"] }\nserde_json = \"1\"\n";
 
-/// The work performed for each record.
+/// The work that the benchmarked consumer performs for each record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Task {
@@ -48,12 +48,13 @@ impl Task {
         }
     }
 
+    /// Returns the module configuration that selects this task.
     pub(super) fn config(self) -> Vec<(String, String)> {
         vec![("task".to_owned(), self.as_str().to_owned())]
     }
 }
 
-/// Builds the module.
+/// Builds the consumer as a WebAssembly component in a temporary directory, and returns its bytes.
 pub(super) async fn build() -> Result<Vec<u8>> {
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     write_rust_project(dir.path(), "bench", SOURCE, DEPENDENCIES)?;
@@ -61,7 +62,8 @@ pub(super) async fn build() -> Result<Vec<u8>> {
     Ok(project::component(&project.modules[0]).await?.content)
 }
 
-/// Handles a record in native code. Values are copied, as between the broker and a module.
+/// Handles a record with the consumer's native code. Keys and values are copied, as they are
+/// between the broker and a module. Returns `None` unless the consumer succeeds.
 pub(super) fn handle(task: Task, message: &Message) -> Option<Verdict> {
     let config: Config = task.config().into_iter().collect();
     let mut consumer = bench::Bench::init(&config).ok()?;
