@@ -1,8 +1,13 @@
 //! `logmill demo`: runs the example `github-triage` on a broker that is killed twice.
 //!
-//! The broker is a child process with temporary data. At the end, the topics are read back and
-//! checked against what was sent, and a repair corrects a setting in all outputs. The binary embeds the example's compiled modules and its input, so
-//! the demo needs no checkout, compiler or network.
+//! The broker is a child process with temporary data. The demo produces *deliveries* of GitHub
+//! webhooks, which a router module passes to a consumer module. Each gets an *outcome*: done,
+//! dropped, dead-lettered or duplicate. At the end, the demo reads the topics back and checks them
+//! against what was sent. Then a *repair* reprocesses all records to correct a setting in the
+//! outputs.
+//!
+//! The binary embeds the example's compiled modules and its input, so the demo needs no checkout,
+//! compiler or network.
 
 mod check;
 mod child;
@@ -33,14 +38,15 @@ use child::Broker;
 use example::{Example, FIX, RIGHT_TEAM, delivery_id};
 use repair::Repaired;
 
-/// Timeout for each phase of the consumer's work.
+/// How long the demo waits for the consumer to reach an expected number of outcomes.
 const WORK_TIMEOUT: Duration = Duration::from_secs(120);
-/// Interval for polling the counts; short, so that the kill happens during processing.
+/// The interval for polling the consumer's counts. It is short, so that the kill happens during
+/// processing.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Suffix of the error caused by the consumer's bug.
+/// The end of the error text with which the consumer's bug fails a record.
 const BUG: &str = "has no author";
 
-/// Runs the demo.
+/// Runs the demo. If it fails, the broker's data and log are kept for investigation.
 pub(crate) async fn run(session: &mut Session) -> Result<()> {
     let mut stop = Stop::on_signals()?;
     // Closing the terminal sends SIGHUP, which a broker takes as a request to reload. So the demo must
@@ -48,6 +54,7 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
     let mut hangup = signal(SignalKind::hangup()).context("cannot handle signals")?;
     let dir = temporary_dir(&std::env::temp_dir(), "logmill-demo-")?;
     let example = Example::load(&dir.path().join("example"))?;
+
     let started = Instant::now();
     let output = &mut session.output;
     let mut demo = Demo { output: &mut *output, dir: dir.path(), example: &example };
@@ -55,6 +62,7 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
         finished = stop.unless_requested(Box::pin(demo.run())) => finished,
         _ = hangup.recv() => None,
     };
+
     match finished.context("the demo was canceled")? {
         Ok(report) => {
             output.json(&report)?;
@@ -73,7 +81,7 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
     }
 }
 
-/// Suggests what to do after the demo.
+/// Returns the closing text, which suggests what to do after the demo.
 fn next_steps() -> String {
     let mut steps = vec!["Next steps:".to_owned()];
     match example::sources_for_user() {
@@ -91,20 +99,22 @@ fn next_steps() -> String {
     steps.join("\n  ")
 }
 
+/// The result of the demo, as `-o json` prints it.
 #[derive(Debug, Serialize)]
 struct Report {
     sent: usize,
-    /// Duplicate deliveries among those sent.
+    /// The number of sent deliveries that repeat an earlier one.
     sent_again: usize,
     outcomes_before_kill: u64,
     outcomes: Outcomes,
     wait: Wait,
-    /// The number of records by topic.
+    /// The number of records in each topic.
     topics: BTreeMap<TopicName, u64>,
-    /// `None` until the repair has ended.
+    /// The result of the repair, or `None` until that has ended.
     repair: Option<Repaired>,
 }
 
+/// One run of the demo. `dir` is the temporary directory for the broker's data and log.
 struct Demo<'a> {
     output: &'a mut Output,
     dir: &'a Path,
@@ -112,6 +122,7 @@ struct Demo<'a> {
 }
 
 impl Demo<'_> {
+    /// Runs the demo's steps, narrating each, and returns the checked result.
     async fn run(&mut self) -> Result<Report> {
         let example = self.example;
         let router = project::component(&example.router).await?;
@@ -170,7 +181,7 @@ impl Demo<'_> {
         self.output.flush()
     }
 
-    /// Deploys the router, and the consumer paused and with its bug.
+    /// Deploys the router, and the consumer paused and with its bug. Returns the consumer's name.
     async fn deploy(
         &mut self,
         client: &Client,
@@ -244,7 +255,8 @@ impl Demo<'_> {
         Ok(redriven)
     }
 
-    /// Deploys a version for another team, and repairs the whole history with it.
+    /// Deploys a version of the consumer whose setting `team` is corrected, and repairs the whole
+    /// history with it.
     async fn repair(
         &mut self,
         client: &Client,
@@ -292,7 +304,8 @@ impl Demo<'_> {
     }
 }
 
-/// Waits until the consumer has this many outcomes, and returns their number.
+/// Waits until the consumer has at least `count` outcomes, and returns the actual number. Fails
+/// after [`WORK_TIMEOUT`].
 async fn wait_for(client: &Client, name: &DeploymentName, count: u64) -> Result<u64> {
     let progress = terminal::counter("outcomes");
     let mut ticks = interval(POLL_INTERVAL);
@@ -312,7 +325,8 @@ async fn wait_for(client: &Client, name: &DeploymentName, count: u64) -> Result<
     result.map_err(|_| anyhow!("{name} timed out after {} s", WORK_TIMEOUT.as_secs()))?
 }
 
-/// The number of durable outcomes of the consumer.
+/// Returns the number of records for which the consumer has a durable outcome. Fails if the
+/// consumer has failed.
 async fn outcomes(client: &Client, name: &DeploymentName) -> Result<u64> {
     let consumer = client.admin().deployment(name.clone()).await?;
     let reason = consumer.reason.unwrap_or_default();

@@ -1,4 +1,6 @@
-//! The commands that modules, queues, webhooks and bindings share.
+//! The commands that all deployments share: modules, queues, webhooks and bindings.
+//!
+//! A deployment's *world* is its kind, and a *lane* processes one partition for it.
 
 pub(crate) mod describe;
 pub(crate) mod logs;
@@ -33,7 +35,7 @@ pub(crate) enum Commands {
 }
 
 impl Commands {
-    /// Runs on a deployment of this world, or of any.
+    /// Runs the command. With a `world`, fails unless the deployment is of that kind.
     pub(super) async fn run(self, session: &mut Session, world: Option<World>) -> Result<()> {
         let admin = session.admin().await?;
         let (Self::Describe { name }
@@ -56,7 +58,8 @@ impl Commands {
     }
 }
 
-/// Fails unless a deployment is of this world.
+/// Fails with a usage error, which names the right command, unless the deployment is of the kind
+/// `expected`.
 pub(super) async fn require(admin: &Admin, name: &DeploymentName, expected: World) -> Result<()> {
     let DeploymentDescription { world, .. } = admin.deployment(name.clone()).await?;
     if world == expected {
@@ -66,7 +69,8 @@ pub(super) async fn require(admin: &Admin, name: &DeploymentName, expected: Worl
     Err(usage(format!("{name} is a {world}, not a {expected}; use `logmill {command}`")))
 }
 
-/// Deletes a deployment of this world, or of any, once that is confirmed.
+/// Deletes a deployment once the user has confirmed that. With a `world`, fails unless it is of
+/// that kind.
 pub(super) async fn delete(
     session: &mut Session,
     name: DeploymentName,
@@ -96,46 +100,53 @@ pub(crate) struct Reset {
     confirm: ConfirmFlag,
 }
 
+/// The data that a reset deletes in addition to moving the position. The default deletes none.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Forget {
+    /// Whether to forget the idempotency keys that the deployment has processed.
+    pub(super) claims: bool,
+    /// Whether to delete the module's state in the lanes that are reset.
+    pub(super) state: bool,
+}
+
 impl Reset {
-    pub(super) async fn run(
-        self,
-        session: &mut Session,
-        forget_claims: bool,
-        forget_state: bool,
-    ) -> Result<()> {
+    /// Resets the deployment's position once the user has confirmed that, and prints how each lane
+    /// moved.
+    pub(super) async fn run(self, session: &mut Session, forget: Forget) -> Result<()> {
         let Self { name, to, lanes: LaneFlags { topic, partition }, confirm } = self;
         let admin = session.admin().await?;
         let reset = async |mode| {
-            let (name, topic) = (name.clone(), topic.clone());
-            admin
-                .reset(ResetRequest {
-                    name,
-                    to,
-                    topic,
-                    partition,
-                    forget_claims,
-                    forget_state,
-                    mode,
-                })
-                .await
+            let request = ResetRequest {
+                name: name.clone(),
+                to,
+                topic: topic.clone(),
+                partition,
+                forget_claims: forget.claims,
+                forget_state: forget.state,
+                mode,
+            };
+            admin.reset(request).await
         };
         show_moved(&mut session.output, confirm.send(reset).await?)
     }
 
-    /// A queue has its own operation, which needs rights only on the queue's topics.
+    /// Resets a queue's position, like [`run`](Self::run). Queues have their own operation, which
+    /// needs rights only on the queue's topics.
     pub(super) async fn run_on_queue(self, admin: &Admin, output: &mut Output) -> Result<()> {
         let Self { name, to, lanes: LaneFlags { topic, partition }, confirm } = self;
         let seek = async |mode| {
-            let (queue, topic) = (name.clone(), topic.clone());
-            admin.call(ops::QueueSeek { queue, to, topic, partition, mode }).await
+            let seek =
+                ops::QueueSeek { queue: name.clone(), to, topic: topic.clone(), partition, mode };
+            admin.call(seek).await
         };
         show_moved(output, confirm.send(seek).await?)
     }
 }
 
 fn show_moved(output: &mut Output, lanes: Vec<MovedLane>) -> Result<()> {
-    lanes.into_iter().try_for_each(|lane| {
-        let MovedLane { topic, partition, from, to } = &lane;
-        output.show(&lane, format!("{topic}/{partition} moved from {from} to {to}"))
-    })
+    for lane in &lanes {
+        let MovedLane { topic, partition, from, to } = lane;
+        output.show(lane, format!("{topic}/{partition} moved from {from} to {to}"))?;
+    }
+    Ok(())
 }

@@ -18,7 +18,8 @@ use crate::project::EnvironmentFlag;
 use crate::{Hooks, Result, Session, code_cache, usage};
 use development::Development;
 
-/// Small, since a journal takes the space of at least three files.
+/// The size of each file of a development broker's log. It is small, since the log takes the space
+/// of at least three files.
 const JOURNAL_FILE_BYTES: ByteSize = ByteSize::mib(32);
 
 /// Run a development broker, optionally with a project
@@ -63,7 +64,7 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
-        // Checked first, so that a wrong path starts nothing.
+        // The project is checked first, so that a wrong path starts nothing.
         let project = match self.dir {
             Some(dir) => {
                 let may_destroy = self.yes || self.data.is_none();
@@ -77,6 +78,7 @@ impl Args {
             }
             None => None,
         };
+
         let here = std::env::current_dir().context("cannot find the current directory")?;
         ensure_no_running_broker(&here).await?;
         let mut stop = Stop::on_signals()?;
@@ -92,9 +94,11 @@ impl Args {
                 (dir.path().to_owned(), Some(dir))
             }
         };
-        let mut config = match self.free_ports.unwrap_or(false) {
-            true => Config::with_free_ports(data.clone()),
-            false => Config::with_ports(data.clone(), standard_port_if_free),
+
+        let mut config = if self.free_ports.unwrap_or(false) {
+            Config::with_free_ports(data.clone())
+        } else {
+            Config::with_ports(data.clone(), standard_port_if_free)
         };
         // QUIC clients read the port from the connection file.
         config.listen.set_port(0);
@@ -103,10 +107,12 @@ impl Args {
         config.redis = self.redis.unwrap_or(config.redis);
         config.journal_file_bytes = JOURNAL_FILE_BYTES;
         let settings = Settings::check(config)?;
+
         let hooks = Hooks { shared_code_cache: code_cache::dir(), ..session.hooks.clone() };
         let server = broker::start(settings, Mode::Development, &hooks).await?;
         let connection = server.connection().clone();
         let connection_file = ConnectionFileGuard::in_project(&here, &connection)?;
+
         let result = tokio::select! {
             result = work(session, &server, &data, project) => result,
             () = stop.requested() => Ok(()),
@@ -119,12 +125,14 @@ impl Args {
     }
 }
 
-/// Prefers a standard port, since browsers, `curl` and Kafka clients don't read the connection file.
+/// Returns `port` if it is free, and otherwise 0, which lets the system choose. A standard port is
+/// preferred, since browsers, `curl` and Kafka clients don't read the connection file.
 fn standard_port_if_free(port: u16) -> u16 {
     if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() { port } else { 0 }
 }
 
-/// Fails if a broker is running for `here`: a second one would receive the first one's commands.
+/// Fails if a development broker is already running for the directory `here`, since a second one
+/// would receive the commands meant for the first.
 async fn ensure_no_running_broker(here: &Path) -> Result<()> {
     let file = here.join(".logmill/connection.json");
     let Ok(connection) = ConnectionFile::load(&file) else { return Ok(()) };
@@ -139,7 +147,8 @@ async fn ensure_no_running_broker(here: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs the project, if any, until an error occurs.
+/// Announces that the broker is ready, and runs the project if there is one. Returns only on an
+/// error.
 async fn work(
     session: &mut Session,
     server: &Server,
@@ -147,9 +156,10 @@ async fn work(
     project: Option<Development>,
 ) -> Result<()> {
     broker::show_ready(&mut session.output, server, data)?;
-    session
-        .output
-        .text(format_args!("Commands in this directory find the broker automatically. Its console is at http://{}/. Press Ctrl-C to stop.", server.http_address()))?;
+    session.output.text(format_args!(
+        "Commands in this directory find the broker automatically. Its console is at http://{}/. Press Ctrl-C to stop.",
+        server.http_address()
+    ))?;
     session.output.flush()?;
     let Some(project) = project else { return std::future::pending().await };
     let options = broker::connect_options(server)?.client_name("logmill dev");

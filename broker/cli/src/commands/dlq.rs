@@ -31,7 +31,7 @@ pub(crate) enum Commands {
     Purge(purge::Args),
 }
 
-/// Parses the reason of a dead letter.
+/// Returns the parser for `--reason`, which accepts the name of any failure reason.
 fn reasons() -> impl TypedValueParser<Value = String> {
     PossibleValuesParser::new(FailureReason::ALL.map(FailureReason::as_str))
 }

@@ -1,4 +1,10 @@
-//! `logmill export`: writes the resources of a broker, or of RabbitMQ's definitions, as a project file.
+//! `logmill export`: writes the resources of a broker, or of RabbitMQ's definitions, as a *project
+//! file* (`logmill.toml`).
+//!
+//! A *component* is a module's `.wasm` file, and a *binding* copies records from its source topics
+//! to others. A resource's *owner* is the project and environment that created it. Resources that
+//! belong to one client's connection, or that hold secrets, are left out, and a note tells the
+//! user.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,7 +29,7 @@ use crate::commands::apply::Live;
 use crate::confirm::ConfirmFlag;
 use crate::{Result, Session, terminal};
 
-/// The project of resources that have no common owner.
+/// The project name to use if `--project` is absent and no single project owns the resources.
 const DEFAULT_PROJECT: &str = "exported";
 
 /// Print the broker's resources as a logmill.toml
@@ -57,6 +63,7 @@ impl Args {
             Some(path) => (export.convert(path, self.project.as_ref())?, Vec::new()),
             None => Box::pin(self.read_broker(&session.admin().await?, &mut export)).await?,
         };
+
         let variables = Vec::from_iter(export.variables.keys());
         if let Some(dir) = &self.dir {
             let mut files = components;
@@ -70,15 +77,19 @@ impl Args {
             session.output.json(&serde_json::json!({"toml": text, "variables": variables}))?;
             session.output.verbatim(&text)?;
         }
+
         session.output.flush()?;
         for (variable, secret) in &export.variables {
             terminal::note(&format!("set the variable {variable} to {secret}"));
         }
-        export.notes.iter().for_each(|note| terminal::note(note));
+        for note in &export.notes {
+            terminal::note(note);
+        }
         Ok(())
     }
 
-    /// Returns the text of the project file. With a directory, also the path and the content of each component.
+    /// Reads the broker's resources, and returns the text of their project file. With `--dir`, also
+    /// returns the path and content of each module's component.
     async fn read_broker(
         &self,
         admin: &Admin,
@@ -99,12 +110,14 @@ impl Args {
         if remove_subscriptions(&mut live) {
             export.omit("the HTTP subscriptions of SNS topics, which hold secrets; subscribe their endpoints again");
         }
+        // Only the webhooks of push subscriptions have a request format.
         let has_format = |deployment: &mut DeploymentDescription| {
             deployment.settings.webhook().is_some_and(|target| target.format.is_some())
         };
         if live.deployments.extract_if(.., has_format).count() > 0 {
             export.omit("push subscriptions; create them again with their client");
         }
+
         let text = export.file(&live, self.project.clone(), Clock::machine().now())?;
         let mut components = Vec::new();
         for module in &live.deployments {
@@ -121,8 +134,8 @@ impl Args {
     }
 }
 
-/// Whether the client is an administrator. Lists are filtered silently, so this dry-runs the revocation of a token,
-/// which changes nothing and is denied to all others.
+/// Whether the client is an administrator. The broker silently filters lists for other clients, so
+/// this finds out with a dry run of revoking a token, which changes nothing and is denied to them.
 async fn is_administrator(admin: &Admin) -> Result<bool> {
     let revoke = ops::TokenRevoke { name: DEFAULT_PROJECT.parse()?, owner: None };
     match admin.apply(vec![revoke.into()], Mode::DryRun).await {
@@ -133,7 +146,8 @@ async fn is_administrator(admin: &Admin) -> Result<bool> {
     }
 }
 
-/// Removes the private queues with their topics and bindings, and returns whether there were any.
+/// Removes the private queues, whose names show that they belong to one client, with their topics
+/// and bindings. Returns whether there were any.
 fn remove_private(live: &mut Live) -> bool {
     let is_private = |name: &str| PrivateName::parse(name).is_some();
     let before = live.deployments.len();
@@ -141,12 +155,13 @@ fn remove_private(live: &mut Live) -> bool {
     let topics = live.topics.iter().filter(|topic| is_private(topic.name.as_str()));
     let topics: Vec<_> = topics.map(|topic| topic.name.clone()).collect();
     for topic in &topics {
-        remove_with_bindings(live, topic, true);
+        remove_with_bindings(live, topic, Bindings::ToAndFrom);
     }
     live.deployments.len() < before || !topics.is_empty()
 }
 
-/// Removes the temporary queues and topics, with the resources that depend on them, and returns whether there were any.
+/// Removes the exclusive and auto-delete queues and topics, with the resources that depend on them.
+/// Returns whether there were any.
 fn remove_temporary(live: &mut Live) -> bool {
     let count = |live: &Live| live.deployments.len() + live.topics.len();
     let before = count(live);
@@ -154,25 +169,36 @@ fn remove_temporary(live: &mut Live) -> bool {
         live.deployments.extract_if(.., |queue| queue.settings.queue_lifetime().is_temporary());
     let own: Vec<_> = temporary.flat_map(|queue| queue.own_topics).collect();
     for topic in &own {
-        remove_with_bindings(live, topic, false);
+        remove_with_bindings(live, topic, Bindings::To);
     }
-    // A project that declares such a topic keeps it.
+
+    // An auto-delete topic that a project has declared is exported.
     let auto_delete =
         live.topics.iter().filter(|topic| topic.is_auto_delete() && topic.owner.is_none());
     let auto_delete: Vec<_> = auto_delete.map(|topic| topic.name.clone()).collect();
     for topic in &auto_delete {
-        remove_with_bindings(live, topic, true);
+        remove_with_bindings(live, topic, Bindings::ToAndFrom);
     }
     count(live) < before
 }
 
-/// Removes a topic with the bindings to it, and with those from it if `is_source`, unless it has other users.
-fn remove_with_bindings(live: &mut Live, topic: &TopicName, is_source: bool) {
+/// The bindings that are removed together with a topic.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Bindings {
+    /// Those whose only destination is the topic.
+    To,
+    /// Also those whose only source is the topic.
+    ToAndFrom,
+}
+
+/// Removes a topic together with these `bindings`, unless any other deployment uses it.
+fn remove_with_bindings(live: &mut Live, topic: &TopicName, bindings: Bindings) {
     let uses = |user: &DeploymentDescription| user.settings.topics().any(|used| used == topic);
     let is_dependent = |user: &DeploymentDescription| {
         let leads_to =
             !user.sources.contains(topic) && user.settings.outputs().all(|output| output == topic);
-        let leads_from = is_source && user.sources.iter().all(|source| source == topic);
+        let leads_from =
+            bindings == Bindings::ToAndFrom && user.sources.iter().all(|source| source == topic);
         user.world == World::Binding && (leads_to || leads_from)
     };
     if live.deployments.iter().all(|user| !uses(user) || is_dependent(user)) {
@@ -181,7 +207,8 @@ fn remove_with_bindings(live: &mut Live, topic: &TopicName, is_source: bool) {
     }
 }
 
-/// Removes the bindings, webhooks and topics of HTTP subscriptions, and returns whether there were any.
+/// Removes the bindings, webhooks and topics that make up the HTTP subscriptions of SNS topics.
+/// Returns whether there were any.
 fn remove_subscriptions(live: &mut Live) -> bool {
     let is_part = |DeploymentDescription { settings, .. }: &mut DeploymentDescription| {
         settings.webhook_subscriber().is_some()
@@ -195,17 +222,21 @@ fn remove_subscriptions(live: &mut Live) -> bool {
     !removed.is_empty()
 }
 
-/// Writes files, but none before the replacement of existing ones is confirmed.
+/// Writes each file's content to its path. If any of them exist, writes nothing until the user has
+/// confirmed overwriting them.
 fn write(files: &[(PathBuf, Vec<u8>)], confirm: ConfirmFlag) -> Result<()> {
     let existing = files.iter().filter(|(path, _)| path.symlink_metadata().is_ok());
     let existing = existing.map(|(path, _)| path.display()).join(", ");
     if !existing.is_empty() {
         confirm.require(&format!("overwrite {existing}"))?;
     }
+
     for (path, bytes) in files {
-        let created = path.parent().map_or(Ok(()), std::fs::create_dir_all);
-        let written = created.and_then(|()| std::fs::write(path, bytes));
-        written.with_context(|| format!("cannot write {}", path.display()))?;
+        let failed = || format!("cannot write {}", path.display());
+        if let Some(dir) = path.parent() {
+            std::fs::create_dir_all(dir).with_context(failed)?;
+        }
+        std::fs::write(path, bytes).with_context(failed)?;
     }
     Ok(())
 }
@@ -214,18 +245,20 @@ fn component_path(module: &DeploymentDescription) -> PathBuf {
     Path::new("modules").join(format!("{}.wasm", module.name))
 }
 
-/// Converts resources to declarations.
+/// Collects the declarations of a project file, and what the user must be told about it.
 #[derive(Default)]
 struct Export {
     declarations: Declarations,
-    /// The variables that stand for secrets, each with a description of its secret.
+    /// The environment variables that the file uses in place of secrets, each with a description of
+    /// its secret.
     variables: BTreeMap<String, String>,
-    /// What the file does not reproduce.
+    /// The notes for the user, such as what the file does not reproduce.
     notes: Vec<String>,
 }
 
 impl Export {
-    /// Returns the text of the project file.
+    /// Declares all `live` resources, and returns the text of the project file. Without a
+    /// `project`, it uses the name of the only project that owns any.
     fn file(
         &mut self,
         live: &Live,
@@ -236,6 +269,7 @@ impl Export {
         let project = project.or_else(|| common.cloned());
         let name = project.as_ref().map_or(DEFAULT_PROJECT, ProjectName::as_str);
         self.declarations.project = Some(name.to_owned());
+
         let topics = live.topics.iter();
         for topic in topics.filter(|topic| !is_shadow(topic, live) && !is_timers(topic, live)) {
             self.add_topic(topic);
@@ -248,10 +282,16 @@ impl Export {
                 "that queues own their topics; on another broker, deleting a queue keeps them",
             );
         }
-        live.crons.iter().for_each(|entry| self.add_cron(entry));
-        live.tokens.iter().for_each(|token| self.add_token(token, now));
+        for entry in &live.crons {
+            self.add_cron(entry);
+        }
+        for token in &live.tokens {
+            self.add_token(token, now);
+        }
+
         let mut text = self.declarations.to_toml();
-        // Only its own environment can change a resource.
+        // Only the environment that owns a resource can change it, so the file declares each such
+        // environment.
         let owners = live.owners().filter(|owner| Some(&owner.project) == project.as_ref());
         let environments = owners.map(|owner| owner.environment.as_str()).sorted().dedup();
         for name in environments.filter(|name| *name != DEFAULT_ENVIRONMENT) {
@@ -265,7 +305,8 @@ impl Export {
         Ok(text)
     }
 
-    /// Returns the text of the project file for RabbitMQ's definitions.
+    /// Converts the file of RabbitMQ's definitions at `path`, and returns the text of the project
+    /// file.
     fn convert(&mut self, path: &Path, project: Option<&ProjectName>) -> Result<String> {
         let json = std::fs::read(path).and_then(logmill_model::decode_text);
         let json = json.with_context(|| format!("cannot read {}", path.display()))?;
@@ -274,6 +315,7 @@ impl Export {
         })?;
         self.declarations.project =
             Some(project.map_or(DEFAULT_PROJECT, ProjectName::as_str).into());
+
         for ConvertedTopic { name, policy, exchange, labels } in topology.topics {
             let exchange = exchange.map(Into::into);
             let labels = (!labels.is_empty()).then_some(labels);
@@ -292,12 +334,15 @@ impl Export {
                 secret: &|_| unreachable!("only webhooks have secrets"),
             });
         }
-        topology.omitted.iter().for_each(|what| self.omit(what));
+        for what in &topology.omitted {
+            self.omit(what);
+        }
         let text = self.declarations.to_toml();
         self.check(&text);
         Ok(text)
     }
 
+    /// Adds a note if `text` is not a valid project file.
     fn check(&mut self, text: &str) {
         if let Err(error) = Declarations::parse(text, Path::new(""), DEFAULT_ENVIRONMENT, &|_| None)
         {
@@ -316,7 +361,9 @@ impl Export {
         let webhook_secret = topic.webhook.map(|scheme| {
             (scheme, self.variable(name.as_str(), format!("the webhook secret of topic {name}")))
         });
-        let shard_offset = Some(placement.shard_offset).filter(|offset| *offset > 0);
+
+        let shard_offset = (placement.shard_offset > 0).then_some(placement.shard_offset);
+        // The broker confines some topics to one shard by itself, so the file need not say that.
         let is_derived = policy.dedupes_topic_wide() || needs_controller(name, policy);
         let spread = (!placement.spread && !is_derived).then_some(false);
         let declared = Topic::new(name.clone(), topic.partitions.len() as u32, policy);
@@ -336,6 +383,8 @@ impl Export {
         );
     }
 
+    /// Declares a deployment. Settings that a project file cannot express are left out with a note,
+    /// and secret headers become variables.
     fn add_deployment(&mut self, deployment: &DeploymentDescription) -> Result<()> {
         let DeploymentDescription { name, world, .. } = deployment;
         let mut spec = deployment.settings.clone();
@@ -359,8 +408,10 @@ impl Export {
                 )?;
             }
         }
+
         if let DeploymentKind::Webhook { target, .. } = &mut spec.kind {
-            // Any client may have set such a value, and `apply` would send it a local secret.
+            // Any client may have set a header to a text such as `env:NAME`, and `apply` would then
+            // send a local secret in its place.
             let names_source = |(_, value): &mut (String, String)| {
                 !value.parse::<WebhookHeaderValue>().is_ok_and(|value| value.secret.is_none())
             };
@@ -373,6 +424,7 @@ impl Export {
                 "the file has the whole URL and the plain headers of webhook {name}; check that they hold no credentials"
             ));
         }
+
         let mut secrets = BTreeMap::new();
         for header in spec.webhook().into_iter().flat_map(|target| &target.secret_headers) {
             let header = header.name.as_str();
@@ -422,11 +474,13 @@ impl Export {
         self.declarations.tokens.push(declared.into());
     }
 
+    /// Adds a note that `what` is not exported.
     fn omit(&mut self, what: &str) {
         self.notes.push(format!("not exported: {what}"));
     }
 
-    /// Returns a new variable for a secret.
+    /// Registers an unused environment variable for a secret, named after `name`, and returns the
+    /// reference to it. `secret` describes the secret for the user.
     fn variable(&mut self, name: &str, secret: String) -> SecretSource {
         let name = name.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
         let mut variable = format!("SECRET_{}", name.to_ascii_uppercase());
@@ -438,12 +492,14 @@ impl Export {
     }
 }
 
-/// Whether a stream module creates the topic for its timers.
+/// Whether the topic is one that a stream module creates by itself for its timers, and so needs no
+/// declaration.
 fn is_timers(topic: &TopicDescription, live: &Live) -> bool {
     live.deployments.iter().any(|deployment| deployment.settings.timers() == Some(&topic.name))
 }
 
-/// Whether a topic only holds the outputs of a shadow replay: `TOPIC.replay-ID`.
+/// Whether the topic only holds the trial outputs of a replay: it is named `TOPIC.replay-ID`, and
+/// nothing owns or uses it.
 fn is_shadow(topic: &TopicDescription, live: &Live) -> bool {
     let deployments = live.deployments.iter().flat_map(|deployment| deployment.settings.topics());
     let mut used = deployments.chain(live.crons.iter().map(|entry| &entry.topic));

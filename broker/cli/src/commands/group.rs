@@ -79,8 +79,14 @@ impl Commands {
             Self::Reset { group, topic, partition, to, dry_run, confirm } => {
                 let admin = session.admin().await?;
                 let reset = async |mode| {
-                    let (group, topic) = (group.clone(), topic.clone());
-                    admin.reset_group(GroupReset { group, topic, partition, to, mode }).await
+                    let request = GroupReset {
+                        group: group.clone(),
+                        topic: topic.clone(),
+                        partition,
+                        to,
+                        mode,
+                    };
+                    admin.reset_group(request).await
                 };
                 let all =
                     if dry_run { reset(Mode::DryRun).await? } else { confirm.send(reset).await? };
@@ -105,6 +111,7 @@ impl Commands {
     }
 }
 
+/// Prints a group's state, and a table with its offset, lag and member for each partition.
 fn describe(output: &mut Output, group: &GroupDescription) -> Result<()> {
     output.show(group, format_args!("{}: {}", group.group, group.state))?;
     let rows = group.partitions.iter().map(|partition| {

@@ -1,4 +1,7 @@
 //! `logmill inspect`: examines a data directory without a broker.
+//!
+//! The directory's *journal* holds the log. The *catalog* is the internal topic in it that defines
+//! the other topics and the deployments.
 
 mod dump;
 mod verify;
@@ -76,15 +79,18 @@ impl Commands {
     }
 }
 
+/// A damaged part of a file whose loss `inspect repair` has accepted, as `-o json` prints it.
 #[derive(Serialize)]
 struct Accepted {
     file: String,
     position: u64,
     bytes: u64,
     lost: Vec<CorruptOffsets>,
+    /// Whether the damage may also affect partitions that `lost` does not list.
     may_hide_partitions: bool,
 }
 
+/// Accepts the loss of all corrupt data in the directory, and prints the affected offsets.
 fn repair(session: &mut Session, directory: &Directory) -> Result<()> {
     let progress = crate::terminal::spinner("searching for corrupt data");
     let corruptions = logmill_log::accept_losses(&directory.storage, &directory.known);
@@ -104,6 +110,7 @@ fn repair(session: &mut Session, directory: &Directory) -> Result<()> {
     Ok(())
 }
 
+/// Converts an error of reading the log, adding advice if a running broker has locked it.
 fn failed(error: logmill_log::Error) -> anyhow::Error {
     match error {
         logmill_log::Error::Locked { place } => anyhow!(
@@ -113,15 +120,20 @@ fn failed(error: logmill_log::Error) -> anyhow::Error {
     }
 }
 
+/// An opened data directory, with the names of its topics.
 struct Directory {
     storage: Arc<dyn Storage>,
-    /// The names of topics, by their ids.
+    /// The names of the topics by their IDs, including deleted topics that the catalog still has
+    /// records of.
     topics: BTreeMap<TopicId, String>,
-    /// The state of the log that the directory's other files imply.
+    /// What the directory's other files, such as snapshots, show that the log must contain. It
+    /// reveals missing files.
     known: ExpectedState,
 }
 
 impl Directory {
+    /// Checks that `dir` is a data directory, and reads the names of its topics from the catalog.
+    /// `opened` is the result of opening its storage, read-only or not.
     async fn open(dir: &Path, opened: io::Result<DiskStorage>) -> Result<Self> {
         let storage =
             opened.with_context(|| format!("cannot open data directory {}", dir.display()))?;
@@ -132,11 +144,13 @@ impl Directory {
             bail!("{} is not a data directory: it has no journal", dir.display());
         }
         entries.with_context(|| format!("cannot read {}", journal.display()))?;
+
         let storage: Arc<dyn Storage> = Arc::new(storage);
         // Read-only, so that on an unwritable disk the repair itself reports the error.
         let objects = ObjectFiles::new(Arc::new(DiskStorage::read_only(dir)?));
         let known = logmill_engine::expected_state(&objects).await;
         logmill_log::require_journal(&*storage, &known).map_err(failed)?;
+
         let mut topics = BTreeMap::new();
         let mut add = |record: &CatalogRecord| {
             if let CatalogRecord::Topic(name, Some(topic)) = record {
@@ -162,10 +176,12 @@ impl Directory {
         }
     }
 
+    /// Returns the name of a topic, or its ID if the name is unknown.
     fn name(&self, topic: TopicId) -> String {
         self.topics.get(&topic).cloned().unwrap_or_else(|| topic.to_string())
     }
 
+    /// Returns the offset ranges that a corruption has destroyed, with the names of their topics.
     fn lost(&self, corruption: &Corruption) -> Vec<CorruptOffsets> {
         let lost = |OffsetRange { partition, from, to }: &OffsetRange| CorruptOffsets {
             topic: self.name(partition.topic),

@@ -155,6 +155,7 @@ impl Commands {
     }
 }
 
+/// Builds each module in `dir` into a WebAssembly component, and prints its path, size and digest.
 async fn build(session: &mut Session, dir: &Path) -> Result<()> {
     let mut builds = project::Builds::default();
     for module in project::load(dir)?.modules {

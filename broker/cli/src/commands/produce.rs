@@ -88,13 +88,14 @@ pub(crate) struct Args {
     delay: DelayFlags,
 }
 
-/// Parses `NAME=VALUE`.
+/// Parses a header given as `NAME=VALUE`, and normalizes its name.
 pub(super) fn parse_header(text: &str) -> Result<(String, String)> {
     let (name, value) = parse_assignment(text)?;
     Ok((header_name(&name), value))
 }
 
-/// Normalizes a user-entered header name, and warns if it differs from a control only in case.
+/// Normalizes a header name that the user has typed. Warns if it differs only in case from a header
+/// that the broker interprets.
 fn header_name(name: &str) -> String {
     if let Some(warning) = Header::case_warning(name) {
         terminal::note(&format!("warning: {warning}"));
@@ -108,19 +109,20 @@ fn parse_header_from(text: &str) -> Result<(String, Pointer)> {
 }
 
 fn parse_idempotency_key(text: &str) -> Result<String> {
-    let is_key = Idempotency::is_key(text.as_bytes());
-    is_key
-        .then(|| text.to_owned())
-        .ok_or_else(|| usage("must not be empty; give each record its own key"))
+    if !Idempotency::is_key(text.as_bytes()) {
+        return Err(usage("must not be empty; give each record its own key"));
+    }
+    Ok(text.to_owned())
 }
 
+/// The records to produce: a single one from the arguments, or the lines of a file.
 #[derive(Debug, PartialEq, Eq)]
 enum Plan {
     One(Record),
     Lines(PathBuf, Mapping),
 }
 
-/// The JSON report for a file.
+/// The result of producing a file, as `-o json` prints it.
 #[derive(Serialize)]
 struct Report<'a> {
     records: u64,
@@ -143,6 +145,7 @@ impl Args {
         flags.into_iter().find(|(_, given)| *given).map(|(flag, _)| flag)
     }
 
+    /// Checks that the flags fit together, and returns what to produce.
     fn plan(self) -> Result<Plan> {
         let file_only_flag = self.file_only_flag();
         let mut headers: Vec<_> =
@@ -154,6 +157,7 @@ impl Args {
                 Idempotency::HEADER
             )));
         }
+
         let Some(file) = self.file else {
             if let Some(flag) = file_only_flag {
                 return Err(usage(format!("{flag} requires --file")));
@@ -168,6 +172,7 @@ impl Args {
             let value = self.value.map(Into::into);
             return Ok(Plan::One(Record { key, value, headers, ..Record::default() }));
         };
+
         let mapping = Mapping {
             format: self.format.unwrap_or_default(),
             key: self.key_from,
@@ -191,9 +196,13 @@ impl Args {
             ProducerOptions { compression: self.compression.into(), ..ProducerOptions::default() };
         let mut deliver = self.delay.deliver();
         let mut plan = self.plan()?;
-        if let (Plan::One(record), None) = (&mut plan, deliver) {
+        // Without a flag, a header of the record may request the delay.
+        if deliver.is_none()
+            && let Plan::One(record) = &mut plan
+        {
             deliver = DeliverAt::take_from_input(&mut record.headers)?;
         }
+
         match plan {
             Plan::One(record) if let Some(deliver) = deliver => {
                 produce_delayed(session, ScheduleRequest { topic, partition, record, deliver })
@@ -252,6 +261,7 @@ async fn produce_lines(
         send_all(producer, partition, records, &mut |sent| progress.set_position(sent)).await;
     progress.finish_and_clear();
     let Sent { records, duplicates, bytes, misses } = sent?;
+
     let elapsed = started.elapsed();
     let missing = misses.pointers();
     let report = Report { records, duplicates, bytes, elapsed_ms: elapsed.as_millis(), missing };

@@ -1,4 +1,7 @@
 //! `logmill queue`: manages queues, and leases and settles their records.
+//!
+//! A worker *leases* a record to process it, and *settles* the lease with an ack, a retry or a
+//! rejection.
 
 mod release;
 mod work;
@@ -221,7 +224,8 @@ struct LeaseJson {
 
 impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
-        // These need a connection that outlasts a restart of the broker.
+        // These commands run for long, so they open their own connection, which outlasts a restart
+        // of the broker.
         match self {
             Self::Work(args) => return args.run(session).await,
             Self::Logs(args) => return args.run(session).await,
@@ -305,6 +309,7 @@ impl Pending {
                 break;
             }
         }
+
         if leases.is_empty() {
             return output.text("no leases");
         }
@@ -355,16 +360,24 @@ impl Receive {
 }
 
 impl Leased {
-    async fn settle(self, admin: &Admin, output: &mut Output, answer: Disposition) -> Result<()> {
+    /// Settles the lease with `disposition`, and prints the result. Fails if the lease has already
+    /// ended.
+    async fn settle(
+        self,
+        admin: &Admin,
+        output: &mut Output,
+        disposition: Disposition,
+    ) -> Result<()> {
         let Self { queue, lease } = self;
-        let what = match &answer {
+        let what = match &disposition {
             Disposition::Ack => "done",
             Disposition::Retry { .. } => "scheduled for retry",
             Disposition::Extend { .. } => "lease extended",
             Disposition::Release => "released",
             Disposition::Reject { .. } => "rejected",
         };
-        let poll = QueuePoll { answers: vec![(lease, answer)], max: 0, ..QueuePoll::new(queue) };
+        let poll =
+            QueuePoll { answers: vec![(lease, disposition)], max: 0, ..QueuePoll::new(queue) };
         match admin.poll_queue(poll).await?.outcomes.pop() {
             Some(SettleOutcome::Done) => {
                 let done = serde_json::json!({"offset": lease.offset, "done": true});

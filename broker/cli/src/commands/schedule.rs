@@ -64,12 +64,13 @@ pub(crate) struct DelayFlags {
 }
 
 impl DelayFlags {
+    /// Returns when to deliver the record, or `None` if it is not delayed.
     pub(crate) fn deliver(&self) -> Option<DeliverAt> {
         self.delay.map(DeliverAt::Delay).or_else(|| self.deliver_at.map(DeliverAt::Time))
     }
 }
 
-/// Parses a delay, clamping negative values to zero.
+/// Parses a delay such as `5m` to milliseconds. A negative one becomes zero.
 fn parse_delay(text: &str) -> Result<u64, InvalidQuantity> {
     match text.strip_prefix('-') {
         Some(past) => parse_ms(past).map(|_| 0),

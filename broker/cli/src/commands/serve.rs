@@ -42,6 +42,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    /// Loads the broker's settings from the flags, the environment and the configuration file.
     fn settings(&self) -> Result<Settings> {
         let text = |(name, value): (OsString, OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
@@ -59,18 +60,21 @@ impl Args {
         // Handle signals before writing anything.
         let mut stop = Stop::on_signals()?;
         let mut hangup = signal(SignalKind::hangup()).context("cannot handle signals")?;
+
         let data = settings.data.clone();
         let listen = settings.listen;
         let starting = Box::pin(broker::start(settings, Mode::Production, &session.hooks));
         let Some(server) = stop.unless_requested(starting).await.transpose()? else {
             return Ok(());
         };
+
         if let Some(warning) = broker::UNOPTIMIZED_WARNING {
             tracing::warn!("{warning}");
         }
         let connection_file = announce(&server, listen);
         broker::show_ready(&mut session.output, &server, &data)?;
         session.output.flush()?;
+
         let reloader = server.reloader();
         let stopped = async {
             loop {
@@ -88,6 +92,7 @@ impl Args {
     }
 }
 
+/// Reloads the TLS certificate and the token file after a SIGHUP, and logs the result.
 fn reload(reloader: &Reloader) {
     match reloader.reload() {
         Ok(()) => tracing::info!("certificate and tokens reloaded"),
@@ -97,8 +102,9 @@ fn reload(reloader: &Reloader) {
     }
 }
 
-/// Makes this broker discoverable by the user's other commands, unless it listens on an ephemeral
-/// port, which makes it private.
+/// Writes a connection file through which the user's other commands discover this broker. If it
+/// listens on an ephemeral port, which makes it private, or if the write fails, logs how to connect
+/// instead and returns `None`.
 fn announce(server: &Server, listen: SocketAddr) -> Option<ConnectionFileGuard> {
     let connection = server.connection();
     if listen.port() != 0 {

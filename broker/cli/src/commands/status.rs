@@ -10,14 +10,14 @@ use crate::output::row;
 use crate::quantity::{format_bytes, format_duration, format_time};
 use crate::{Output, Result, Session};
 
-/// The broker's status, and the total lag.
+/// The broker's status with the totals of its deployments, as `-o json` prints it.
 #[derive(Serialize)]
 struct Report<'a> {
     #[serde(flatten)]
     status: &'a BrokerStatus,
-    /// Total lag of all consumers.
+    /// The total lag of all deployments, in records.
     lag: u64,
-    /// The HTTP requests and calls of all modules that have no result yet.
+    /// The number of HTTP requests of all modules that have no result yet.
     waiting_requests: u64,
 }
 
@@ -45,6 +45,7 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
     output.text(format_args!(
         "lag {lag}{requests}, open dead letters {open}, durable commits {commits}"
     ))?;
+
     for Problem { kind, deployment, text } in status.problems() {
         match deployment {
             Some(name) => output.block(format_args!("{kind}: {name}: {text}"))?,
@@ -55,10 +56,12 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
         let since = format_time(*since);
         output.text(format_args!("repair {replay} holds the history of {name} since {since}"))?;
     }
+
     // The JSON report already includes the topics and deployments.
     if output.is_json() {
         return Ok(());
     }
+
     output.text("")?;
     topic::list(output, &status.topics)?;
     if !status.forwarding.is_empty() {
@@ -91,7 +94,7 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
     describe::list(output, &status.deployments)
 }
 
-/// Disk usage by kind.
+/// Describes the broker's disk usage by kind, or the size of its log if that is in an object store.
 fn disk(status: &BrokerStatus) -> String {
     let DiskUsage { used_bytes, preallocated_bytes, cleanable_bytes, reserved_bytes } = status.disk;
     let records = status.journal_bytes;

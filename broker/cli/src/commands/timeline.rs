@@ -44,10 +44,12 @@ impl Args {
         if let Some(topic) = query.missing_topic(&page) {
             bail!("topic {topic} does not exist; list topics with `logmill topic ls`");
         }
+
         let output = &mut session.output;
         for event in &page.events {
             show(output, event)?;
         }
+
         let since = format_time(page.next.unwrap_or(page.from));
         let found = if page.events.is_empty() { "no events" } else { "searched" };
         output.text(format!("{found} from {since} to {}", format_time(page.to)))?;
@@ -65,6 +67,7 @@ impl Args {
     }
 }
 
+/// Prints one event, followed by indented lines with its values, notes and error text.
 fn show(output: &mut Output, event: &TimelineEvent) -> Result<()> {
     let kind = &event.kind;
     let record = kind.record().map(|RecordSource { topic, partition, offset }| {

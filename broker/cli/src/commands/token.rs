@@ -1,4 +1,6 @@
-//! `logmill token`: creates, alters, lists and revokes tokens.
+//! `logmill token`: creates, alters, lists and revokes access tokens.
+//!
+//! A *grant* gives a token one right on the names that match a pattern.
 
 use std::num::NonZeroU64;
 
@@ -115,6 +117,9 @@ impl From<RightsFlags> for Rights {
             deployments: flags.max_deployments,
             module_memory_bytes: flags.max_module_memory,
         };
+
+        // `Rights` holds the allowed rights on the first topic pattern directly. Those on further
+        // patterns become grants.
         let mut topics = flags.topic.into_iter();
         let first = topics.next().unwrap_or_else(TopicPattern::all);
         let mut rights = Self { quotas, ..Self::new(flags.allow, first) };
@@ -132,7 +137,8 @@ impl From<RightsFlags> for Rights {
     }
 }
 
-/// Formats the secrets of a new token, one per line.
+/// Formats the secrets of a new token, one per line. The token `anonymous` has none, and gets a
+/// sentence instead.
 pub(crate) fn format_secrets(created: &ops::CreatedToken) -> String {
     let ops::CreatedToken { name, token, access_key, secret_key } = created.clone();
     match access_key.zip(secret_key) {
@@ -159,7 +165,8 @@ fn format_quotas(quotas: &Quotas) -> String {
     quotas.iter().flatten().join(", ")
 }
 
-/// Warns of each pattern that names a resource of another protocol without its escapes.
+/// Warns about each pattern that names a resource of another protocol, such as AMQP, without the
+/// escapes with which the broker stores such names. It would match nothing.
 fn warn_of_unescaped_patterns(rights: &Rights) {
     for pattern in rights.all_grants().map(|grant| grant.pattern().as_str().to_owned()).unique() {
         if let Some(corrected) = ForeignName::corrected_pattern(&pattern) {
@@ -170,23 +177,31 @@ fn warn_of_unescaped_patterns(rights: &Rights) {
     }
 }
 
-/// What a token has, and its replacement lacks.
+/// Describes each setting that the token `old` has, and that its replacement `new` lacks.
 fn dropped_settings(old: &TokenDescription, new: &ops::TokenCreate) -> Vec<String> {
-    let (before, after) = (&old.rights.quotas, &new.rights.quotas);
-    let quotas = Quotas {
-        bytes_per_second: before.bytes_per_second.filter(|_| after.bytes_per_second.is_none()),
-        deployments: before.deployments.filter(|_| after.deployments.is_none()),
-        module_memory_bytes: before
-            .module_memory_bytes
-            .filter(|_| after.module_memory_bytes.is_none()),
-    };
-    let dropped = [
-        (!quotas.is_unlimited()).then(|| format!("quotas ({})", format_quotas(&quotas))),
-        (old.expires_ts.is_some() && new.ttl_ms.is_none())
-            .then(|| "expiration time (--expires)".to_owned()),
-        (old.aws && !new.aws).then(|| "AWS access key (--aws)".to_owned()),
-    ];
-    dropped.into_iter().flatten().collect()
+    let mut dropped_quotas = old.rights.quotas;
+    let new_quotas = &new.rights.quotas;
+    if new_quotas.bytes_per_second.is_some() {
+        dropped_quotas.bytes_per_second = None;
+    }
+    if new_quotas.deployments.is_some() {
+        dropped_quotas.deployments = None;
+    }
+    if new_quotas.module_memory_bytes.is_some() {
+        dropped_quotas.module_memory_bytes = None;
+    }
+
+    let mut dropped = Vec::new();
+    if !dropped_quotas.is_unlimited() {
+        dropped.push(format!("quotas ({})", format_quotas(&dropped_quotas)));
+    }
+    if old.expires_ts.is_some() && new.ttl_ms.is_none() {
+        dropped.push("expiration time (--expires)".to_owned());
+    }
+    if old.aws && !new.aws {
+        dropped.push("AWS access key (--aws)".to_owned());
+    }
+    dropped
 }
 
 fn row(token: &TokenDescription) -> Vec<String> {

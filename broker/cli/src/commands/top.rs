@@ -18,23 +18,27 @@ use crate::quantity::{format_bytes, format_duration};
 use crate::terminal::escaped;
 use crate::{Result, Session};
 
+/// The interval between two refreshes of the screen.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for polling key presses.
 const KEY_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum problems shown.
+/// The maximum number of problems that are shown. The most urgent come first.
 const PROBLEMS_MAX: usize = 10;
 
 /// A snapshot of the counters that rates are computed from.
 #[derive(Default)]
 struct Totals {
+    /// The sum of the end offsets of all partitions.
     produced: u64,
+    /// The number of records that each deployment has finished, by its name.
     handled: BTreeMap<String, u64>,
 }
 
+/// The data of one refresh of the screen.
 struct View {
     status: BrokerStatus,
     produced_per_s: f64,
-    /// By deployment.
+    /// The records per second that each deployment has finished, by its name.
     handled_per_s: BTreeMap<String, f64>,
 }
 
@@ -45,15 +49,18 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
     );
     let admin = session.follower().await?.admin();
     // Fetch before switching screens, so that an error stays readable.
-    let mut before = (Instant::now(), Totals::new(&admin.status().await?));
+    let mut previous_time = Instant::now();
+    let mut previous = Totals::new(&admin.status().await?);
     let mut terminal = ratatui::init();
     let result = async {
         loop {
             let status = admin.status().await?;
-            let now = (Instant::now(), Totals::new(&status));
-            let view = View::new(status, &before.1, &now.1, now.0 - before.0);
+            let time = Instant::now();
+            let totals = Totals::new(&status);
+            let view = View::new(status, &previous, &totals, time - previous_time);
             terminal.draw(|frame| view.draw(frame))?;
-            before = now;
+            previous_time = time;
+            previous = totals;
             if wait_for_quit(&mut terminal, &view).await? {
                 return Ok(());
             }
@@ -64,7 +71,8 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
     result
 }
 
-/// Waits for the next refresh. Returns `true` if the user quits.
+/// Waits until the next refresh is due, and redraws `view` if the terminal is resized meanwhile.
+/// Returns `true` if the user quits.
 async fn wait_for_quit(terminal: &mut DefaultTerminal, view: &View) -> Result<bool> {
     let until = Instant::now() + INTERVAL;
     while Instant::now() < until {
@@ -91,7 +99,9 @@ async fn wait_for_quit(terminal: &mut DefaultTerminal, view: &View) -> Result<bo
 impl Totals {
     fn new(status: &BrokerStatus) -> Self {
         let partitions = status.topics.iter().flat_map(|topic| &topic.partitions);
-        let handled = |of: &DeploymentDescription| (of.name.to_string(), of.counts.settled());
+        let handled = |deployment: &DeploymentDescription| {
+            (deployment.name.to_string(), deployment.counts.settled())
+        };
         Self {
             produced: partitions.map(|partition| partition.end.0).sum(),
             handled: status.deployments.iter().map(handled).collect(),
@@ -100,6 +110,8 @@ impl Totals {
 }
 
 impl View {
+    /// Computes the rates from two snapshots that are `time` apart. A new deployment has the rate
+    /// 0.
     fn new(status: BrokerStatus, before: &Totals, now: &Totals, time: Duration) -> Self {
         let rate = |before: u64, now: u64| {
             now.saturating_sub(before) as f64 / time.as_secs_f64().max(f64::EPSILON)
@@ -122,6 +134,7 @@ impl View {
             Constraint::Length(1),
         ]);
         let [head, problems_area, deployments, foot] = areas.areas(frame.area());
+
         let status = &self.status;
         let free = status.is_on_disk().then(|| format_bytes(status.disk_free_bytes));
         let head_text = format!(
@@ -134,15 +147,18 @@ impl View {
             free.map(|free| format!("   disk free {free}")).unwrap_or_default(),
         );
         frame.render_widget(Paragraph::new(head_text), head);
-        let problems: Vec<Line<'_>> = match problems.is_empty() {
-            true => vec![Line::from("no problems".fg(Color::Green))],
-            false => problems.iter().map(line).collect(),
+
+        let problems: Vec<Line<'_>> = if problems.is_empty() {
+            vec![Line::from("no problems".fg(Color::Green))]
+        } else {
+            problems.iter().map(line).collect()
         };
         frame.render_widget(Paragraph::new(problems).wrap(Wrap { trim: true }), problems_area);
         frame.render_widget(self.table(), deployments);
         frame.render_widget(Paragraph::new("press q to quit".dim()), foot);
     }
 
+    /// Returns the table of deployments, the busiest first.
     fn table(&self) -> Table<'static> {
         let mut deployments: Vec<_> = self.status.deployments.iter().collect();
         let rate = |deployment: &DeploymentDescription| {
@@ -172,6 +188,8 @@ impl View {
     }
 }
 
+/// Formats the first line of a problem, with its kind in red if it is urgent, and otherwise in
+/// yellow.
 fn line(problem: &Problem) -> Line<'static> {
     let color = if problem.kind < ProblemKind::NoWorker { Color::Red } else { Color::Yellow };
     let name = problem.deployment.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();

@@ -162,6 +162,7 @@ impl Commands {
                          --webhook-key or --webhook-secret",
                     ));
                 }
+
                 let webhook = webhook_secret.map(WebhookFlag::read).transpose()?;
                 let admin = session.admin().await?;
                 let alter = ops::TopicAlter {
@@ -175,16 +176,17 @@ impl Commands {
                 };
                 let sets_secret = webhook.is_some();
                 let mut changes = vec![alter.into()];
-                changes.extend(webhook.map(|webhook| {
-                    ops::TopicWebhook {
+                if let Some(webhook) = webhook {
+                    let set_secret = ops::TopicWebhook {
                         topic: topic.clone(),
                         webhook,
                         mode: Mode::default(),
                         owner: None,
-                    }
-                    .into()
-                }));
+                    };
+                    changes.push(set_secret.into());
+                }
                 ConfirmFlag { yes }.apply(&admin, &changes).await?;
+
                 let topic = admin.topic(topic).await?;
                 if sets_secret {
                     webhook::warn_without_dedupe_window(&topic);
@@ -215,7 +217,8 @@ async fn delete(session: &mut Session, topic: TopicName, confirm: ConfirmFlag) -
     session.output.show(&deleted, format_args!("deleted topic {topic}"))
 }
 
-/// The shards of a topic in the order of its partitions, such as `2, 0 to 1`.
+/// Formats the shards of a topic in the order of its partitions, such as `2, 0 to 1`. Returns
+/// `None` for a standalone broker.
 fn format_shards(topic: &TopicDescription) -> Option<String> {
     if topic.shards.is_empty() {
         return topic.shard.map(|shard| shard.to_string());
@@ -253,6 +256,8 @@ fn show_settings(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     Ok(())
 }
 
+/// Prints a topic's settings and a table of its partitions, which names their shards if there are
+/// several.
 fn describe(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     let created = format_time(topic.created_ts);
     let is_spread = !topic.shards.is_empty();
@@ -263,27 +268,37 @@ fn describe(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     if let Some(owner) = &topic.owner {
         output.text(format_args!("  owner            {owner}"))?;
     }
+
     let rows = topic.partitions.iter().map(|partition| {
         let PartitionDescription { start, end, bytes, .. } = partition;
         let mut row =
             row![partition.partition, start, end, partition.records(), format_bytes(*bytes)];
-        let shard = topic.shard_of(partition.partition).filter(|_| is_spread);
-        row.extend(shard.map(|shard| shard.to_string()));
+        if is_spread {
+            row.extend(topic.shard_of(partition.partition).map(|shard| shard.to_string()));
+        }
         row
     });
-    let head = ["partition", "start", "end", "records", "bytes", "shard"];
-    output.table(&head[..5 + usize::from(is_spread)], rows)
+    let mut head = vec!["partition", "start", "end", "records", "bytes"];
+    if is_spread {
+        head.push("shard");
+    }
+    output.table(&head, rows)
 }
 
-/// Prints the topics with their partitions and records.
+/// Prints a table of topics with their numbers of partitions and records.
 pub(crate) fn list(output: &mut Output, topics: &[TopicDescription]) -> Result<()> {
-    // Omit the column if all topics are in the same shard.
+    // The column of shards is omitted if all topics are in the same one.
     let has_shards = topics.iter().any(|topic| !topic.shards.is_empty())
         || !topics.iter().map(|topic| topic.shard).all_equal();
-    let head = ["topic", "partitions", "records", "shard"];
-    output.list(topics, &head[..3 + usize::from(has_shards)], |topic| {
+    let mut head = vec!["topic", "partitions", "records"];
+    if has_shards {
+        head.push("shard");
+    }
+    output.list(topics, &head, |topic| {
         let mut row = row![topic.name, topic.partitions.len(), topic.records()];
-        row.extend(format_shards(topic).filter(|_| has_shards));
+        if has_shards {
+            row.extend(format_shards(topic));
+        }
         row
     })
 }

@@ -1,4 +1,7 @@
 //! `logmill trace`: prints a record's lineage and each consumer's attempts.
+//!
+//! An *attempt* is one try of a deployment at a record, and its *verdict* is the outcome. A
+//! *binding* copies records to other topics. A *late ack* arrived after its lease had expired.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 
@@ -57,24 +60,29 @@ pub(crate) struct Args {
     from: Option<StartPosition>,
 }
 
-/// Maximum outputs to follow.
+/// The maximum number of downstream outputs and copies whose traces are printed.
 const FOLLOWED_MAX: usize = 100;
 
 impl Args {
+    /// Returns the topic, partition and offset of the record to trace, which may be given as three
+    /// arguments or as `TOPIC/PARTITION@OFFSET`.
     fn position(&self) -> Result<(TopicName, u32, Offset)> {
         let word = self.topic.as_deref().unwrap_or_default();
-        let printed = || {
+        let from_one_word = || {
             let (topic, position) = word.rsplit_once('/')?;
             let (partition, offset) = position.split_once('@')?;
             Some((topic, partition.parse().ok()?, offset.parse().ok()?))
         };
-        let typed = self.partition.zip(self.offset);
-        let typed = typed.map(|(partition, offset)| (word, partition, offset));
-        let (topic, partition, offset) = typed.or_else(printed).ok_or_else(|| {
-            usage(format!(
+        let position = match (self.partition, self.offset) {
+            (Some(partition), Some(offset)) => Some((word, partition, offset)),
+            _ => from_one_word(),
+        };
+
+        let Some((topic, partition, offset)) = position else {
+            return Err(usage(format!(
                 "invalid record position {word:?}; use TOPIC PARTITION OFFSET or TOPIC/PARTITION@OFFSET"
-            ))
-        })?;
+            )));
+        };
         Ok((topic.parse().map_err(usage)?, partition, Offset(offset)))
     }
 
@@ -82,16 +90,16 @@ impl Args {
         if let Some(name) = self.of {
             let from = self.from.unwrap_or(StartPosition::Earliest);
             let Self { version, reason, .. } = self;
-            return list(
-                session,
-                DecisionQuery { name, version, reason, from, next: None, shard: None },
-            )
-            .await;
+            let query = DecisionQuery { name, version, reason, from, next: None, shard: None };
+            return list(session, query).await;
         }
+
         let (topic, partition, offset) = self.position()?;
         let admin = session.admin().await?;
         let trace = admin.trace(topic.clone(), partition, offset).await?;
-        if let Err(error) = Box::pin(show_deaths(session, &topic, partition, offset)).await {
+        if let Err(error) =
+            Box::pin(show_earlier_failures(session, &topic, partition, offset)).await
+        {
             terminal::note(&format!("cannot read the history of the record: {error}"));
         }
         show(&mut session.output, &trace)?;
@@ -108,8 +116,10 @@ impl Args {
     }
 }
 
-/// Shows where a routed record has failed. The records that it was made from are often removed already.
-async fn show_deaths(
+/// If a queue has routed the record to this topic after it failed, prints the failures that the
+/// record's own headers list. Its lineage often cannot show them, since the earlier records have
+/// been removed.
+async fn show_earlier_failures(
     session: &mut Session,
     topic: &TopicName,
     partition: u32,
@@ -120,6 +130,7 @@ async fn show_deaths(
     if deployments.iter().all(|queue| queue.settings.dead_letter_route().is_none()) {
         return Ok(());
     }
+
     let options = SubscribeOptions::new(topic.clone()).partition(partition);
     let options = options.from(StartPosition::Offset(offset)).until_end();
     let mut records = client.subscribe(options).await?;
@@ -132,7 +143,7 @@ async fn show_deaths(
     }
 }
 
-/// Lists the records that a deployment has processed.
+/// Prints the outcome of each attempt that `query` selects, page by page.
 async fn list(session: &mut Session, mut query: DecisionQuery) -> Result<()> {
     let admin = session.admin().await?;
     loop {
@@ -162,7 +173,8 @@ async fn list(session: &mut Session, mut query: DecisionQuery) -> Result<()> {
     }
 }
 
-/// Follows a record's outputs and copies transitively through other consumers and bindings.
+/// Prints the attempts and copies of the record's outputs and copies, and of theirs in turn,
+/// breadth first and for at most [`FOLLOWED_MAX`] records.
 async fn follow(session: &mut Session, trace: &Trace) -> Result<()> {
     let admin = session.admin().await?;
     // Several bindings may lead to the same copy.
@@ -177,12 +189,15 @@ async fn follow(session: &mut Session, trace: &Trace) -> Result<()> {
             .filter(|position| known.insert(position.clone()))
             .collect::<Vec<_>>()
     };
-    // A dropped copy is in the trace of each record on the way to it.
+
+    // A copy that was dropped as a duplicate appears in the trace of each record on the way to it,
+    // but is printed once.
     let is_dropped_copy = |attempt: &TracedAttempt| {
         attempt.verdict == TracedVerdict::Duplicate && !attempt.outputs.is_empty()
     };
     let mut dropped = trace.attempts.clone();
     dropped.retain(is_dropped_copy);
+
     let mut next: VecDeque<_> = successors(trace).into();
     for _ in 0..FOLLOWED_MAX {
         let Some((topic, partition, offset)) = next.pop_front() else { return Ok(()) };
@@ -229,7 +244,8 @@ fn format_outcome(verdict: TracedVerdict, reason: Option<FailureReason>) -> Stri
     }
 }
 
-/// Formats what follows the version. An expiry or a late ack is not an attempt, so it has no number.
+/// Formats an attempt's number and outcome, to follow the deployment's version in a line. An expiry
+/// or a late ack is not an attempt, so it has no number.
 fn format_attempt(
     attempt: u32,
     is_redriven: bool,
@@ -245,6 +261,7 @@ fn format_attempt(
     }
 }
 
+/// Describes why a deployment has no outcome for the record yet.
 fn format_waiting(waiting: &Waiting) -> String {
     let Waiting { deployment, attempts, retry_at, leased_until, unselected, calling } = waiting;
     if *unselected {
@@ -268,6 +285,8 @@ fn format_waiting(waiting: &Waiting) -> String {
     format!("{deployment}: waiting after {}, {when}", counted(*attempts, "attempt"))
 }
 
+/// Prints an attempt as text, followed by its HTTP calls and outputs. `record` precedes the
+/// deployment's name, and is empty for the traced record itself.
 fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Result<()> {
     let TracedAttempt {
         deployment, version, attempt, redriven, verdict, reason, ts, outputs, ..
@@ -311,12 +330,15 @@ fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Re
     Ok(())
 }
 
+/// Prints the trace of the requested record: its sources, attempts and copies, and the deployments
+/// that have yet to handle it.
 fn show(output: &mut Output, trace: &Trace) -> Result<()> {
     for source in &trace.sources {
         let TracedSource { deployment, version, copied, topic, partition, offset } = source;
-        let by = match *copied {
-            true => format!("binding {deployment}"),
-            false => format!("{deployment} v{version}"),
+        let by = if *copied {
+            format!("binding {deployment}")
+        } else {
+            format!("{deployment} v{version}")
         };
         let text = format!("made from {topic}/{partition}@{offset} by {by}");
         output.show(&json!({"source": source}), text)?;
@@ -343,6 +365,7 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
         }
         output.show(&object, format_waiting(waiting))?;
     }
+
     let retries = trace.attempts.iter().filter(|attempt| attempt.verdict == TracedVerdict::Retry);
     for name in retries.map(|attempt| &attempt.deployment).collect::<BTreeSet<_>>() {
         output.text(format_args!(

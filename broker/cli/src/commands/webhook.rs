@@ -70,6 +70,7 @@ pub(crate) struct HeaderChanges {
 }
 
 impl HeaderChanges {
+    /// Returns the headers to set, with their secrets read, followed by those to remove.
     fn read(self) -> Result<Vec<WebhookHeader>> {
         let mut headers = read_headers(&self.headers)?;
         let removal = |name| WebhookHeader { name, value: None, is_secret: false };
@@ -237,7 +238,7 @@ impl Commands {
             Self::Logs(args) => args.run(session).await,
             Self::Reset(reset) => {
                 deployment::require(&session.admin().await?, &reset.name, World::Webhook).await?;
-                reset.run(session, false, false).await
+                reset.run(session, deployment::Forget::default()).await
             }
             Self::Delete { name, confirm } => {
                 deployment::delete(session, name, Some(World::Webhook), confirm).await
@@ -250,6 +251,7 @@ fn read_headers(flags: &[String]) -> Result<Vec<WebhookHeader>> {
     flags.iter().map(|flag| header::read(flag)).collect()
 }
 
+/// Prints a webhook's new signing secret, which the broker does not return again.
 fn show_secret(session: &mut Session, webhook: &WebhookSecret) -> Result<()> {
     let WebhookSecret { name, version, secret, previous_until } = webhook;
     let secret = String::from_utf8_lossy(secret.expose());

@@ -12,14 +12,16 @@ use super::machine::is_memory;
 use crate::broker::{self, Mode};
 use crate::{Hooks, Result, Session, usage};
 
+/// The client name with which the benchmark connects.
 const CLIENT: &str = "logmill bench";
 
-/// A broker to measure.
+/// The broker that a benchmark measures, and how to connect to it.
 pub(super) struct Target {
     pub(super) options: ConnectOptions,
-    /// The broker that was started for the run, and its directory if that is temporary.
+    /// The broker if the benchmark has started it in this process, with its data directory if that
+    /// is temporary.
     own: Option<(Server, Option<TempDir>)>,
-    /// The data directory, if it is on this machine.
+    /// The broker's data directory, if it is on this machine.
     pub(super) data: Option<PathBuf>,
 }
 
@@ -59,7 +61,7 @@ impl Target {
         Ok(Self { options, data: Some(data), own: Some((server, temporary)) })
     }
 
-    /// The engine of a broker in this process.
+    /// Returns the broker's engine, or `None` if the broker runs in another process.
     pub(super) fn engine(&self) -> Option<&logmill_engine::Engine> {
         Some(self.own.as_ref()?.0.engine())
     }
@@ -80,13 +82,14 @@ impl Target {
         if self.own.is_some() { "in-process".to_owned() } else { self.options.address().to_owned() }
     }
 
-    /// Durable bytes and syncs so far; None for a broker in another process.
+    /// Returns the number of bytes that the broker has made durable so far, and its number of
+    /// syncs. Returns `None` for a broker in another process.
     pub(super) fn synced(&self) -> Option<(u64, u64)> {
         let stats = self.engine()?.log_stats();
         Some((stats.bytes, stats.syncs))
     }
 
-    /// Creates a topic for the run.
+    /// Creates a topic with a unique name for one benchmark.
     pub(super) async fn create_topic(&self, partitions: u32) -> Result<TopicName> {
         let client = Client::connect(self.options.clone()).await?;
         let started = logmill_engine::clock::now().0;
@@ -96,7 +99,7 @@ impl Target {
         Ok(topic)
     }
 
-    /// Deletes the topic of the run.
+    /// Deletes a topic that [`create_topic`](Self::create_topic) has created.
     pub(super) async fn delete_topic(&self, topic: TopicName) -> Result<()> {
         let client = Client::connect(self.options.clone()).await?;
         client.admin().delete_topic(topic).await?;
@@ -111,8 +114,8 @@ impl Target {
     }
 }
 
-/// Creates a temporary directory, in the current directory if the system's is memory-backed,
-/// because the benchmark needs a disk.
+/// Creates a temporary data directory. It is in the current directory if the system's temporary one
+/// is memory-backed, because the benchmark needs a disk.
 fn temporary_dir() -> Result<TempDir> {
     let dir = std::env::temp_dir();
     let dir = match logmill_platform::current().file_system_type(&dir) {
@@ -124,8 +127,8 @@ fn temporary_dir() -> Result<TempDir> {
     broker::temporary_dir(&dir, ".logmill-bench-")
 }
 
-/// Returns the data directory from the connection file if it is local, which is the case if the
-/// connection file inside it has the same address.
+/// Returns the broker's data directory if it is on this machine. That is assumed if the path which
+/// the broker reports has a connection file with the broker's address.
 fn local_data_dir(options: &ConnectOptions) -> Option<PathBuf> {
     let data: &Path = options.data()?;
     let local = ConnectionFile::load(&data.join("connection.json")).ok()?;

@@ -1,4 +1,9 @@
-//! Reads the consumer's topics back, and checks that each input has exactly one outcome, in order.
+//! Reads the topics of the demo's consumer back, and checks that each input has exactly one
+//! outcome, in order.
+//!
+//! An *input* is a record in a topic that the consumer reads. It holds a *delivery* of a webhook,
+//! whose ID is the same if it is sent again. To *redrive* a dead letter is to send it back to the
+//! consumer.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -13,7 +18,7 @@ use serde::Serialize;
 use super::example::delivery_id;
 use crate::Result;
 
-/// The outcomes of all inputs of the consumer.
+/// The numbers of the consumer's inputs by outcome.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Outcomes {
     pub(super) inputs: u64,
@@ -22,7 +27,7 @@ pub(super) struct Outcomes {
     outputs: u64,
     retried: u64,
     pub(super) dropped: u64,
-    /// By reason, including redriven dead letters.
+    /// The number of dead letters by failure reason, including redriven ones.
     dead_lettered: BTreeMap<String, u64>,
     pub(super) redriven: u64,
 }
@@ -33,19 +38,21 @@ impl Outcomes {
     }
 }
 
-/// The longest wait of a record that was retried until its attempts ran out.
+/// The longest wait between two attempts of a record that was retried until its attempts ran out.
+/// It shows that a failing record blocks only its own key.
 #[derive(Debug, Serialize)]
 pub(super) struct Wait {
     pub(super) key: String,
-    /// The attempt that it waited for.
+    /// The number of the attempt that the record waited for.
     pub(super) attempt: u32,
     pub(super) waited_ms: u64,
-    /// Records of other keys in its partition that were handled in that time.
+    /// The number of records of other keys in the same partition that were handled during the wait.
     pub(super) others_meanwhile: usize,
-    /// Later records of its key, which were handled after it.
+    /// The number of later records with the same key, which were handled after the waiting one.
     pub(super) later_of_key: usize,
 }
 
+/// The position and key of an input record.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Input {
     topic: String,
@@ -54,7 +61,7 @@ struct Input {
     key: String,
 }
 
-/// An input that left outputs or a dead letter, and when.
+/// An input that left outputs or a dead letter, with the time at which it did.
 struct Handled {
     input: Input,
     at: Timestamp,
@@ -65,16 +72,19 @@ struct Handled {
 #[derive(Default)]
 struct Found {
     outcomes: Outcomes,
-    /// The first input of each delivery.
+    /// The first input with each delivery ID.
     inputs: HashMap<String, Input>,
     handled: Vec<Handled>,
-    /// The deliveries that have outputs.
+    /// The IDs of the deliveries that have outputs.
     done: HashSet<String>,
+    /// The IDs of the deliveries whose dead letters were redriven.
     redriven: HashSet<String>,
     /// An input that was retried until its attempts ran out.
     stuck: Option<Input>,
 }
 
+/// Reads the inputs, dead letters and outputs of the consumer `name`, and checks their counts and
+/// order.
 pub(super) async fn read_back(client: &Client, name: &DeploymentName) -> Result<(Outcomes, Wait)> {
     let consumer = client.admin().deployment(name.clone()).await?;
     let mut found = Found::default();
@@ -89,6 +99,7 @@ pub(super) async fn read_back(client: &Client, name: &DeploymentName) -> Result<
     for grant in &consumer.settings.out {
         found.add_outputs(&read(client, &grant.topic).await?)?;
     }
+
     found.check_counts(&consumer.counts)?;
     found.check_order()?;
     let wait = found.wait(client, name).await?;
@@ -118,7 +129,8 @@ impl Found {
         Ok(())
     }
 
-    /// Adds the outputs of a topic, which must be distinct.
+    /// Counts the records of one output topic. Fails if one is a duplicate, or belongs to a
+    /// delivery that was never sent.
     fn add_outputs(&mut self, outputs: &[ConsumedRecord]) -> Result<()> {
         let mut seen = HashSet::new();
         for output in outputs {
@@ -135,11 +147,15 @@ impl Found {
         Ok(())
     }
 
-    /// The broker's durable counts must match the topics.
+    /// Checks that the broker's durable `counts` match what the topics contain, and copies those
+    /// that the topics do not show.
     fn check_counts(&mut self, counts: &Counts) -> Result<()> {
         let outcomes = &mut self.outcomes;
-        (outcomes.done, outcomes.dropped) = (counts.done, counts.dropped);
-        (outcomes.retried, outcomes.duplicates) = (counts.retried, counts.duplicates);
+        outcomes.done = counts.done;
+        outcomes.dropped = counts.dropped;
+        outcomes.retried = counts.retried;
+        outcomes.duplicates = counts.duplicates;
+
         let open = outcomes.open_dead_letters();
         for (what, found, expected) in [
             ("outputs", outcomes.outputs, counts.outputs),
@@ -152,8 +168,8 @@ impl Found {
         Ok(())
     }
 
-    /// No record may be handled before an earlier one of its key. Redriven records come later, in
-    /// their own order.
+    /// Checks that no record was handled before an earlier one of its key. Redriven records come
+    /// later, so their order is checked separately.
     fn check_order(&mut self) -> Result<()> {
         self.handled.sort_by(|a, b| (&a.input, a.at).cmp(&(&b.input, b.at)));
         let mut last = HashMap::new();
@@ -168,7 +184,8 @@ impl Found {
         Ok(())
     }
 
-    /// A failing record must block its own key, and no others.
+    /// Finds the longest wait of the record that kept failing, and checks that records of other
+    /// keys were handled meanwhile.
     async fn wait(&self, client: &Client, name: &DeploymentName) -> Result<Wait> {
         let stuck = self.stuck.as_ref().context("no record was retried until it failed")?;
         let topic: TopicName = stuck.topic.parse()?;
@@ -178,6 +195,7 @@ impl Found {
         let pairs = attempts.windows(2).map(|pair| (pair[0].ts, &pair[1]));
         let longest = pairs.max_by_key(|(failed, next)| next.ts.0.saturating_sub(failed.0));
         let (failed, next) = longest.context("the record had only one attempt")?;
+
         let in_partition = self.handled.iter().filter(|Handled { input, .. }| {
             input.topic == stuck.topic && input.partition == stuck.partition
         });
@@ -193,12 +211,14 @@ impl Found {
             others_meanwhile: meanwhile.count(),
             later_of_key: later.count(),
         };
+
         let is_isolated = wait.others_meanwhile > 0 && wait.later_of_key > 0;
         ensure!(is_isolated, "{} blocked other keys: {wait:?}", wait.key);
         Ok(wait)
     }
 }
 
+/// Reads all records that a topic has now.
 pub(super) async fn read(client: &Client, topic: &TopicName) -> Result<Vec<ConsumedRecord>> {
     let mut records = client.subscribe(SubscribeOptions::new(topic.clone()).until_end()).await?;
     let mut all = Vec::new();

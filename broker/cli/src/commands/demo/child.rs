@@ -1,4 +1,4 @@
-//! Runs the broker as a child process.
+//! Runs the demo's broker as a child process, so that the demo can kill it.
 
 use std::ffi::OsStr;
 use std::fs::OpenOptions;
@@ -15,22 +15,23 @@ use tokio::time::timeout;
 
 use crate::Result;
 
-/// Startup timeout, including recovery.
+/// How long to wait for the broker to start, including its recovery.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The broker's shutdown deadline, plus a margin.
+/// How long to wait for the broker to stop: its own shutdown deadline, plus a margin.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 const LOG_FILE: &str = "broker.log";
-/// With the defaults, a broker needs more than 512 MiB, which a small `/tmp` does not have.
+/// The flags that reduce the broker's disk use. With the defaults, it needs more than 512 MiB,
+/// which a small `/tmp` does not have.
 const SMALL_DISK_FLAGS: [&str; 2] = ["--journal-file-bytes=32MiB", "--reserve-bytes=64MiB"];
 
-/// A broker running the current executable. Killed on drop.
+/// A child process that runs `serve` of the current executable. It is killed on drop.
 pub(super) struct Broker {
     process: Child,
     log: PathBuf,
 }
 
 impl Broker {
-    /// Starts a broker on free ports, with its data and log in `dir`.
+    /// Starts a broker on free ports, with its data and log in `dir`, and connects a client to it.
     pub(super) async fn start(dir: &Path) -> Result<(Self, Client)> {
         let data = dir.join("data");
         let log = dir.join(LOG_FILE);
@@ -39,6 +40,7 @@ impl Broker {
             .append(true)
             .open(&log)
             .with_context(|| format!("cannot write {}", log.display()))?;
+
         let program = std::env::current_exe().context("cannot locate the current executable")?;
         let process = Command::new(&program)
             .args(["serve", "--free-ports", "--output", "json", "--data"])
@@ -52,6 +54,7 @@ impl Broker {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot start {} serve", program.display()))?;
+
         let mut broker = Self { process, log };
         let ready = timeout(STARTUP_TIMEOUT, broker.ready()).await;
         ready.map_err(|_| broker.failed("was not ready in time"))??;
@@ -59,7 +62,7 @@ impl Broker {
         Ok((broker, Client::connect(options.client_name("logmill demo")).await?))
     }
 
-    /// Waits for the `ready` line.
+    /// Waits until the broker prints its first line, which announces that it is ready.
     async fn ready(&mut self) -> Result<()> {
         let stdout = self.process.stdout.take().context("the broker has no stdout")?;
         let line = BufReader::new(stdout).lines().next_line().await;
@@ -69,6 +72,7 @@ impl Broker {
         }
     }
 
+    /// Returns an error that states `what` happened to the broker, with the last line of its log.
     fn failed(&self, what: &str) -> anyhow::Error {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let last = log.lines().next_back().unwrap_or("no log output");

@@ -1,4 +1,5 @@
-//! The example that the demo runs, and its deliveries.
+//! The example project that the demo runs, and its input. A *delivery* is a record with one GitHub
+//! webhook request.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,15 +17,16 @@ use crate::{Result, embedded};
 
 /// The example's directory in the repository.
 const DIR: &str = "examples/github-triage";
-/// Malformed records, and records that need [`FIX`].
+/// The files with unusual deliveries: malformed ones, and those that the consumer handles only with
+/// [`FIX`].
 const EDGE_CASE_FILES: [&str; 2] = ["malformed.ndjson", "ghosts.ndjson"];
-/// The setting that fixes the consumer's bug.
+/// The configuration key that fixes the consumer's bug.
 pub(super) const FIX: &str = "deleted_author";
 /// The team that the outputs name after the repair.
 pub(super) const RIGHT_TEAM: &str = "platform";
 /// The header that identifies a delivery.
 const DELIVERY: &str = "delivery";
-/// The input is copied for this many repositories.
+/// The number of repositories for which the demo copies the example's deliveries.
 const REPOSITORIES: usize = 20;
 /// One in this many deliveries is repeated, as GitHub does if a response was late.
 const REPEAT_EVERY: usize = 7;
@@ -62,7 +64,9 @@ impl Example {
     /// The consumer without the setting that fixes its bug.
     pub(super) fn consumer_with_bug(&self) -> Module {
         let mut module = self.consumer.clone();
-        module.deploy.config.iter_mut().for_each(|config| config.retain(|(name, _)| name != FIX));
+        if let Some(config) = &mut module.deploy.config {
+            config.retain(|(name, _)| name != FIX);
+        }
         module
     }
 
@@ -89,6 +93,7 @@ impl Example {
                     all.extend(read(&self.dir.join(file), mapping).await?);
                 }
             }
+            // Repeat some deliveries of the previous repository.
             if let Some(previous) = number.checked_sub(1) {
                 let repeated = originals.iter().skip(number % REPEAT_EVERY).step_by(REPEAT_EVERY);
                 all.extend(repeated.map(|record| for_repository(record, previous)));
@@ -113,7 +118,7 @@ pub(super) fn sources_for_user() -> Result<PathBuf> {
     Ok(root.join(DIR))
 }
 
-/// Identifies a delivery; a repeated one has the same id.
+/// Returns the ID of a delivery, which a repeated one shares. It is empty if the record has none.
 pub(super) fn delivery_id(record: &Record) -> String {
     record.header(DELIVERY).map_or_else(String::new, |id| String::from_utf8_lossy(id).into_owned())
 }
@@ -135,7 +140,8 @@ fn for_repository(record: &Record, number: usize) -> Record {
         let value = String::from_utf8_lossy(value);
         let renamed = format!("{key}-{number:02}");
         let value = value.replace(&format!("\"{key}\""), &format!("\"{renamed}\""));
-        (record.key, record.value) = (Some(renamed.into()), Some(value.into()));
+        record.key = Some(renamed.into());
+        record.value = Some(value.into());
     }
     record
 }

@@ -1,4 +1,8 @@
-//! The end of the demo: repairs the consumer's whole history, and checks what its readers end up with.
+//! The end of the demo: repairs the consumer's whole history, and checks what its readers end up
+//! with.
+//!
+//! A *repair* runs the fixed module again on past records, and writes *corrections* for the outputs
+//! that differ. A topic's *corrected view* is its records with those applied.
 
 use std::time::Duration;
 
@@ -19,9 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The result of the repair.
 #[derive(Debug, Serialize)]
 pub(super) struct Repaired {
-    /// The records that were replayed.
+    /// The number of records that were replayed.
     pub(super) records: u64,
-    /// The outputs that were replaced by ones with the right team.
+    /// The number of outputs that were replaced by ones with the right team.
     pub(super) corrected_outputs: u64,
     /// The topics with the corrections.
     pub(super) corrections: Vec<TopicName>,
@@ -54,7 +58,8 @@ pub(super) async fn repair(client: &Client, name: &DeploymentName, team: &str) -
     Ok(Repaired { records: done.counts.records, corrected_outputs, corrections })
 }
 
-/// Waits until the broker has stopped working on a repair, which must then be in this state.
+/// Waits until the broker has stopped working on a repair. Fails unless that is then in the state
+/// `expected`.
 async fn wait_for(admin: &Admin, id: ReplayId, expected: ReplayState) -> Result<ReplayDescription> {
     loop {
         let replay = admin.describe_replay(id, false).await?;

@@ -1,4 +1,4 @@
-//! Writes the embedded example to a directory.
+//! Writes the demo's example project, which the binary embeds, to a directory.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -13,7 +13,8 @@ use crate::{Result, embedded};
 
 const WORKSPACE: &str = include_str!("../../../templates/demo-workspace.toml.in");
 
-/// A directory name that changes with the embedded files, so that the files of different releases never mix.
+/// Returns a directory name with a hash of the embedded files, so that the files of different
+/// releases never mix.
 pub(super) fn versioned_dir_name() -> String {
     let mut hasher = DefaultHasher::new();
     let sdk = embedded::sdk(embedded::RUST_SDK);
@@ -30,6 +31,7 @@ pub(super) fn unpack(root: &Path) -> Result<()> {
     GzDecoder::new(compressed)
         .read_to_string(&mut input)
         .context("cannot decompress the demo's input")?;
+
     let generated = [("Cargo.toml", workspace.as_str()), (input_path, input.as_str())];
     let sdk = embedded::sdk(embedded::RUST_SDK);
     for (path, text) in generated.iter().chain(&sdk).chain(embedded::DEMO) {
@@ -40,7 +42,8 @@ pub(super) fn unpack(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Creates the file atomically, so that an interrupted demo leaves no partial one.
+/// Writes `text` to `path` unless that exists. The write is atomic, so that an interrupted demo
+/// leaves no partial file.
 fn create_if_missing(path: &Path, text: &str) -> io::Result<()> {
     if path.try_exists()? {
         return Ok(());

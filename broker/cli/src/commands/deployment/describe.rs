@@ -1,4 +1,8 @@
-//! Human-readable output for deployments.
+//! Prints lists and descriptions of deployments: modules, queues, bindings and webhooks.
+//!
+//! A deployment's *world* is its kind, and a *lane* processes one partition for it; routers,
+//! filters and bindings have no lanes. A *stream module* is a consumer with timers and state per
+//! key. A module's *calls* are HTTP requests whose responses return to it.
 
 use std::fmt::Display;
 
@@ -19,12 +23,12 @@ use crate::{Output, Result, quantity};
 const COLUMNS: [&str; 8] =
     ["deployment", "world", "state", "version", "on", "lag", "done", "dead-lettered"];
 
-/// Prints the deployments.
+/// Prints a table with one row for each deployment.
 pub(crate) fn list(output: &mut Output, deployments: &[DeploymentDescription]) -> Result<()> {
     output.list(deployments, &COLUMNS, summary)
 }
 
-/// Prints queues, with the failures of their expressions.
+/// Prints a table of queues, with a column for the failures of their filter expressions.
 pub(crate) fn list_queues(output: &mut Output, queues: &[DeploymentDescription]) -> Result<()> {
     let columns: Vec<&str> = COLUMNS.into_iter().chain(["expression failures"]).collect();
     output.list(queues, &columns, |queue| {
@@ -34,28 +38,34 @@ pub(crate) fn list_queues(output: &mut Output, queues: &[DeploymentDescription])
     })
 }
 
-/// The cell of a list that shows the failures of an expression.
+/// Returns the table cell with the failures of a deployment's filter expression, or `0`.
 pub(crate) fn failures(deployment: &DeploymentDescription) -> String {
     deployment.expression_failures.as_ref().map_or_else(|| "0".to_owned(), ToString::to_string)
 }
 
+/// Returns a deployment's row in a list, with a cell for each of [`COLUMNS`].
 fn summary(deployment: &DeploymentDescription) -> Vec<String> {
     let DeploymentDescription { name, world, active_version, counts, .. } = deployment;
-    // As `module new` calls it.
+    // `logmill module new` calls a stream module `stream` too.
     let world = if deployment.settings.stream().is_some() { "stream" } else { world.as_str() };
     let state = deployment.display_state();
     let mut on = deployment.sources.iter().join(",");
     if let Some(destination) = deployment.unnamed_destination() {
         on = format!("{on} → {destination}");
     }
-    let [mut lag, done, mut dead_lettered] = [deployment.lag(), counts.done, counts.dead_lettered]
-        .map(|count| lane_figure(deployment.world, count));
-    if let waiting @ 1.. = deployment.waiting_requests() {
+
+    let mut lag = lane_figure(deployment.world, deployment.lag());
+    let waiting = deployment.waiting_requests();
+    if waiting > 0 {
         lag += &format!(" ({} waiting)", counted(waiting, "request"));
     }
-    if let failed @ 1.. = deployment.requests.as_ref().map_or(0, |requests| requests.dead_lettered)
+
+    let done = lane_figure(deployment.world, counts.done);
+    let mut dead_lettered = lane_figure(deployment.world, counts.dead_lettered);
+    if let Some(requests) = &deployment.requests
+        && requests.dead_lettered > 0
     {
-        dead_lettered += &format!(" and {}", counted(failed, "request"));
+        dead_lettered += &format!(" and {}", counted(requests.dead_lettered, "request"));
     }
     if deployment.settings.dead_letter_route().is_some() {
         dead_lettered.push_str(" (routes failures)");
@@ -65,16 +75,18 @@ fn summary(deployment: &DeploymentDescription) -> Vec<String> {
     row![name, world, state, active_version, on, lag, done, dead_lettered]
 }
 
-/// The cell for a figure that lanes keep; `-` for a world without lanes, which counts nothing.
+/// Returns the table cell for a number that lanes keep, such as the lag. It is `-` for a kind of
+/// deployment without lanes.
 pub(crate) fn lane_figure(world: World, figure: impl Display) -> String {
     if world.has_lanes() { figure.to_string() } else { "-".to_owned() }
 }
 
 /// Prints a deployment with its settings, lanes and counts.
 pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> Result<()> {
-    let state = deployment.display_state();
-    let state =
-        deployment.reason.as_ref().map_or_else(|| state.clone(), |why| format!("{state}: {why}"));
+    let mut state = deployment.display_state();
+    if let Some(reason) = &deployment.reason {
+        state = format!("{state}: {reason}");
+    }
     let DeploymentDescription { name, active_version: version, .. } = deployment;
     let kind = deployment.kind();
     output.show_block(deployment, format_args!("{name}, a {kind}, version {version}, {state}"))?;
@@ -84,6 +96,7 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
             output.text(format_args!("  {name:<13} {value}"))?;
         }
     }
+
     let listed = deployment.lanes.iter().filter(|lane| deployment.is_listed(lane));
     let rows = listed.map(|lane| {
         let LaneDescription { topic, partition, cursor, lag, parked, in_flight, state, .. } = lane;
@@ -95,29 +108,42 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
     });
     let unit = if deployment.settings.stream().is_some() { "partition" } else { "lane" };
     output.table(&[unit, "cursor", "lag", "parked", "in flight", "state", "waiting"], rows)?;
+
     let head = ["lane", "watermark", "processing time", "state size", "notes"];
     output.table(&head, deployment.stream_lanes.iter().map(stream_lane))
 }
 
+/// Returns the table row for one lane of a stream module.
 fn stream_lane(lane: &StreamLaneDescription) -> Vec<String> {
+    let mut notes = Vec::new();
+    if lane.timer_lag_ms > 0 {
+        notes.push(format!("timers are {} behind", quantity::format_duration(lane.timer_lag_ms)));
+    }
+    if let Some(shard) = lane.timers_held_by {
+        notes.push(format!("timers wait for records from shard {shard}"));
+    }
+    if lane.table_lag > 0 {
+        notes.push(format!("tables are {} behind", counted(lane.table_lag, "record")));
+    }
+    if lane.late_records > 0 {
+        notes.push(counted(lane.late_records, "late record"));
+    }
+    if lane.future_records > 0 {
+        notes.push(format!("{} from the future", counted(lane.future_records, "record")));
+    }
+    if let Some(at) = lane.next_event_timer {
+        notes.push(format!("next event-time timer at {}", format_time(at)));
+    }
+    if let Some(at) = lane.next_processing_timer {
+        notes.push(format!("next processing-time timer at {}", format_time(at)));
+    }
+    if let Some(cause) = &lane.watermark_held_by {
+        notes.push(format!("the watermark is held by {cause}"));
+    }
+
     let time = |time: Option<Timestamp>| time.map_or_else(|| "-".to_owned(), format_time);
     let size = lane.state_bytes.map_or_else(|| "-".to_owned(), format_bytes);
-    let some = |count: u64| Some(count).filter(|count| *count > 0);
-    let notes = [
-        some(lane.timer_lag_ms)
-            .map(|ms| format!("timers are {} behind", quantity::format_duration(ms))),
-        lane.timers_held_by.map(|shard| format!("timers wait for records from shard {shard}")),
-        some(lane.table_lag).map(|lag| format!("tables are {} behind", counted(lag, "record"))),
-        some(lane.late_records).map(|count| counted(count, "late record")),
-        some(lane.future_records)
-            .map(|count| format!("{} from the future", counted(count, "record"))),
-        lane.next_event_timer.map(|at| format!("next event-time timer at {}", format_time(at))),
-        lane.next_processing_timer
-            .map(|at| format!("next processing-time timer at {}", format_time(at))),
-        lane.watermark_held_by.as_ref().map(|cause| format!("the watermark is held by {cause}")),
-    ];
-    let notes = notes.into_iter().flatten().join("; ");
-    row![lane.lane, time(lane.watermark), time(lane.processing_time), size, notes]
+    row![lane.lane, time(lane.watermark), time(lane.processing_time), size, notes.join("; ")]
 }
 
 fn stream_settings(stream: &StreamSpec) -> Vec<(&'static str, String)> {
@@ -134,7 +160,8 @@ fn stream_settings(stream: &StreamSpec) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// The settings and counts that apply to its world.
+/// Returns the label and value of each setting and count that applies to the deployment's kind. The
+/// caller omits those with an empty value.
 fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     let settings = &deployment.settings;
     let annotations = settings.annotations.iter().map(|(name, value)| format!("{name}={value}"));
@@ -148,6 +175,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
         ("annotations", joined(annotations)),
     ];
     all.extend(deployment.owner.as_ref().map(|owner| ("owner", owner.to_string())));
+
     if let Some(delivery) = settings.delivery() {
         let order = match delivery.order {
             Order::Key if delivery.max_parked != DeliverySpec::UNLIMITED => {
@@ -166,13 +194,16 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             },
         ]);
     }
+
     all.extend(settings.unrouted().map(|unrouted| ("unrouted", unrouted.to_string())));
     match &settings.kind {
         DeploymentKind::Consumer(consumer) => {
             let http = &consumer.http;
             let secrets = http.secrets.iter().map(|(name, source)| format!("{name}={source}"));
             all.extend([("allow-http", joined(&http.hosts)), ("secrets", joined(secrets))]);
-            all.extend(http.allow_private.then(|| ("allow-private", "yes".to_owned())));
+            if http.allow_private {
+                all.push(("allow-private", "yes".to_owned()));
+            }
             all.push(("http-limits", consumer.http_limits.summary()));
             all.extend(consumer.http_max_attempts.map(|max| ("http-attempts", max.to_string())));
             all.extend(settings.stream().into_iter().flat_map(stream_settings));
@@ -194,10 +225,13 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             let secret =
                 target.secret_headers.iter().map(|header| format!("{}=(secret)", header.name));
             let headers: Vec<_> = plain.chain(secret).collect();
-            all.extend((!headers.is_empty()).then(|| ("headers", joined(&headers))));
+            if !headers.is_empty() {
+                all.push(("headers", joined(&headers)));
+            }
         }
         DeploymentKind::Router { .. } | DeploymentKind::Filter => {}
     }
+
     let selection = settings.selection();
     all.extend(selection.expression.map(|expression| ("where", expression)));
     all.extend(selection.filter.map(|filter| ("filter", filter.to_string())));
@@ -208,6 +242,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     if deployment.world.has_lanes() {
         all.push(("counts", counts(&deployment.counts)));
     }
+
     all.extend(settings.subscription().map(|found| {
         ("subscriber", format!("{} ({})", found.endpoint.address, found.endpoint.state))
     }));
@@ -225,7 +260,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     all
 }
 
-/// The lines about a module's HTTP requests and calls.
+/// Returns the label and value of each line about a module's HTTP requests and calls.
 fn requests(requests: &RequestsDescription) -> Vec<(&'static str, String)> {
     let RequestsDescription { waiting, sent, dead_lettered, calls, reason, throttled } = requests;
     let CallsDescription { made, failed, retrying, .. } = calls;
@@ -258,7 +293,7 @@ fn grant(grant: &OutputGrant) -> String {
     grant.alias.as_ref().map_or_else(|| topic.to_string(), |alias| format!("{alias}={topic}"))
 }
 
-/// Formats the counts that are not zero.
+/// Formats those of a deployment's record counts that are not zero, as in `3 done, 1 retried`.
 pub(crate) fn counts(counts: &Counts) -> String {
     let all = [
         ("done", counts.done),
@@ -273,9 +308,9 @@ pub(crate) fn counts(counts: &Counts) -> String {
         ("lost", counts.lost),
         ("expired", counts.expired),
     ];
-    let some = all.into_iter().filter(|(_, count)| *count > 0);
-    let some = joined(some.map(|(name, count)| format!("{count} {name}")));
-    if some.is_empty() { "nothing yet".to_owned() } else { some }
+    let nonzero = all.into_iter().filter(|(_, count)| *count > 0);
+    let text = joined(nonzero.map(|(name, count)| format!("{count} {name}")));
+    if text.is_empty() { "nothing yet".to_owned() } else { text }
 }
 
 #[cfg(test)]

@@ -11,9 +11,10 @@ use crate::commands::audit::parse_time;
 use crate::quantity::format_time;
 use crate::{Output, Result, Session, terminal};
 
-/// Long-poll timeout for new lines.
+/// How long one request waits for a new log line, with `--follow`.
 const WAIT: Duration = Duration::from_secs(20);
-/// Maximum responses searched for a record, since the log of a busy module never ends.
+/// The maximum number of pages of the log to search for a record's lines. A limit is needed, since
+/// the log of a busy module never ends.
 const PAGES_MAX: usize = 100;
 
 /// Show its log since the broker started
@@ -60,6 +61,7 @@ impl Args {
 pub(crate) struct ModuleLog {
     admin: Admin,
     name: DeploymentName,
+    /// The sequence number of the last line that was returned, or `None` before the first.
     after: Option<u64>,
 }
 
@@ -68,7 +70,8 @@ impl ModuleLog {
         Self { admin, name, after: None }
     }
 
-    /// The next lines; empty if there are none within `wait`.
+    /// Returns the lines that follow those of the previous call. The result is empty if none
+    /// arrives within `wait`.
     pub(crate) async fn next(&mut self, wait: Duration) -> Result<Vec<ModuleLogLine>> {
         let query = LogQuery { after: self.after, wait, ..LogQuery::default() };
         let lines = self.admin.module_logs(self.name.clone(), query).await?;
@@ -77,7 +80,7 @@ impl ModuleLog {
     }
 }
 
-/// Prints the entries that a deployment has logged for one record.
+/// Prints the lines that a deployment has logged for one record, or a note if there are none.
 pub(crate) async fn show_for_record(
     session: &mut Session,
     name: DeploymentName,

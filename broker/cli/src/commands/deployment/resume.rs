@@ -1,4 +1,7 @@
-//! Resumes a deployment.
+//! Resumes a deployment, and reports the lanes that stay halted.
+//!
+//! A *lane* processes one partition for a deployment. It is *lost* if retention has removed its
+//! next record.
 
 use logmill_model::{DeploymentName, TopicName};
 use logmill_wire::{LaneDescription, LaneState, LostOffsets, SkippedLane, ops};
@@ -22,14 +25,15 @@ pub(crate) struct Args {
     skip_lost: bool,
 }
 
+/// The result of resuming a deployment, as `-o json` prints it.
 #[derive(Serialize)]
 struct Resumed<'a> {
     resumed: &'a DeploymentName,
-    /// Lanes that skipped lost records.
+    /// The lanes that have skipped removed records, because of `--skip-lost`.
     skipped: Vec<SkippedLane>,
-    /// Lanes that are still lost.
+    /// The lanes that are still halted because retention has removed their next records.
     lost: Vec<SkippedLane>,
-    /// Lanes that are halted, since they need corrupt data.
+    /// The lanes that are halted because they need corrupt data.
     corrupt: Vec<CorruptLane>,
     /// Whether all lanes are halted.
     #[serde(skip)]
@@ -50,6 +54,7 @@ impl Args {
         let resume =
             ops::ModuleResume { name: self.name.clone(), skip_lost: self.skip_lost, owner: None };
         let skipped = admin.call(resume).await?.unwrap_or_default();
+
         let mut lost = Vec::new();
         let mut corrupt = Vec::new();
         let deployment = admin.deployment(self.name.clone()).await?;
@@ -68,8 +73,10 @@ impl Args {
                 _ => {}
             }
         }
+        // Several lanes of a stream module may report the same partition of a table.
         lost.extend(deployment.stream_lanes.into_iter().filter_map(|lane| lane.lost_table));
         lost.dedup();
+
         let resumed = &self.name;
         show(&mut session.output, &Resumed { resumed, skipped, lost, corrupt, is_halted })
     }

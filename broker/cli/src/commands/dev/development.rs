@@ -1,4 +1,8 @@
-//! Runs a project on a broker: applies and feeds it, and shows its progress.
+//! Runs a project for `logmill dev`: applies it, *feeds* its sample input to its topic, and shows
+//! what its modules do.
+//!
+//! Background tasks poll the broker, watch the files and read the keyboard. They send [`Event`]s to
+//! one loop, which alone prints. A *decision* is the outcome of a module's attempt at a record.
 
 use std::collections::{HashMap, HashSet};
 use std::io::BufRead as _;
@@ -29,36 +33,44 @@ use crate::project::{Builds, ProjectInput};
 use crate::quantity::counted;
 use crate::{Output, Result, Session, terminal};
 
-/// Long-poll timeout for module logs.
+/// How long one request waits for a new line in a module's log.
 const LOG_WAIT: Duration = Duration::from_secs(10);
-/// Interval for polling the counts.
+/// The interval for polling the states and counts of the deployments.
 const COUNTS_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval for polling record outcomes.
 const DECISIONS_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum outcomes shown per poll.
+/// The maximum number of record outcomes that are printed per poll. The rest are only counted.
 const DECISIONS_SHOWN: usize = 20;
-/// Maximum events in the queue.
+/// The maximum number of events that wait for the main loop.
 const EVENTS_MAX: usize = 64;
 
+/// Something that a background task reports to the main loop.
 enum Event {
+    /// A module has logged these lines.
     Logged(DeploymentName, Vec<ModuleLogLine>),
     /// The current state of all deployments.
     Deployments(Vec<DeploymentDescription>),
     /// A consumer has handled records.
     Decided(DeploymentName, Vec<TracedDecision>),
+    /// A file of the project has changed.
     Changed,
     /// The user wants to feed the input again.
     Feed,
 }
 
-/// The names of a project's modules, and its input.
-type Applied = (Vec<DeploymentName>, Option<ProjectInput>);
+/// The parts of an applied project that the main loop needs.
+struct Applied {
+    /// The names of the project's modules.
+    modules: Vec<DeploymentName>,
+    /// The project's sample input, if it declares one.
+    input: Option<ProjectInput>,
+}
 
 /// A project that is being developed.
 pub(super) struct Development {
     pub(super) dir: PathBuf,
     pub(super) environment: EnvironmentName,
-    /// Whether destructive steps are applied.
+    /// Whether changes that destroy data are applied. If false, they are an error.
     pub(super) may_destroy: bool,
 }
 
@@ -77,7 +89,7 @@ impl Development {
         result
     }
 
-    /// Applies the project as it is now.
+    /// Reads the project file again, builds its modules, and applies it.
     async fn apply_with(&self, session: &mut Session, builds: &mut Builds) -> Result<Applied> {
         let Self { dir, environment, may_destroy, .. } = self;
         let declarations = self.load()?;
@@ -92,7 +104,8 @@ impl Development {
             builds,
         ))
         .await?;
-        Ok((declarations.modules.iter().map(|module| module.name.clone()).collect(), input))
+        let modules = declarations.modules.iter().map(|module| module.name.clone()).collect();
+        Ok(Applied { modules, input })
     }
 }
 
@@ -100,25 +113,28 @@ impl Development {
 pub(super) async fn run(session: &mut Session, project: Development) -> Result<()> {
     let client = session.client().await?;
     let started = Clock::machine().now();
-    // Before the first build, so that an edit during it is noticed.
+    // Watching starts before the first build, so that an edit during that build is noticed.
     let (mut scope, watched) = Scope::new(project.dir.canonicalize()?);
-    let (mut names, mut input) = project.apply(session, &mut scope).await?;
+    let mut applied = project.apply(session, &mut scope).await?;
+
     let (sender, mut events) = mpsc::channel(EVENTS_MAX);
     let mut sources = JoinSet::new();
     sources.spawn(poll_counts(client.admin(), sender.clone()));
     sources.spawn(watch_files(watched, sender.clone()));
     let keys = sender.clone();
     tokio::task::spawn_blocking(move || read_keys(&keys));
+
     let mut followed = HashSet::new();
     // The last line shown for each deployment.
     let mut shown = HashMap::new();
-    feed(&mut session.output, &client, input.as_ref()).await?;
+    feed(&mut session.output, &client, applied.input.as_ref()).await?;
     loop {
         // A redeploy may add modules.
-        for name in names.iter().filter(|name| followed.insert((*name).clone())) {
+        for name in applied.modules.iter().filter(|name| followed.insert((*name).clone())) {
             sources.spawn(follow_log(client.admin(), name.clone(), sender.clone()));
             sources.spawn(follow_decisions(client.admin(), name.clone(), started, sender.clone()));
         }
+
         let output = &mut session.output;
         if events.is_empty() {
             output.flush()?;
@@ -128,32 +144,35 @@ pub(super) async fn run(session: &mut Session, project: Development) -> Result<(
             // A source ends only if it fails.
             Some(failed) = sources.join_next() => return failed?,
         };
+
         match event {
             Event::Logged(name, lines) => {
                 lines.iter().try_for_each(|line| logs::show(output, &name, line))?;
             }
             Event::Deployments(deployments) => {
-                let mut ours =
-                    deployments.iter().filter(|deployment| names.contains(&deployment.name));
-                ours.try_for_each(|deployment| show(output, deployment, &mut shown))?;
+                for deployment in &deployments {
+                    if applied.modules.contains(&deployment.name) {
+                        show(output, deployment, &mut shown)?;
+                    }
+                }
             }
             Event::Decided(name, decisions) => show_decisions(output, &name, &decisions)?,
             Event::Changed => match project.apply(session, &mut scope).await {
-                Ok((deployed, changed)) => {
-                    (names, input) = (deployed, changed);
-                    if input.is_some() {
+                Ok(reapplied) => {
+                    applied = reapplied;
+                    if applied.input.is_some() {
                         session.output.text("type r and Enter to feed the input again")?;
                     }
                 }
                 // The next change may correct it.
                 Err(error) => terminal::note(&message(&error).unwrap_or_default()),
             },
-            Event::Feed => feed(output, &client, input.as_ref()).await?,
+            Event::Feed => feed(output, &client, applied.input.as_ref()).await?,
         }
     }
 }
 
-/// Shows record outcomes, up to `DECISIONS_SHOWN` at a time.
+/// Prints the outcomes of the first [`DECISIONS_SHOWN`] records, and the number of the others.
 fn show_decisions(
     output: &mut Output,
     name: &DeploymentName,
@@ -178,6 +197,7 @@ fn show_decisions(
     Ok(())
 }
 
+/// Produces all records of the project's sample input, if it has one, and reports their number.
 async fn feed(output: &mut Output, client: &Client, input: Option<&ProjectInput>) -> Result<()> {
     let Some(ProjectInput { topic, file, mapping }) = input else { return Ok(()) };
     let records = Records::open(file, mapping.clone())?;
@@ -190,20 +210,25 @@ async fn feed(output: &mut Output, client: &Client, input: Option<&ProjectInput>
     output.text(format_args!("fed {records} to {topic}; type r and Enter to feed them again"))
 }
 
-/// Shows the state and counts of a deployment if they have changed.
+/// Prints the state and counts of a deployment, unless they equal its last text in `shown`.
 fn show(
     output: &mut Output,
     deployment: &DeploymentDescription,
     shown: &mut HashMap<DeploymentName, String>,
 ) -> Result<()> {
     let DeploymentDescription { name, state, reason, .. } = deployment;
+    // A reason's first line is the error, and any others are its stack trace.
     let mut why = reason.as_deref().unwrap_or_default().lines();
-    let mut now = why.next().map_or_else(|| state.to_string(), |why| format!("{state}: {why}"));
+    let mut now = match why.next() {
+        Some(error) => format!("{state}: {error}"),
+        None => state.to_string(),
+    };
     let lag = deployment.lag();
     if deployment.world == World::Consumer {
         now = format!("{now}, {}, lag {lag}", counts(&deployment.counts));
     }
     now.extend(why.flat_map(|frame| ["\n", frame]));
+
     if shown.get(name) == Some(&now) {
         return Ok(());
     }
@@ -230,6 +255,8 @@ async fn follow_log(admin: Admin, name: DeploymentName, events: mpsc::Sender<Eve
     }
 }
 
+/// Polls for the outcomes of a deployment's records from the time `since` on, and sends them to
+/// `events`.
 async fn follow_decisions(
     admin: Admin,
     name: DeploymentName,
@@ -243,7 +270,8 @@ async fn follow_decisions(
         Some(source) => admin.topic(source).await?.shards,
         None => Vec::new(),
     };
-    // One position cannot return to a shard that it has passed.
+    // Each shard needs its own query, since one query's position cannot return to a shard that it
+    // has passed.
     let mut queries: Vec<_> = shards
         .into_iter()
         .map(|shard| DecisionQuery { shard: Some(shard), ..all.clone() })
@@ -270,7 +298,8 @@ async fn poll_counts(admin: Admin, events: mpsc::Sender<Event>) -> Result<()> {
     }
 }
 
-/// Reads stdin. EOF is ignored, because there may be no terminal.
+/// Sends [`Event::Feed`] for each line `r` on stdin. The end of stdin is no error, because there
+/// may be no terminal.
 fn read_keys(events: &mpsc::Sender<Event>) {
     for line in std::io::stdin().lock().lines() {
         let Ok(line) = line else { return };

@@ -1,4 +1,9 @@
-//! Watches a project's directory, and the inputs that its builds report.
+//! Watches a project's directory for changes, by polling.
+//!
+//! A build may also read files elsewhere, and reports them as its *inputs*. So the *selection* of
+//! watched files changes after each build: [`Scope`] publishes it, and [`Watched`] polls it. A file
+//! that is selected only after its build may have been edited during that build, which its
+//! modification time reveals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -15,34 +20,38 @@ use crate::project::Inputs;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of watched files.
 const FILES_MAX: usize = 10_000;
-/// Build output and third-party directories.
+/// The names of build output and third-party directories, which are not watched.
 const IGNORED: [&str; 5] = ["target", "node_modules", "vendor", "__pycache__", "package-lock.json"];
-/// The endings of other build output, and of logs, which may be that of this command.
+/// The endings of files that are not watched: build output, and logs, one of which may be this
+/// command's own.
 const IGNORED_SUFFIXES: [&str; 5] = [".wasm", ".egg-info", ".tsbuildinfo", ".log", ".out"];
 
+/// A snapshot of the watched files, by path.
 type Files = BTreeMap<PathBuf, State>;
 
+/// The properties by which a change is detected: a file's time and size, or the names in a
+/// directory.
 #[derive(Debug, PartialEq, Eq)]
 enum State {
     File { modified: Option<SystemTime>, bytes: u64 },
     Directory(BTreeSet<OsString>),
 }
 
-/// The inputs of the builds that started at a time.
+/// The files to watch, and the time at which the builds that reported them started.
 struct Selection {
     inputs: Inputs,
     started: SystemTime,
 }
 
-/// Selects the files of a [`Watched`].
+/// Chooses the files that a [`Watched`] polls, after each attempt to apply the project.
 pub(super) struct Scope {
     project: PathBuf,
-    /// The inputs when the project was last applied successfully.
+    /// The inputs of the builds when the project was last applied successfully.
     applied: Inputs,
     selections: watch::Sender<Arc<Selection>>,
 }
 
-/// The state of the selected files.
+/// Polls the selected files, and remembers their last known state.
 pub(super) struct Watched {
     selections: watch::Receiver<Arc<Selection>>,
     selection: Arc<Selection>,
@@ -50,7 +59,8 @@ pub(super) struct Watched {
 }
 
 impl Scope {
-    /// Starts with the directory of the project.
+    /// Starts watching the project's directory. Returns the scope, and the watcher that it
+    /// controls.
     pub(super) fn new(project: PathBuf) -> (Self, Watched) {
         let inputs = Inputs { trees: BTreeSet::from([project.clone()]), ..Inputs::default() };
         let known = files(&inputs);
@@ -65,7 +75,9 @@ impl Scope {
         SystemTime::now()
     }
 
-    /// Selects the inputs of an attempt to apply the project. One that failed may not have found them all.
+    /// Selects the inputs of an attempt to apply the project, which began at `started`. A failed
+    /// attempt may not have found them all, so the inputs of the last successful one then stay
+    /// selected.
     pub(super) fn update(&mut self, mut inputs: Inputs, started: SystemTime, is_applied: bool) {
         if is_applied {
             self.applied.clone_from(&inputs);
@@ -78,7 +90,8 @@ impl Scope {
 }
 
 impl Watched {
-    /// Waits until a file is written, created or removed, and the changes have settled.
+    /// Waits until a file is written, created or removed, and one further poll has found no more
+    /// changes.
     pub(super) async fn changed(self) -> Result<Self> {
         let mut watched = self;
         let mut is_changed = false;
@@ -94,15 +107,18 @@ impl Watched {
         }
     }
 
-    /// Whether a file has changed since the last call. A newly selected one counts from the start of its build.
+    /// Returns whether a file has changed since the last call, and adopts a new selection if there
+    /// is one. A newly selected file counts as changed if it was modified after its build started.
     fn poll(&mut self) -> bool {
         let now = files(&self.selection.inputs);
         let is_changed = now != self.known;
         self.known = now;
+
         let selection = Arc::clone(&self.selections.borrow());
         if Arc::ptr_eq(&selection, &self.selection) {
             return is_changed;
         }
+
         let selected = files(&selection.inputs);
         let is_edited = selected.iter().any(|(path, state)| match (self.known.get(path), state) {
             (Some(known), _) => known != state,
@@ -115,6 +131,8 @@ impl Watched {
     }
 }
 
+/// Returns the current state of the selected paths, and of the files in the selected trees, up to
+/// [`FILES_MAX`].
 fn files(inputs: &Inputs) -> Files {
     let existing = inputs.paths.iter().filter_map(|path| Some((path.clone(), state(path)?)));
     let mut found: Files = existing.take(FILES_MAX).collect();
@@ -122,7 +140,7 @@ fn files(inputs: &Inputs) -> Files {
     while let Some(dir) = dirs.pop() {
         for entry in sources(&dir) {
             let path = entry.path();
-            // This doesn't follow links.
+            // `file_type` does not follow links, so a cycle of links is harmless.
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 if !inputs.trees.contains(&path) {
                     dirs.push(path);
@@ -137,6 +155,7 @@ fn files(inputs: &Inputs) -> Files {
     found
 }
 
+/// Returns the current state of a file or directory, or `None` if it cannot be read.
 fn state(path: &Path) -> Option<State> {
     let metadata = fs::metadata(path).ok()?;
     if metadata.is_dir() {

@@ -1,12 +1,13 @@
-//! Tells whether a deployment keeps dead letters.
+//! Determines whether a deployment keeps dead letters. A queue may instead drop its failed records,
+//! or route them elsewhere.
 
 use logmill_client::{Admin, Error, ErrorCode};
 use logmill_wire::DeploymentDescription;
 
 use crate::Result;
 
-/// Describes what a queue without a dead-letter topic does with its failed records. None if the deployment has
-/// such a topic, or if that of an earlier version still exists.
+/// Describes what a queue without a dead-letter topic does with its failed records. Returns `None`
+/// if the deployment has such a topic, or if one of an earlier version still exists.
 pub(super) async fn describe_failure_handling(
     admin: &Admin,
     deployment: &DeploymentDescription,

@@ -32,12 +32,14 @@ pub(crate) struct Args {
     partition: Option<u32>,
 }
 
+/// The result of an edit, as `-o json` prints it.
 #[derive(Debug, Serialize)]
 struct Edited<'a> {
     topic: &'a str,
     partition: u32,
-    /// The offset of the edited dead letter.
+    /// The offset of the new dead letter, which has the edited value.
     offset: Offset,
+    /// The offset of the original dead letter, which is now purged.
     edited_from: Offset,
 }
 
@@ -58,6 +60,7 @@ impl Args {
                 )));
             }
         };
+
         let edited_from = Offset(self.offset);
         let edit = DeadLetterEdit { name: self.name, partition, offset: edited_from };
         let offset = admin.edit_dead_letter(edit, value).await?;
@@ -68,7 +71,8 @@ impl Args {
     }
 }
 
-/// Reads a value, up to one byte beyond the record size limit.
+/// Reads a record value from a file. It stops one byte beyond the size limit, which suffices for
+/// the broker to reject a value that is too large.
 fn read(path: &Path) -> Result<Bytes> {
     let what = || format!("cannot read {}", path.display());
     let file = File::open(path).with_context(what)?;

@@ -12,18 +12,20 @@ use super::selection::{Filter, Selection};
 use crate::output::row;
 use crate::{Result, Session, terminal};
 
+/// The open dead letters of one deployment, as a row of the list.
 #[derive(Debug, Serialize)]
 struct Summary {
     deployment: DeploymentName,
-    /// None for a queue that routes or drops its failed records.
+    /// The dead-letter topic, or `None` for a queue that routes or drops its failed records.
     topic: Option<TopicName>,
-    /// How such a queue handles its failed records.
+    /// For a queue without a dead-letter topic, what happens to its failed records.
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<String>,
     open: u64,
-    /// By the reason of the first failure.
+    /// The number of open dead letters by the reason of their first failure.
     reasons: BTreeMap<String, u64>,
-    /// By the reason of the latest failure, followed by that of the first if it differs.
+    /// The number of open dead letters for the table, by the reason of their latest failure,
+    /// followed by the first reason if that differs.
     #[serde(skip)]
     labels: BTreeMap<String, u64>,
 }
@@ -42,6 +44,7 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
             summaries.push(Summary { deployment, topic: None, note, open: 0, reasons, labels });
             continue;
         }
+
         let mut selection =
             match Selection::open(admin.clone(), &deployment, Filter::default()).await {
                 Err(error)
@@ -54,6 +57,7 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
                 }
                 selection => selection?,
             };
+
         while let Some((_, dead_letters)) = selection.next().await? {
             for dead_letter in dead_letters {
                 let label = match &dead_letter.latest_reason {
@@ -74,6 +78,7 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
             labels,
         });
     }
+
     session.output.list(&summaries, &["deployment", "topic", "open", "reasons"], |summary| {
         let reasons = summary.labels.iter().map(|(why, count)| format!("{count} {why}"));
         let none = || format!("none, {}", summary.note.as_deref().unwrap_or_default());

@@ -1,4 +1,5 @@
-//! Reports a command that takes many commits and stops before the last one.
+//! Reports the progress of a redrive or purge that stops early. These commands make many requests,
+//! and the changes of the completed ones remain.
 
 use logmill_client::Error;
 
@@ -15,15 +16,17 @@ pub(super) async fn until_interrupted(work: impl Future<Output = Result<()>>) ->
 #[error("interrupted by a signal")]
 struct Interrupted;
 
-/// Whether a command that failed after `done` confirmed changes may have changed anything.
+/// Whether a command that failed with `error`, after changing `done` dead letters for certain, may
+/// have changed anything.
 fn may_have_changed(error: &anyhow::Error, done: u64) -> bool {
     let is_unknown =
         error.downcast_ref::<Error>().is_some_and(|error| !error.has_no_side_effects());
     done > 0 || is_unknown || error.is::<Interrupted>()
 }
 
-/// Adds to an error how many dead letters were `verb`, if any may be, and how to continue. The count
-/// is a lower bound, because a request may have been in flight.
+/// Adds to an error that `done` dead letters were already `verb` (such as `purged`), and how to
+/// continue, unless nothing can have changed. The count is a lower bound, because a request may
+/// have been in flight.
 pub(super) fn with_progress(error: anyhow::Error, verb: &str, done: u64) -> anyhow::Error {
     if !may_have_changed(&error, done) {
         return error;

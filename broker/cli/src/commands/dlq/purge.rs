@@ -1,4 +1,4 @@
-//! `logmill dlq purge`: marks dead letters as purged.
+//! `logmill dlq purge`: discards dead letters, so that they are no longer counted or redriven.
 
 use logmill_client::Offset;
 use logmill_model::{DeploymentName, limits::DEAD_LETTERS_MAX};
@@ -31,7 +31,7 @@ pub(crate) struct Args {
 struct Purged<'a> {
     deployment: &'a DeploymentName,
     purged: u64,
-    /// Dead letters that were already redriven or purged.
+    /// The number of selected dead letters that were already redriven or purged.
     not_open: u64,
 }
 
@@ -45,6 +45,7 @@ impl Args {
             what += ", even if `logmill dlq show` lists a pinned call that has had its effect";
         }
         confirm.require(&what)?;
+
         let progress = terminal::counter("dead letters purged");
         let mut purged = 0;
         let mut not_open = 0;
@@ -64,6 +65,7 @@ impl Args {
         };
         let result = until_interrupted(Box::pin(purge_all)).await;
         progress.finish_and_clear();
+
         result.map_err(|error| with_progress(error, "purged", purged))?;
         not_open += selection.not_open;
         let report = Purged { deployment: &name, purged, not_open };

@@ -1,4 +1,4 @@
-//! Limits the rate of redrives.
+//! Limits the rate at which `logmill dlq redrive` sends dead letters back.
 
 use std::time::Duration;
 
@@ -6,21 +6,24 @@ use tokio::time::{Instant, sleep};
 
 use crate::commands::bench::Pace;
 
-/// A rate limit.
+/// A limit on the number of dead letters per second.
 #[derive(Debug)]
 pub(super) struct Rate {
+    /// The schedule, or `None` without a limit.
     pace: Option<Pace>,
+    /// The start of the schedule, which the first wait sets.
     started: Option<Instant>,
+    /// The number of dead letters sent since `started`.
     done: u64,
 }
 
 impl Rate {
-    /// At most `rate` per second; None is no limit.
+    /// Creates a limit of `rate` dead letters per second. `None` is no limit.
     pub(super) fn new(rate: Option<u64>) -> Self {
         Self { pace: rate.map(|rate| Pace::new(rate, 1)), started: None, done: 0 }
     }
 
-    /// Waits until at least one item is due and returns how many are, at most `max`.
+    /// Waits until at least one dead letter may be sent, and returns how many may, at most `max`.
     pub(super) async fn due(&mut self, max: usize) -> usize {
         let Some(pace) = self.pace else { return max };
         let started = *self.started.get_or_insert_with(Instant::now);
@@ -28,20 +31,22 @@ impl Rate {
         self.due_by(started.elapsed(), max)
     }
 
-    /// Returns the number of items due after `elapsed`, from 1 to `max`.
+    /// Returns the number of further dead letters that may be sent once `elapsed` has passed, from
+    /// 1 to `max`.
     fn due_by(&self, elapsed: Duration, max: usize) -> usize {
         let due = self.pace.map_or(u64::MAX, |pace| pace.due_by(elapsed));
         usize::try_from(due.saturating_sub(self.done)).unwrap_or(max).clamp(1, max)
     }
 
-    /// Counts sent items.
+    /// Counts dead letters that were sent against the limit.
     pub(super) fn count(&mut self, done: u64) {
         self.done += done;
     }
 
     /// Resets the schedule, so that no burst follows a wait.
     pub(super) fn restart(&mut self) {
-        (self.started, self.done) = (None, 0);
+        self.started = None;
+        self.done = 0;
     }
 }
 

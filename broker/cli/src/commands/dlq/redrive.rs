@@ -1,8 +1,11 @@
 //! `logmill dlq redrive`: sends dead letters back to their deployment.
 //!
-//! Dead letters are sent to the broker in batches, in source order. A lane accepts as many as it
-//! has capacity for; the rest are sent later, while other lanes continue. The redriven status is
-//! durable, so rerunning an interrupted command resumes it.
+//! Dead letters are sent to the broker in batches, in the order of their original records. A
+//! *lane*, which processes one partition for the deployment, accepts as many as it has capacity
+//! for. The rest are sent later, while other lanes continue. The redriven status is durable, so
+//! rerunning an interrupted command resumes it.
+//!
+//! An *impact* is a risk of redriving, such as a repeated HTTP call, that needs the user's consent.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -26,7 +29,7 @@ use crate::confirm::impact_parser;
 use crate::quantity::parse_rate;
 use crate::{Output, Result, Session, terminal, usage};
 
-/// Delay before retrying lanes that are full.
+/// The delay before sending dead letters again whose lanes were full.
 const ROOM_WAIT: Duration = Duration::from_millis(100);
 
 /// Send dead letters back to their deployment
@@ -74,29 +77,34 @@ pub(crate) struct Args {
     accept: Vec<RepairImpact>,
 }
 
+/// The result of a redrive, as `-o json` prints it.
 #[derive(Debug, Default, Serialize)]
 struct Report {
     deployment: String,
-    /// In a dry run, the number that would be redriven.
+    /// The number of dead letters that were redriven, or would be in a dry run.
     redriven: u64,
-    /// Dead letters that were already redriven or purged.
+    /// The number of dead letters that were already redriven or purged.
     not_open: u64,
-    /// Dead letters that were purged instead, because their records were processed again.
+    /// The number of dead letters that were purged instead, because their records were processed
+    /// again after a reset.
     superseded: u64,
-    /// Dead letters that cannot be redriven.
+    /// The number of dead letters that cannot be redriven.
     skipped: u64,
-    /// Dead letters left for a later run.
+    /// The number of dead letters that are left for a later run, because the deployment is stopped
+    /// and its lanes are full.
     left: u64,
-    /// Counts of skipped and remaining dead letters, by reason.
+    /// The number of skipped dead letters by reason. The reason why others are `left` appears with
+    /// the count 0.
     reasons: BTreeMap<String, u64>,
     dry_run: bool,
 }
 
+/// The state of a running redrive.
 struct Work {
     admin: Admin,
     name: DeploymentName,
     force: bool,
-    /// The reason by which the dead letters were selected.
+    /// The failure reason by which `--reason` has selected the dead letters.
     reason: Option<FailureReason>,
     changed_calls: Option<ChangedCalls>,
     accepted: BTreeSet<RepairImpact>,
@@ -105,9 +113,9 @@ struct Work {
     rate: Rate,
     report: Report,
     progress: ProgressBar,
-    /// Why a lane most recently accepted no more dead letters.
+    /// The broker's latest explanation of why a lane accepts no more dead letters.
     wait_reason: String,
-    /// Whether the waiting notice has been printed.
+    /// Whether the note that the command waits for a full lane has been printed.
     has_noted: bool,
 }
 
@@ -118,6 +126,7 @@ impl Args {
         let is_named = filter.has_offsets();
         let reason = filter.reason();
         let mut selection = Selection::open(admin.clone(), &name, filter).await?;
+
         let report = Report { deployment: name.to_string(), dry_run, ..Report::default() };
         let mut work = Work {
             admin,
@@ -127,25 +136,32 @@ impl Args {
             changed_calls: calls,
             accepted: accept.into_iter().collect(),
             asked: BTreeSet::new(),
-            rate: Rate::new(rate.filter(|_| !dry_run)),
+            rate: Rate::new(if dry_run { None } else { rate }),
             report,
             progress: terminal::counter("dead letters redriven"),
             wait_reason: String::new(),
             has_noted: false,
         };
+
         let result = until_interrupted(Box::pin(work.redrive_all(&mut selection))).await;
         work.progress.finish_and_clear();
         let mut report = work.report;
         report.not_open += selection.not_open;
-        result.map_err(|error| {
-            if dry_run { error } else { with_progress(error, "redriven", report.redriven) }
-        })?;
+        if let Err(error) = result {
+            return Err(if dry_run {
+                error
+            } else {
+                with_progress(error, "redriven", report.redriven)
+            });
+        }
         show(&mut session.output, &report, &selection.topic)?;
         report.ensure_done(is_named)
     }
 }
 
 impl Work {
+    /// Redrives all selected dead letters, a batch at a time, until the deployment can accept no
+    /// more.
     async fn redrive_all(&mut self, selection: &mut Selection) -> Result<()> {
         let mut has_warned = false;
         while self.report.left == 0
@@ -168,8 +184,11 @@ impl Work {
         Ok(())
     }
 
-    /// Asks once whether to accept the impact of redriving a dead letter. Without consent, the
-    /// broker skips all that have this impact.
+    /// If redriving this dead letter has an impact, prompts for consent, once per kind of impact.
+    /// Without consent, the broker skips all dead letters with that impact.
+    ///
+    /// Without a terminal, a missing `--accept` is a usage error, except that probable duplicates
+    /// are merely skipped.
     fn ask_for_consent(&mut self, dead_letter: &DeadLetterSummary) -> Result<()> {
         let latest_reason = dead_letter.latest_reason.as_deref();
         let (impact, risk) = if self.reason == Some(FailureReason::Conflicting) {
@@ -188,14 +207,14 @@ impl Work {
             return Ok(());
         }
 
-        let (offset, name) = (dead_letter.offset, &self.name);
+        let offset = dead_letter.offset;
+        let name = &self.name;
         let risk = format!(
             "the dead letter at offset {offset} {risk}, as `logmill dlq show {name}` shows"
         );
         if terminal::is_interactive() {
-            if self.progress.suspend(|| {
-                terminal::ask(&format!("Warning: {risk}. Redrive it and those like it?"))
-            })? {
+            let question = format!("Warning: {risk}. Redrive it and those like it?");
+            if self.progress.suspend(|| terminal::ask(&question))? {
                 self.accepted.insert(impact);
             }
         } else if impact != RepairImpact::ProbableDuplicates {
@@ -206,7 +225,9 @@ impl Work {
         Ok(())
     }
 
-    /// Redrives a batch. Stops if the deployment is halted and full.
+    /// Redrives dead letters of one partition of the dead-letter topic, and retries those whose
+    /// lanes are full. Gives up on them if there is no progress and the deployment is paused or
+    /// failed.
     async fn redrive(
         &mut self,
         partition: u32,
@@ -227,13 +248,15 @@ impl Work {
         }
     }
 
-    /// Requests each dead letter once, and returns those of full lanes, in order.
+    /// Requests the redrive of each dead letter at most once, and returns those whose lanes are
+    /// full, in order.
     async fn send_once(
         &mut self,
         partition: u32,
         dead_letters: Vec<DeadLetterSummary>,
     ) -> Result<Vec<DeadLetterSummary>> {
         let mut waiting = Vec::new();
+        // Once a lane is full, its later dead letters wait too, so that they keep their order.
         let mut full = HashSet::<(String, u32)>::new();
         let lane =
             |summary: &DeadLetterSummary| (summary.source.topic.clone(), summary.source.partition);
@@ -244,9 +267,13 @@ impl Work {
             while chunk.len() < max
                 && let Some(dead_letter) = dead_letters.next()
             {
-                let to = if full.contains(&lane(&dead_letter)) { &mut waiting } else { &mut chunk };
-                to.push(dead_letter);
+                if full.contains(&lane(&dead_letter)) {
+                    waiting.push(dead_letter);
+                } else {
+                    chunk.push(dead_letter);
+                }
             }
+
             let marked = self.request(partition, &chunk).await?;
             let no_room = offsets(&marked.no_room);
             if let Some(group) = marked.no_room.first() {
@@ -262,6 +289,7 @@ impl Work {
         Ok(waiting)
     }
 
+    /// Sends one redrive request for `chunk`, and adds its result to the report and the rate limit.
     async fn request(
         &mut self,
         partition: u32,
@@ -288,7 +316,8 @@ impl Work {
         Ok(marked)
     }
 
-    /// Whether the deployment is halted, so that waiting doesn't help.
+    /// Returns whether the deployment is paused or failed, so that waiting for room in its lanes
+    /// would not help. Otherwise prints once why the command waits.
     async fn is_halted(&mut self) -> Result<bool> {
         let name = &self.name;
         let deployment = self.admin.deployment(name.clone()).await?;
@@ -322,7 +351,8 @@ impl Report {
         for SkippedDeadLetters { why, offsets } in &marked.skipped {
             self.skip(why.clone(), offsets);
         }
-        // Waiting for these could take forever.
+        // The records of these are still pending in the deployment, so waiting for them could take
+        // forever.
         for SkippedDeadLetters { why, offsets } in &marked.busy {
             let why = format!(
                 "{why}; redrive again later, which purges the dead letter if the record was processed"
@@ -336,7 +366,8 @@ impl Report {
         *self.reasons.entry(why).or_default() += offsets.len() as u64;
     }
 
-    /// Fails if dead letters remain, or if explicitly selected ones were skipped.
+    /// Fails if dead letters are left. If the user has named them by offset (`is_named`), also
+    /// fails if any was skipped.
     fn ensure_done(&self, is_named: bool) -> Result<()> {
         let why = || self.reasons.keys().join("; ");
         let Self { left, skipped, .. } = self;

@@ -1,4 +1,5 @@
-//! Selects dead letters: the flags, and the search.
+//! Selects the dead letters that `logmill dlq` commands act on: the flags, and the search. A dead
+//! letter is *open* until it is redriven or purged.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,9 +15,10 @@ use super::dead_letters::require_topic;
 use super::reasons;
 use crate::{Result, usage};
 
-/// Maximum dead letters that are sorted together, about 200 bytes each.
+/// The number of dead letters at which a batch ends. A batch is held in memory to be sorted, at
+/// about 200 bytes per dead letter.
 const BATCH_MAX: usize = 65_536;
-/// Maximum dead letters per request.
+/// The maximum number of dead letters to list per request.
 const PAGE_MAX: u32 = 1000;
 
 /// The flags that select dead letters.
@@ -34,7 +36,7 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// The reason by which it selects dead letters, if any.
+    /// Returns the failure reason that `--reason` selects, if any.
     pub(super) fn reason(&self) -> Option<FailureReason> {
         self.reason.as_ref()?.parse().ok()
     }
@@ -45,7 +47,8 @@ impl Filter {
     }
 }
 
-/// The open dead letters of a deployment that match a filter.
+/// A search for the open dead letters of a deployment that match a [`Filter`], which returns them
+/// in batches.
 #[derive(Debug)]
 pub(super) struct Selection {
     admin: Admin,
@@ -53,13 +56,15 @@ pub(super) struct Selection {
     /// The dead-letter topic.
     pub(super) topic: TopicName,
     filter: Filter,
-    /// The ranges that remain to be searched.
+    /// The partitions and offset ranges of the dead-letter topic that remain to be searched.
     rest: VecDeque<(u32, Range<Offset>)>,
-    /// The number of explicitly selected dead letters that are not open.
+    /// The number of dead letters that were selected by offset, but are already redriven or purged.
     pub(super) not_open: u64,
 }
 
 impl Selection {
+    /// Starts a search. Fails if the deployment cannot have dead letters, or if the filter does not
+    /// fit its dead-letter topic.
     pub(super) async fn open(admin: Admin, name: &DeploymentName, filter: Filter) -> Result<Self> {
         let deployment = admin.deployment(name.clone()).await?;
         let world = deployment.world;
@@ -77,8 +82,8 @@ impl Selection {
         Ok(Self { admin, deployment, topic, filter, rest, not_open: 0 })
     }
 
-    /// The next batch: a partition, and its dead letters in the order of their source. None at the
-    /// end.
+    /// Returns the next batch: a partition of the dead-letter topic, and its matching dead letters
+    /// in the order of their original records. Returns `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<(u32, Vec<DeadLetterSummary>)>> {
         while let Some((partition, mut range)) = self.rest.pop_front() {
             let mut dead_letters = Vec::new();
@@ -100,6 +105,7 @@ impl Selection {
                 }
                 range.start = page.next.unwrap_or(range.end);
             }
+
             if range.start < range.end {
                 self.rest.push_front((partition, range));
             }
@@ -128,11 +134,14 @@ impl Selection {
             return Ok(false);
         }
         let is_open = *status == DeadLetterStatus::Open;
-        self.not_open += u64::from(is_named && !is_open);
+        if is_named && !is_open {
+            self.not_open += 1;
+        }
         Ok(is_open)
     }
 }
 
+/// Returns the partitions and offset ranges of the dead-letter topic that `filter` selects.
 fn ranges(topic: &TopicDescription, filter: &Filter) -> Result<VecDeque<(u32, Range<Offset>)>> {
     let name = &topic.name;
     let count = topic.partitions.len();
@@ -144,6 +153,7 @@ fn ranges(topic: &TopicDescription, filter: &Filter) -> Result<VecDeque<(u32, Ra
     if !filter.has_offsets() {
         return Ok(partitions.iter().map(|all| (all.partition, all.start..all.end)).collect());
     }
+
     let [partition] = partitions[..] else {
         return Err(usage(format!(
             "topic {name} has {count} partitions; --offset requires --partition"

@@ -36,9 +36,10 @@ impl Args {
         Box::pin(require_topic(&client.admin(), &deployment)).await?;
         let topic = deployment.dlq().to_string();
         let mut dead_letters = client.dead_letters(&deployment).await?;
+
         let max = self.max.unwrap_or(usize::MAX);
-        let mut rest = max;
-        while rest > 0 {
+        let mut shown = 0;
+        while shown < max {
             let Some(dead_letter) = dead_letters.next().await? else { break };
             let is_wanted = self.all || dead_letter.status == DeadLetterStatus::Open;
             let cause = &dead_letter.cause;
@@ -47,22 +48,25 @@ impl Args {
             };
             if is_wanted && self.reason.as_ref().is_none_or(has_reason) {
                 show(&mut session.output, &topic, &dead_letter)?;
-                rest -= 1;
+                shown += 1;
             }
         }
-        if rest == max && max > 0 && !session.output.is_json() {
+        if shown == 0 && max > 0 && !session.output.is_json() {
             terminal::note(&format!("{} has no matching dead letters", self.name));
         }
         Ok(())
     }
 }
 
+/// Prints a dead letter: its latest failure, its source, earlier failures from newest to oldest,
+/// its HTTP calls, and an excerpt of its record.
 fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Result<()> {
     let DeadLetterEntry { consumed, cause, status } = dead_letter;
     if output.is_json() {
         let record = PositionedRecord::new(topic, consumed).with_dead_letter(cause, *status);
         return output.json(&record);
     }
+
     let ConsumedRecord { partition, offset, .. } = consumed;
     let DeadLetter { reason, detail, source, deployment, attempts, last_failed_ts, .. } =
         cause.clone().latest();
@@ -75,6 +79,7 @@ fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Resu
     };
     let failure = format!("{reason} after {}: {detail}", counted(attempts, "attempt"));
     output.block(format_args!("{topic}/{partition}@{offset}  {at}  {status}{failure}"))?;
+
     let record = DeadLetter::original(&consumed.record);
     let source = match HttpOutput::from_record(&record) {
         Ok(request) if source.topic == HttpOutput::TOPIC => request.line_without_query(),
@@ -82,6 +87,8 @@ fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Resu
     };
     output
         .text(format_args!("  source {source}, dead-lettered by {deployment} version {version}"))?;
+
+    // The last entry of the history was printed above.
     for later in cause.history.iter().rev().skip(usize::from(last.is_some())) {
         output.block(format_args!("  {}", later_failure(later)))?;
     }
@@ -103,6 +110,8 @@ fn first_failure(cause: &DeadLetter) -> String {
     )
 }
 
+/// Formats an entry of a dead letter's history, which records a failure after a redrive. One that
+/// cannot be parsed is returned as it is.
 fn later_failure(entry: &str) -> String {
     let Some(later) = LaterFailure::parse(entry) else { return entry.to_owned() };
     let LaterFailure { failed_ts, reason, deployment, version, attempts, detail, .. } = later;

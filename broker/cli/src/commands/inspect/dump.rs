@@ -1,4 +1,5 @@
-//! `logmill inspect dump`: prints the log entry by entry.
+//! `logmill inspect dump`: prints the log entry by entry. An *entry* is one write to the log, such
+//! as a commit with its record batches.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -39,6 +40,8 @@ struct Batch<'a> {
     records: Option<Vec<PositionedRecord<'a>>>,
 }
 
+/// Prints the entries of the log. With a `topic`, prints only that topic's batches and the entries
+/// that have any.
 pub(super) fn run(
     output: &mut Output,
     dir: &Path,
@@ -47,12 +50,15 @@ pub(super) fn run(
 ) -> Result<()> {
     let exists =
         |topic: &str| topic.starts_with('_') || directory.topics.values().any(|name| name == topic);
-    if let Some(topic) = topic.filter(|topic| !exists(topic)) {
+    if let Some(topic) = topic
+        && !exists(topic)
+    {
         let dir = dir.display();
         bail!(
             "topic {topic} never existed in {dir}; `logmill inspect dump {dir}` prints all topics"
         );
     }
+
     let mut result = Ok(());
     let mut visit = |mut entry: DumpedEntry| {
         let name = |batch: &DumpedBatch| directory.name(batch.partition.topic);
@@ -69,6 +75,7 @@ pub(super) fn run(
     result
 }
 
+/// Prints one entry with its records. `topics` has the topic name of each of its batches.
 fn show(output: &mut Output, entry: &DumpedEntry, topics: &[String]) -> Result<()> {
     if output.is_json() {
         let records: Vec<_> = entry.batches.iter().map(records_of).collect();
@@ -94,24 +101,28 @@ fn show_batch(output: &mut Output, batch: &DumpedBatch, topic: &str) -> Result<(
     Ok(())
 }
 
+/// Returns the JSON form of an entry. `topics` and `records` have one element for each of its
+/// batches.
 fn as_json<'a>(
     entry: &'a DumpedEntry,
     topics: &'a [String],
     records: &'a [Option<Vec<ConsumedRecord>>],
 ) -> Entry<'a> {
-    let batch = |((batch, topic), records): ((&'a DumpedBatch, &'a String), &'a Option<Vec<_>>)| {
+    let mut batches = Vec::new();
+    for ((batch, topic), records) in entry.batches.iter().zip(topics).zip(records) {
         let DumpedBatch { partition, envelope, .. } = batch;
-        let placed = |consumed| PositionedRecord::new(topic, consumed);
-        Batch {
+        let positioned = |consumed| PositionedRecord::new(topic, consumed);
+        batches.push(Batch {
             topic,
             partition: partition.index,
             base_offset: envelope.base_offset,
             end_offset: envelope.end_offset(),
             bytes: envelope.bytes,
             compression: format!("{:?}", envelope.compression).to_lowercase(),
-            records: records.as_ref().map(|records| records.iter().map(placed).collect()),
-        }
-    };
+            records: records.as_ref().map(|records| records.iter().map(positioned).collect()),
+        });
+    }
+
     Entry {
         file: &entry.path,
         position: entry.position,
@@ -121,11 +132,11 @@ fn as_json<'a>(
         epoch: entry.epoch,
         time: entry.time,
         durable_csn: entry.durable_csn,
-        batches: entry.batches.iter().zip(topics).zip(records).map(batch).collect(),
+        batches,
     }
 }
 
-/// The records of a batch, if they can be read.
+/// Returns the records of a batch, or `None` if it is corrupt.
 fn records_of(batch: &DumpedBatch) -> Option<Vec<ConsumedRecord>> {
     let DumpedBatch { partition, envelope, batch } = batch;
     let plain = batch.as_ref()?.decompressed().ok()?;

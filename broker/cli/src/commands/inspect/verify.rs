@@ -1,4 +1,8 @@
-//! `logmill inspect verify`: reads every byte and reports damage.
+//! `logmill inspect verify`: reads every byte of a data directory, and reports damage.
+//!
+//! A *finding* is one damaged or missing part of a file. It is *accepted* once
+//! `logmill inspect repair` has given up its data. A *torn end* is an incomplete last write, as a
+//! crash leaves it. The *catalog* is the internal topic that defines topics and deployments.
 
 use std::path::Path;
 
@@ -10,6 +14,7 @@ use super::{Directory, failed};
 use crate::quantity::format_bytes;
 use crate::{Failure, Result, Session};
 
+/// The result of verifying one file, as `-o json` prints it.
 #[derive(Serialize)]
 struct Report {
     file: String,
@@ -18,6 +23,7 @@ struct Report {
     findings: Vec<Found>,
 }
 
+/// One finding, as `-o json` prints it.
 #[derive(Serialize)]
 struct Found {
     file: String,
@@ -29,6 +35,8 @@ struct Found {
     may_hide_partitions: bool,
 }
 
+/// Verifies the directory, and prints a report for each file. Fails with a negative result if any
+/// finding needs attention.
 pub(super) fn run(session: &mut Session, dir: &Path, directory: &Directory) -> Result<()> {
     let mut reports = Vec::new();
     let mut visit = |report| reports.push(report);
@@ -36,12 +44,16 @@ pub(super) fn run(session: &mut Session, dir: &Path, directory: &Directory) -> R
     let findings = logmill_log::verify(&directory.storage, &directory.known, &mut visit);
     drop(progress);
     let findings = findings.map_err(failed)?;
+
     let has_journal = reports.iter().any(|report| report.path.ends_with(".journal"));
-    let all = reports.iter().flat_map(|report| &report.findings);
-    let found = all.fold(Tally { findings, ..Tally::default() }, Tally::with);
+    let mut found = Tally { findings, ..Tally::default() };
+    for finding in reports.iter().flat_map(|report| &report.findings) {
+        found.add(finding);
+    }
     for report in reports {
         Report::new(report, directory).show(session)?;
     }
+
     let dir = dir.display().to_string();
     if found.findings > 0 {
         return Err(Failure::Negative(found.advice(&dir)).into());
@@ -57,21 +69,23 @@ pub(super) fn run(session: &mut Session, dir: &Path, directory: &Directory) -> R
 /// The number of findings, by kind.
 #[derive(Default)]
 struct Tally {
-    /// Findings that are not accepted.
+    /// The number of findings that need attention, as the verification counted them. Accepted ones
+    /// are not included.
     findings: u64,
+    /// The number of findings that have destroyed data whose loss is not accepted yet.
     losses: u64,
     accepted: u64,
     torn: u64,
-    /// Findings that prevent a broker from starting.
+    /// The number of findings that prevent a broker from starting.
     fatal: u64,
     /// Whether a part of the catalog is lost.
     affects_catalog: bool,
 }
 
 impl Tally {
-    fn with(mut self, finding: &Finding) -> Self {
-        let lost = finding.corruption.iter().flat_map(|corruption| &corruption.lost);
-        let affects_catalog = lost.into_iter().any(|range| range.partition == PartitionId::CATALOG);
+    fn add(&mut self, finding: &Finding) {
+        let mut lost = finding.corruption.iter().flat_map(|corruption| &corruption.lost);
+        let affects_catalog = lost.any(|range| range.partition == PartitionId::CATALOG);
         match finding.cost {
             Cost::Loss => {
                 self.losses += 1;
@@ -82,29 +96,33 @@ impl Tally {
             Cost::Rejected => self.fatal += 1,
             Cost::Nothing => {}
         }
-        self
     }
 
-    /// The summary if there are no findings.
+    /// Returns the summary for a directory in which no finding needs attention.
     fn summary(&self) -> String {
-        let but = [(self.accepted, "accepted losses"), (self.torn, "torn ends")];
-        let but = but.iter().filter(|(count, _)| *count > 0);
-        let but: String = but.map(|(count, what)| format!(", except {what}: {count}")).collect();
-        format!("everything is intact{but}")
+        let mut summary = "everything is intact".to_owned();
+        for (count, what) in [(self.accepted, "accepted losses"), (self.torn, "torn ends")] {
+            if count > 0 {
+                summary.push_str(&format!(", except {what}: {count}"));
+            }
+        }
+        summary
     }
 
-    /// The summary if there are findings, with remediation advice.
+    /// Returns the summary for the directory `dir` if findings need attention, with advice on what
+    /// to do.
     fn advice(&self, dir: &str) -> String {
         let repair = format!("`logmill inspect repair {dir} --accept-loss`");
-        let what = match self {
-            Self { fatal: 1.., .. } => {
-                "no broker can start on it, even after a repair; follow the finding's advice, or restore from a backup".to_owned()
-            }
-            Self { losses: 0, .. } => return format!("findings in {dir}: {}; all records are readable", self.findings),
-            Self { affects_catalog: true, .. } => format!(
+        let what = if self.fatal > 0 {
+            "no broker can start on it, even after a repair; follow the finding's advice, or restore from a backup".to_owned()
+        } else if self.losses == 0 {
+            "all records are readable".to_owned()
+        } else if self.affects_catalog {
+            format!(
                 "restore from a backup, or restore the missing file; accepting the loss with {repair} {CATALOG_REPAIR_EFFECT}"
-            ),
-            _ => format!("restore from a backup, or accept the loss with {repair}"),
+            )
+        } else {
+            format!("restore from a backup, or accept the loss with {repair}")
         };
         format!("findings in {dir}: {}; {what}", self.findings)
     }
@@ -132,9 +150,11 @@ impl Report {
     fn show(&self, session: &mut Session) -> Result<()> {
         let Self { file, entries, bytes, findings } = self;
         let bytes = format_bytes(*bytes);
-        let text = match [".journal", ".segment"].iter().any(|suffix| file.ends_with(suffix)) {
-            true => format!("{file}: {entries} entries, {bytes}"),
-            false => format!("{file}: {bytes}"),
+        let has_entries = file.ends_with(".journal") || file.ends_with(".segment");
+        let text = if has_entries {
+            format!("{file}: {entries} entries, {bytes}")
+        } else {
+            format!("{file}: {bytes}")
         };
         session.output.show(self, text)?;
         for Found { file, position, what, accepted, lost, may_hide_partitions, .. } in findings {

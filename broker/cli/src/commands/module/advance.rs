@@ -25,7 +25,8 @@ pub(crate) struct Args {
     confirm: ConfirmFlag,
 }
 
-/// Also accepts `@TIME`, the form of a position.
+/// Parses a time in RFC 3339, or milliseconds since 1970. A leading `@`, as in a start position, is
+/// accepted before the former.
 fn parse_event_time(text: &str) -> std::result::Result<Timestamp, &'static str> {
     let time = Timestamp::from_rfc3339(text.strip_prefix('@').unwrap_or(text));
     time.or_else(|| text.parse().ok().map(Timestamp))

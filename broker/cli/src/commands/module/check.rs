@@ -1,4 +1,5 @@
-//! `logmill module check`: checks modules without a broker.
+//! `logmill module check`: builds and compiles modules without a broker, to find out whether a
+//! broker would accept them.
 
 use std::path::PathBuf;
 
@@ -24,6 +25,7 @@ pub(crate) struct Args {
     path: PathBuf,
 }
 
+/// The result of checking one module, as `-o json` prints it.
 #[derive(Debug, Serialize)]
 struct Finding {
     name: String,
@@ -31,13 +33,15 @@ struct Finding {
     bytes: u64,
     digest: String,
     accepted: bool,
+    /// The reason why a broker would reject the module.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
     exports: Vec<World>,
     #[serde(skip_serializing_if = "is_default")]
     is_stream: bool,
     imports: Vec<String>,
-    /// 0 if the compiled code was cached.
+    /// The compile time in milliseconds: 0 if the compiled code was cached, and `None` if the
+    /// module is rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     compile_ms: Option<u64>,
 }
@@ -55,15 +59,23 @@ impl Args {
                 tokio::task::spawn_blocking(work).await.context("the check was canceled")?;
             session.output.json(&finding)?;
             show(session, &finding)?;
+
+            // All modules are checked, and the first rejection is the command's error.
             let Finding { name, reason, .. } = finding;
-            if let (None, Some(reason)) = (&rejection, reason) {
+            if rejection.is_none()
+                && let Some(reason) = reason
+            {
                 rejection = Some(format!("{name} would be rejected: {reason}"));
             }
         }
-        rejection.map_or(Ok(()), |rejection| Err(Failure::Negative(rejection).into()))
+        match rejection {
+            Some(rejection) => Err(Failure::Negative(rejection).into()),
+            None => Ok(()),
+        }
     }
 }
 
+/// Compiles a built component as a broker would, and describes the result. Blocks the thread.
 fn examine(runtime: &Runtime, name: String, component: Built) -> Finding {
     let (module, reason) = match runtime.compile(&component.content) {
         Ok(module) => (Some(module), None),
@@ -84,6 +96,7 @@ fn examine(runtime: &Runtime, name: String, component: Built) -> Finding {
     }
 }
 
+/// Prints an accepted module's properties as text. Prints nothing for a rejected one.
 fn show(session: &mut Session, finding: &Finding) -> Result<()> {
     let Some(compile_ms) = finding.compile_ms else { return Ok(()) };
     let imports =

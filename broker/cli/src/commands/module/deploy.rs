@@ -1,4 +1,9 @@
-//! `logmill module deploy`: deploys the modules of a directory, or a component.
+//! `logmill module deploy`: deploys the modules of a directory, or a single *component* (a built
+//! `.wasm` file).
+//!
+//! A *project file* is a `logmill.toml`, and a module's *world* is its kind: consumer, router or
+//! filter. With `--check-last`, the new version is first *replayed*: it runs on recent records
+//! without effects, and its outcomes are compared with the active version's.
 
 mod settings;
 
@@ -25,7 +30,7 @@ use crate::{Failure, Result, Session, usage};
 
 pub(crate) use settings::Flags;
 
-/// Maximum characters of a setting's value that are shown.
+/// The number of characters of a setting's value that are shown before it is truncated.
 const VALUE_CHARS_MAX: usize = 60;
 
 /// Deploy a module or a new version of it
@@ -51,6 +56,7 @@ pub(crate) struct Args {
     flags: Flags,
 }
 
+/// The command's arguments, with its positional words resolved to a deployment name and a path.
 struct Plan {
     name: Option<String>,
     path: PathBuf,
@@ -79,6 +85,7 @@ impl Args {
         {
             return Err(usage(format!("{path} has no logmill.toml; remove --env")));
         }
+
         if project.has_other_resources {
             terminal::note(&format!(
                 "this deploys only modules; `logmill apply {path}` also creates the other resources of logmill.toml"
@@ -100,6 +107,7 @@ async fn deploy_all(session: &mut Session, modules: Vec<Module>, flags: &Flags) 
         check_fit(flags, &module, &component)?;
         ready.push((module, component));
     }
+
     let all: Vec<_> = ready.iter().map(|(module, _)| module.name.clone()).collect();
     for (index, (module, component)) in ready.into_iter().enumerate() {
         let request = request(&admin, &module, component, flags).await?;
@@ -125,7 +133,8 @@ async fn deploy_all(session: &mut Session, modules: Vec<Module>, flags: &Flags) 
     Ok(())
 }
 
-/// Adds to a missing confirmation that it would also apply to the modules that follow.
+/// If `error` reports a missing `--yes`, adds a warning that this flag would also confirm the
+/// losses of the modules that are `following`. Returns any other error unchanged.
 fn with_following(error: anyhow::Error, following: &[String]) -> anyhow::Error {
     let is_declined = matches!(error.downcast_ref(), Some(Failure::Declined));
     if following.is_empty() || is_declined || exit_code(&error) != 2 {
@@ -135,7 +144,8 @@ fn with_following(error: anyhow::Error, following: &[String]) -> anyhow::Error {
     usage(format!("{error}; that also confirms any losses of the modules that follow: {following}"))
 }
 
-/// Points out an HTTP grant that the project file does not show.
+/// Prints a note if the deployment may still send HTTP requests to hosts that it inherited from its
+/// previous version, and that the project file does not show.
 async fn report_inherited_hosts(admin: &Admin, name: &DeploymentName) -> Result<()> {
     let hosts = admin.deployment(name.clone()).await?.settings.http().hosts.join(", ");
     if !hosts.is_empty() {
@@ -155,8 +165,8 @@ pub(crate) async fn deploy_confirmed(
     confirm.deploy(admin, ops::ModuleDeploy(Box::new(request))).await
 }
 
-/// Deploys after `--check-last`. Its `--yes` accepts changed outcomes, so it cannot also confirm a
-/// loss that the user has not seen.
+/// Deploys after `--check-last`, and fails if the broker requires a confirmation. With that flag,
+/// `--yes` accepts changed outcomes, so it cannot also confirm a loss that the user has not seen.
 async fn deploy_unconfirmed(admin: &Admin, request: DeployRequest) -> Result<Deployed> {
     match admin.deploy(request).await {
         Err(Error::Rejected { code: ErrorCode::ConfirmationRequired, impacts, .. }) => {
@@ -169,17 +179,21 @@ async fn deploy_unconfirmed(admin: &Admin, request: DeployRequest) -> Result<Dep
     }
 }
 
-/// Whether `--on`, which consumes all words up to the next flag, also consumed the module's path.
+/// Whether `--on`, which consumes all words up to the next flag, also consumed the module's path as
+/// its last value. `words` are the positional arguments that it left.
 fn took_path(words: &[String], on: &[String]) -> bool {
     let Some(last) = on.last() else { return false };
     match words {
         [] => is_module(last),
+        // The word may be a deployment name that happens to match a module's directory.
         [word] if is_module(word) => !Path::new(word).is_file() && on.len() > 1 && is_module(last),
         [_] => is_module(last),
         _ => false,
     }
 }
 
+/// Whether `word` is the path of a `.wasm` file, or of a directory with a project file or a Rust
+/// crate.
 fn is_module(word: &str) -> bool {
     let path = Path::new(word);
     let is_component = path.extension().is_some_and(|extension| extension == "wasm");
@@ -188,7 +202,8 @@ fn is_module(word: &str) -> bool {
         || path.join("Cargo.toml").is_file()
 }
 
-/// The selected modules, with their deployment names.
+/// Returns the modules to deploy. A name on the command line renames a project's only module, or
+/// else selects one of several. Without a name, flags are an error if there are several.
 fn select(mut modules: Vec<Module>, plan: &Plan) -> Result<Vec<Module>> {
     let names = || modules.iter().map(|module| module.name.as_str()).collect::<Vec<_>>().join(", ");
     match &plan.name {
@@ -213,8 +228,8 @@ fn select(mut modules: Vec<Module>, plan: &Plan) -> Result<Vec<Module>> {
     Ok(modules)
 }
 
-/// Rejects flags that do not apply to the module's world. If it exports several, the broker
-/// decides.
+/// Rejects flags that do not apply to the module's world. If the component exports several worlds
+/// and none is chosen, the broker decides.
 fn check_fit(flags: &Flags, module: &Module, component: &Built) -> Result<()> {
     let name = module.name.parse().map_err(usage)?;
     match (flags.world.or(module.world), component.worlds.as_slice()) {
@@ -223,7 +238,8 @@ fn check_fit(flags: &Flags, module: &Module, component: &Built) -> Result<()> {
     }
 }
 
-/// Uploads and deploys a component with the settings of flags and project file.
+/// Uploads and deploys a component with the settings of the flags and the project file. It does not
+/// prompt, so a destructive change fails.
 pub(crate) async fn deploy(
     admin: &Admin,
     module: &Module,
@@ -244,6 +260,7 @@ async fn request(
     let uploaded = admin.upload(component.content.into()).await?;
     drop(progress);
     let mut request = flags.request(module, uploaded.digest)?;
+
     // `from` in the file applies only to the first deployment. The broker rejects `--from`
     // afterward.
     if module.deploy.from.is_some() {
@@ -256,8 +273,9 @@ async fn request(
     Ok(request)
 }
 
-/// Replays the records of the last period with the requested version, whose module is uploaded, and
-/// compares it with the active one. None for a new deployment.
+/// Replays the records of the last `last_ms` milliseconds with the version in `request`, whose
+/// module must be uploaded, and compares its outcomes with the active version's. Returns `None` for
+/// a new deployment.
 pub(crate) async fn dry_run(
     admin: &Admin,
     request: &DeployRequest,
@@ -268,7 +286,9 @@ pub(crate) async fn dry_run(
         Err(Error::Rejected { code: ErrorCode::UnknownDeployment, .. }) => return Ok(None),
         deployment => deployment?.active_version,
     };
-    // The recorded outcomes may come from an earlier version.
+
+    // Compare with a replay of the active version, since the recorded outcomes may come from an
+    // earlier one.
     let compare = ReplayBaseline::Version(active);
     let deploy = Some(Box::new(request.clone()));
     let dry_run = ReplayRequest::new(name.clone(), StartPosition::Ago(last_ms));
@@ -279,8 +299,9 @@ pub(crate) async fn dry_run(
     Ok(Some(replay))
 }
 
-/// Dry-runs the new version on recent records. Fails if any outcome changes, or if the records were
-/// removed, unless `yes` is set.
+/// Replays recent records with the new version, and prints the result. Fails if any outcome
+/// changes, or if retention has removed the records, unless `yes` is set. A failed replay is always
+/// an error.
 async fn check_last(
     session: &mut Session,
     admin: &Admin,
@@ -293,6 +314,7 @@ async fn check_last(
     if !session.output.is_json() {
         replay::show(&mut session.output, &replay, replay::EXAMPLES_SHOWN)?;
     }
+
     let mut checked = replay::check(&replay);
     if checked.is_ok() && replay.is_all_removed() {
         let why = "nothing was compared, because retention removed the latest records";
@@ -306,12 +328,14 @@ async fn check_last(
     }
 }
 
-/// Returns a human-readable summary. `done` is the past-tense verb, such as "deployed".
+/// Describes a deployed version for the user, with its changed settings, created topics and start
+/// offsets. `done` is the past-tense verb, such as "deployed".
 pub(crate) fn summary(deployed: &Deployed, done: &str) -> String {
     summary_with_arrow(deployed, done, "->")
 }
 
-/// Like [`summary`], with this arrow between the old and the new value of a setting.
+/// Describes a deployed version like [`summary`], with `arrow` between the old and the new value of
+/// each setting.
 pub(crate) fn summary_with_arrow(deployed: &Deployed, done: &str, arrow: &str) -> String {
     let Deployed { name, version, digest, start, created, previous_version, changed, is_stream } =
         deployed;
@@ -324,10 +348,12 @@ pub(crate) fn summary_with_arrow(deployed: &Deployed, done: &str, arrow: &str) -
         Some(previous) if previous == version => format!("kept {label}"),
         _ => format!("{done} {label}"),
     };
+
     text.push_str(&changes_with_arrow(changed, arrow));
     for topic in created {
         text.push_str(&format!("\n  created topic {topic}"));
     }
+
     let mut skipped = BTreeMap::<&TopicName, u64>::new();
     for at in start {
         text.push_str(&format!("\n  {}/{} from offset {}", at.topic, at.partition, at.offset));
@@ -339,14 +365,17 @@ pub(crate) fn summary_with_arrow(deployed: &Deployed, done: &str, arrow: &str) -
         }
         *skipped.entry(&at.topic).or_default() += at.skipped;
     }
+
     let has_several = skipped.len() > 1;
     for (topic, records) in skipped.into_iter().filter(|(_, records)| *records > 0) {
-        let reset = match has_several {
-            _ if *is_stream => format!(
+        let reset = if *is_stream {
+            format!(
                 "`logmill module reset {name} --to earliest --forget-state`, which deletes its state and reprocesses all sources"
-            ),
-            true => format!("`logmill module reset {name} --to earliest --topic {topic}`"),
-            false => format!("`logmill module reset {name} --to earliest`"),
+            )
+        } else if has_several {
+            format!("`logmill module reset {name} --to earliest --topic {topic}`")
+        } else {
+            format!("`logmill module reset {name} --to earliest`")
         };
         let skipped = if records == 1 { "record" } else { "records" };
         text.push_str(&format!(
@@ -356,7 +385,8 @@ pub(crate) fn summary_with_arrow(deployed: &Deployed, done: &str, arrow: &str) -
     text
 }
 
-/// A new, indented line for each changed setting.
+/// Formats changed settings for appending to a summary. Each gets an indented line, preceded by a
+/// line break.
 pub(crate) fn format_changes(changed: &[SettingChange]) -> String {
     changes_with_arrow(changed, "->")
 }
@@ -371,7 +401,8 @@ fn changes_with_arrow(changed: &[SettingChange], arrow: &str) -> String {
     text
 }
 
-/// Formats a value for inline display, truncating it if needed.
+/// Formats a setting's value for one line of output, truncated if it is long. `None` becomes
+/// `(none)`.
 pub(super) fn format_value(value: Option<&str>) -> String {
     let Some(value) = value else { return "(none)".to_owned() };
     match value.char_indices().nth(VALUE_CHARS_MAX) {

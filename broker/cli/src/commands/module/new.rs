@@ -16,7 +16,7 @@ use logmill_log::storage::is_unused;
 use crate::error::message;
 use crate::{Result, Session, embedded, project, terminal, usage};
 
-/// The directory of the SDK and the WIT package in a project.
+/// The directory in a new project that gets a copy of the SDK and the WIT package.
 const VENDOR_DIR: &str = "vendor/logmill";
 
 /// Create a module project ready to build, test and deploy
@@ -48,13 +48,14 @@ enum Lang {
     Js,
 }
 
-/// What differs between the projects of the languages.
+/// The properties of a new project that depend on its language.
 struct Layout {
-    /// The directory in `templates`. It has `common`, and a directory for each kind.
+    /// The language's directory in `broker/cli/templates`. It has a subdirectory `common`, and one
+    /// for each kind of module.
     templates: &'static str,
     /// The directory of the SDK in the repository.
     sdk: &'static str,
-    /// The `entry` of the project file.
+    /// The source file that `logmill.toml` names as the module's `entry`, or `None` for Rust.
     entry: Option<&'static str>,
     /// The command that runs the unit tests in the project's directory.
     unit_tests: &'static str,
@@ -62,13 +63,32 @@ struct Layout {
 
 impl Lang {
     fn layout(self) -> Layout {
-        let (templates, sdk, entry, unit_tests) = match self {
-            Self::Rust => ("rust", embedded::RUST_SDK, None, "cargo test"),
-            Self::Python => ("python", "sdk/python", Some("app.py"), ".venv/bin/pytest"),
-            Self::Ts => ("typescript", "sdk/typescript", Some("src/index.ts"), "npm test"),
-            Self::Js => ("javascript", "sdk/typescript", Some("src/index.js"), "npm test"),
-        };
-        Layout { templates, sdk, entry, unit_tests }
+        match self {
+            Self::Rust => Layout {
+                templates: "rust",
+                sdk: embedded::RUST_SDK,
+                entry: None,
+                unit_tests: "cargo test",
+            },
+            Self::Python => Layout {
+                templates: "python",
+                sdk: "sdk/python",
+                entry: Some("app.py"),
+                unit_tests: ".venv/bin/pytest",
+            },
+            Self::Ts => Layout {
+                templates: "typescript",
+                sdk: "sdk/typescript",
+                entry: Some("src/index.ts"),
+                unit_tests: "npm test",
+            },
+            Self::Js => Layout {
+                templates: "javascript",
+                sdk: "sdk/typescript",
+                entry: Some("src/index.js"),
+                unit_tests: "npm test",
+            },
+        }
     }
 }
 
@@ -114,11 +134,14 @@ impl Args {
         for (path, content) in files(&name, self.world, self.lang) {
             write(&self.dir.join(path), &content)?;
         }
-        // Now, so that the unit tests and the editor's type checks work at once.
+
+        // Install the dependencies now, so that the unit tests and the editor's type checks work at
+        // once.
         let installed = project::install_dependencies(&project::load(&self.dir)?.modules[0]);
         if let Err(error) = &installed {
             terminal::note(&format!("warning: {}", message(error).unwrap_or_default()));
         }
+
         let shown = self.dir.display().to_string();
         let kind = self.world.as_str();
         let noun = if self.world == Kind::Stream { "stream module" } else { kind };
@@ -129,30 +152,35 @@ impl Args {
     }
 }
 
-/// The commands to type next, one on each line.
+/// Returns the commands that the user can run next on the project in `dir`, one per line with its
+/// purpose. Unless its dependencies are installed, the first command does that.
 fn next_steps(dir: &str, lang: Lang, is_installed: bool) -> String {
     let dir = logmill_model::shell_word(dir);
-    let install = (format!("logmill module build {dir}"), "to install its dependencies");
-    let others = [
+    let mut steps = Vec::new();
+    if !is_installed {
+        steps.push((format!("logmill module build {dir}"), "to install its dependencies"));
+    }
+    steps.extend([
         (format!("(cd {dir} && {})", lang.layout().unit_tests), "to run its unit tests"),
         (format!("logmill module test {dir}"), "to run it on its input"),
         (format!("logmill module deploy {dir}"), "to deploy it to the running broker, or"),
         (format!("logmill dev {dir}"), "to run it on a development broker"),
-    ];
-    let steps: Vec<_> = (!is_installed).then_some(install).into_iter().chain(others).collect();
+    ]);
+
     let width = steps.iter().map(|(command, _)| command.chars().count()).max().unwrap_or_default();
     steps.iter().map(|(command, purpose)| format!("  {command:width$}   {purpose}")).join("\n")
 }
 
-/// The directory's name, which must be valid for a crate and a deployment.
+/// Returns the directory's name as the name of the project. Fails unless it is valid for both a
+/// crate and a deployment.
 fn project_name(dir: &Path) -> Result<String> {
     let dir = std::path::absolute(dir).context("cannot find the current directory")?;
     let name = dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    let first = name.bytes().next().is_some_and(|byte| byte.is_ascii_lowercase());
-    let rest = |byte: u8| {
+    let starts_with_letter = name.bytes().next().is_some_and(|byte| byte.is_ascii_lowercase());
+    let is_allowed = |byte: u8| {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'_')
     };
-    if first && name.bytes().all(rest) && name.len() <= 64 {
+    if starts_with_letter && name.bytes().all(is_allowed) && name.len() <= 64 {
         return Ok(name.to_owned());
     }
     Err(usage(format!(
@@ -160,6 +188,7 @@ fn project_name(dir: &Path) -> Result<String> {
     )))
 }
 
+/// Fails unless `dir` is empty or does not exist.
 fn require_empty(dir: &Path) -> Result<()> {
     let is_empty = is_unused(dir);
     if is_empty.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
@@ -170,6 +199,8 @@ fn require_empty(dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Returns the relative path and content of each file of a new project: the filled-in templates,
+/// and the copy of the SDK.
 fn files(name: &str, kind: Kind, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
     let Layout { templates, sdk, entry, .. } = lang.layout();
     let kind = kind.as_str();
@@ -186,13 +217,16 @@ fn files(name: &str, kind: Kind, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
     own.chain(vendored).collect()
 }
 
-/// The path that a template gets in a project. Its own name keeps tools from acting on it in the repository.
+/// Returns the path that a template file gets in a new project: without the suffix `.in`, and with
+/// a dot before `gitignore`. The templates have these other names so that tools ignore them in this
+/// repository.
 fn project_path(template: &str) -> PathBuf {
     let path = Path::new(template.strip_suffix(".in").unwrap_or(template));
     if path.ends_with("gitignore") { path.with_file_name(".gitignore") } else { path.to_owned() }
 }
 
-/// Writes a Rust project with this source, and with dependencies besides the SDK.
+/// Writes a Rust consumer project to `dir`, with `source` as its `lib.rs`. `dependencies` are lines
+/// to add to its `Cargo.toml`, besides the SDK.
 pub(crate) fn write_rust_project(
     dir: &Path,
     name: &str,

@@ -1,6 +1,6 @@
 //! `logmill module reset`: moves the cursors of a deployment.
 
-use crate::commands::deployment::Reset;
+use crate::commands::deployment::{Forget, Reset};
 use crate::{Result, Session};
 
 /// Reset a deployment's cursors to reprocess or skip records
@@ -30,7 +30,7 @@ pub(crate) struct Args {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { reset, forget_claims, forget_state } = self;
-        reset.run(session, forget_claims, forget_state).await?;
+        reset.run(session, Forget { claims: forget_claims, state: forget_state }).await?;
         if forget_claims {
             session.output.text("cleared all claimed idempotency keys")?;
         }

@@ -1,4 +1,7 @@
 //! `logmill module state`: prints the durable state of a module.
+//!
+//! Each *lane*, which runs the module on a share of its input, has its own state. A stream module
+//! has named *entries* per record key, which may expire or be timers.
 
 use std::time::Duration;
 
@@ -86,10 +89,12 @@ impl Args {
         };
         let ReadFlags { topic, partition, unkeyed, processed, wait } = flags;
         let mut request = StateRequest { topic, partition, unkeyed, ..request };
+
         let admin = session.admin().await?;
         if let Some(record) = processed {
             admin.wait_until_processed(name.clone(), record, Duration::from_millis(wait)).await?;
         }
+
         let is_brief = request.key.is_none();
         let mut is_found = false;
         loop {
@@ -99,6 +104,7 @@ impl Args {
             let Some(next) = page.next else { break };
             request.after = Some(next);
         }
+
         if is_found {
             return Ok(());
         }
@@ -118,7 +124,8 @@ impl Args {
     }
 }
 
-/// Prints a value, truncating a long one if it `is_brief`.
+/// Prints one value with its lane and key. If `is_brief`, a long value is truncated in the text
+/// output.
 fn show(output: &mut Output, found: &StateValue, is_brief: bool) -> Result<()> {
     let StateValue { lane, key, name, value, due } = found;
     let mut columns = vec![lane.to_string(), record_text::text(key)];

@@ -1,4 +1,9 @@
 //! `logmill module test`: runs modules on the input of their project, without a broker.
+//!
+//! Each *line* of the input or test file is a step, and its *result* is what a module did for it.
+//! The results are compared with those in the module's file of expected results. The first lines
+//! are then run again with a *fresh* WebAssembly instance for every call. A different result shows
+//! that the module keeps data in its instance's memory, and so is not deterministic.
 
 mod run;
 mod steps;
@@ -20,14 +25,17 @@ use super::deploy::Flags;
 use crate::quantity::{counted, format_bytes};
 use crate::record_json::OutputJson;
 use crate::{Failure, Output, Result, Session, code_cache, project, terminal, usage};
-use run::{LineResult, Tested};
+use run::{Instances, LineResult, Tested};
 use steps::Steps;
 
-/// Maximum differences, and maximum failures, shown per module.
+/// The maximum number of differing results that are shown per module, and likewise of failures.
 const SHOWN_MAX: usize = 10;
-/// The first input lines are also processed by fresh instances, to check determinism: at least and at most these many.
-const FRESH_LINES: (u64, u64) = (5, 100);
-/// The time for the lines beyond the minimum. Each fresh instance of an interpreter has to load its program.
+/// The number of initial lines that are always run again with fresh instances.
+const FRESH_LINES_MIN: u64 = 5;
+/// The number of initial lines that are run again with fresh instances if [`FRESH_TIME`] suffices.
+const FRESH_LINES_MAX: u64 = 100;
+/// The time after which the run with fresh instances stops, once it has done [`FRESH_LINES_MIN`]
+/// lines. A fresh instance of an interpreter is slow, since it has to load its program.
 const FRESH_TIME: Duration = Duration::from_secs(1);
 
 /// Run a directory's modules on its input, and compare the results with the expected ones
@@ -57,12 +65,14 @@ impl Args {
                 self.dir.display()
             )));
         };
+
         let mut modules = Vec::new();
         let mut builds = project::Builds::default();
         for module in project.modules {
             let component = builds.component(&module).await?;
             modules.push((module, component.content));
         }
+
         let work = move || -> Result<_> {
             let _progress = terminal::spinner("compiling and testing");
             let runtime = code_cache::runtime()?;
@@ -72,21 +82,26 @@ impl Args {
                 .collect::<Result<Vec<_>>>()?;
             let mut used = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
             let mut fresh = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
-            let outcome = run::run(&mut used, &steps, false, |_| true).and_then(|_| {
-                let (started, (min, max)) = (Instant::now(), FRESH_LINES);
-                let has_time = || started.elapsed() < FRESH_TIME;
-                run::run(&mut fresh, &steps, true, |line| line <= min || line <= max && has_time())
+            let outcome = run::run(&mut used, &steps, Instances::Reused, |_| true).and_then(|_| {
+                let started = Instant::now();
+                let continues = |line| {
+                    line <= FRESH_LINES_MIN
+                        || (line <= FRESH_LINES_MAX && started.elapsed() < FRESH_TIME)
+                };
+                run::run(&mut fresh, &steps, Instances::Fresh, continues)
             });
             Ok((used, fresh, outcome))
         };
         let (used, fresh, outcome) =
             tokio::task::spawn_blocking(work).await.context("the test was canceled")??;
+
         if outcome.is_err() || self.update {
             for tested in &used {
                 show_failures(&mut session.output, tested, |_| true)?;
             }
         }
         let last_fresh = outcome?;
+
         let mut failed = Vec::new();
         for (used, fresh) in used.into_iter().zip(fresh) {
             let name = used.module.name.clone();
@@ -94,27 +109,27 @@ impl Args {
             if differences > 0 {
                 failed.push(format!("{} of {name} differ", counted(differences as u64, "result")));
             }
-            let same =
-                |(line, result): (&u64, &LineResult)| fresh.results.get(line) == Some(result);
-            if let Some((line, _)) = used.results.range(..=last_fresh).find(|entry| !same(*entry)) {
+            let mut compared = used.results.range(..=last_fresh);
+            let differing = compared.find(|(line, result)| fresh.results.get(line) != Some(result));
+            if let Some((line, _)) = differing {
                 failed.push(format!(
                     "{name} is not deterministic: a fresh instance returns a different result on line {line}; keep data in module state instead of instance memory"
                 ));
             }
         }
-        match failed.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::Negative(failed.join("; ")).into()),
-        }
+        if failed.is_empty() { Ok(()) } else { Err(Failure::Negative(failed.join("; ")).into()) }
     }
 }
 
+/// Sets up the test of a compiled module, with the settings of its project file.
 fn prepare((module, compiled): &(Module, logmill_wasm::Module)) -> Result<Tested> {
     let request = Flags::default().request(module, compiled.description().digest)?;
     Ok(Tested::new(module.clone(), ModuleTest::new(&request, compiled.clone())?))
 }
 
-/// Compares the results of a module with the expected ones, or stores them. Returns how many lines differ.
+/// Compares a module's results with the expected ones, and prints the differences and the cost per
+/// call. With `update`, overwrites the expected results instead. Returns the number of lines that
+/// differ.
 fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
     let Tested { module, results, records, timers, time, slowest, memory, .. } = tested;
     let limits = tested.test.limits();
@@ -123,6 +138,8 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
     let name = &module.name;
     let found = results.iter().map(|(line, result)| (*line, ExpectedLine::new(*line, result)));
     let found: BTreeMap<u64, ExpectedLine<'_>> = found.collect();
+
+    // The first call is not timed, since it includes the module's `init`.
     let timed_calls = (records + timers).saturating_sub(1);
     let each = time.checked_div(u32::try_from(timed_calls).unwrap_or(u32::MAX));
     let each = each.unwrap_or_default();
@@ -135,6 +152,7 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
     if *timers > 0 {
         records = format!("{records}, {}", counted(*timers, "timer"));
     }
+
     let Some(path) = &module.expect else {
         let hint = "to check its results, add `[expect]` with `file = \"expected.ndjson\"` to logmill.toml, and run this with --update";
         output.show(&report, format_args!("{name}: {records}, {cost}; {hint}"))?;
@@ -147,12 +165,14 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
         output.text(format_args!("{name}: wrote {}", path.display()))?;
         return Ok(0);
     }
+
     let found = found.into_iter().map(|(line, result)| Ok((line, serde_json::to_value(result)?)));
     let found = found.collect::<Result<BTreeMap<_, Value>>>()?;
     let expected = expected(path)?;
     let lines = found.keys().chain(expected.keys()).collect::<std::collections::BTreeSet<_>>();
     let differ: Vec<_> =
         lines.into_iter().filter(|line| found.get(*line) != expected.get(*line)).collect();
+
     for line in differ.iter().take(SHOWN_MAX) {
         let shown = |result: Option<&Value>| {
             result.map_or_else(|| "no result".to_owned(), Value::to_string)
@@ -162,6 +182,7 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
         output.text(format_args!("  + {}", shown(found.get(*line))))?;
     }
     show_failures(output, tested, |line| differ.binary_search(&&line).is_ok())?;
+
     report["differences"] = differ.len().into();
     let same = found.iter().filter(|(line, result)| expected.get(line) == Some(result));
     let same = counted(same.count() as u64, "result");
@@ -169,7 +190,8 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
     Ok(differ.len())
 }
 
-/// Prints why attempts of the selected lines failed: each cause once, and the module's own verdicts last.
+/// Prints why attempts failed on the lines that `is_selected` accepts. Each cause appears once, and
+/// traps and errors precede the retries and rejections that the module chose.
 fn show_failures(
     output: &mut Output,
     tested: &Tested,
@@ -202,6 +224,7 @@ fn show_failures(
     }
 }
 
+/// Reads the file of expected results, by the number of the input line that each belongs to.
 fn expected(path: &Path) -> Result<BTreeMap<u64, Value>> {
     let text = std::fs::read(path).and_then(logmill_model::decode_text).with_context(|| {
         format!("cannot read {}; create it with `logmill module test DIR --update`", path.display())
@@ -216,7 +239,7 @@ fn expected(path: &Path) -> Result<BTreeMap<u64, Value>> {
     Ok(lines)
 }
 
-/// A line of the file of expected results.
+/// The result of one input line, in the JSON form of the file of expected results.
 #[derive(Serialize)]
 struct ExpectedLine<'a> {
     line: u64,

@@ -11,6 +11,7 @@ use crate::output::row;
 use crate::quantity::{format_bytes, format_time};
 use crate::{Result, Session};
 
+/// Prints the versions of a deployment, newest first.
 pub(super) async fn list(session: &mut Session, name: DeploymentName) -> Result<()> {
     let admin = session.admin().await?;
     let versions = admin.versions(name.clone()).await?;
@@ -28,6 +29,7 @@ pub(super) async fn list(session: &mut Session, name: DeploymentName) -> Result<
     })
 }
 
+/// Prints the settings that differ between the versions `from` and `to` of a deployment.
 pub(super) async fn diff(
     session: &mut Session,
     name: DeploymentName,
@@ -49,6 +51,7 @@ pub(super) async fn diff(
     ))
 }
 
+/// Applies `change` to a deployment's limits unless it is empty, and prints the resulting limits.
 pub(super) async fn limits(
     session: &mut Session,
     name: DeploymentName,
@@ -67,6 +70,8 @@ pub(super) async fn limits(
         };
         confirm.apply(&admin, &[request.into()]).await?;
     }
+
+    // An empty change only reads the limits.
     let limits = admin.set_limits(name.clone(), LimitsChange::default(), Mode::default()).await?;
     let memory = format_bytes(limits.memory_bytes);
     let deadline = format_duration(limits.deadline_ms);

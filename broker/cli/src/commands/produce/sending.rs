@@ -11,24 +11,27 @@ use crate::error::client_message;
 use crate::input::{Line, Records};
 use crate::pointer_misses::PointerMisses;
 
-/// Maximum records in flight; the producer limits their bytes.
+/// The number of unacknowledged records at which reading pauses. The producer limits their bytes.
 const IN_FLIGHT_MAX: usize = 16 * 1024;
 
-/// The records that became durable.
+/// The totals of the records that became durable.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Sent {
     pub(crate) records: u64,
-    /// Duplicates among them, by idempotency key.
+    /// The number of records that the broker recognized as duplicates by their idempotency keys.
+    /// `records` includes them.
     pub(crate) duplicates: u64,
-    /// Bytes of their keys, values and headers.
+    /// The total size of the records' keys, values and headers, in bytes.
     pub(crate) bytes: u64,
-    /// Lines that lack a key or a header that a pointer selects.
+    /// The counts of input lines in which a JSON pointer to the key or a header had no match.
     pub(crate) misses: PointerMisses,
 }
 
-/// Produces all records and returns when they are durable. Stops at the first unreadable or
-/// rejected line, after waiting for all in-flight acks. The error includes the number of records
-/// produced.
+/// Produces all records, and returns when they are durable. Calls `progress` with the number of
+/// durable records after each ack.
+///
+/// Stops at the first unreadable or rejected line, after waiting for the acks of all records in
+/// flight. The error includes the number of records that were produced.
 pub(crate) async fn send_all(
     producer: &Producer,
     partition: Option<u32>,
@@ -53,6 +56,7 @@ pub(crate) async fn send_all(
             group = records.next(), if is_reading && sending.in_flight.len() < IN_FLIGHT_MAX => {
                 match group {
                     Some(Ok(lines)) => sending.send(lines).await,
+                    // An unreadable line comes after all lines that were sent.
                     Some(Err(stop)) => sending.stop_at(u64::MAX, stop.to_string()),
                     None => is_reading = false,
                 }
@@ -60,23 +64,22 @@ pub(crate) async fn send_all(
         }
         is_reading &= sending.stop.is_none();
     }
-    match sending.stop {
-        None => Ok(Sent { misses: records.misses().await, ..sending.sent }),
-        Some((_, why)) => {
-            let before = match sending.sent.records - sending.after_stop {
-                1 => "1 record was".to_owned(),
-                records => format!("{records} records were"),
-            };
-            let after = match sending.after_stop {
-                0 => String::new(),
-                records => format!(", and {records} after it"),
-            };
-            Err(anyhow!("{why}; {before} produced before it{after}"))
-        }
-    }
+
+    let Some(FailedLine { why, .. }) = sending.stop else {
+        return Ok(Sent { misses: records.misses().await, ..sending.sent });
+    };
+    let before = match sending.sent.records - sending.after_stop {
+        1 => "1 record was".to_owned(),
+        records => format!("{records} records were"),
+    };
+    let after = match sending.after_stop {
+        0 => String::new(),
+        records => format!(", and {records} after it"),
+    };
+    Err(anyhow!("{why}; {before} produced before it{after}"))
 }
 
-/// Sends a record to a partition, or to that of its key.
+/// Sends a record to `partition`, or with `None` to the one that the producer chooses by its key.
 pub(super) async fn send(
     producer: &Producer,
     partition: Option<u32>,
@@ -95,18 +98,27 @@ fn content_bytes(record: &Record) -> u64 {
     bytes as u64
 }
 
+/// The state of [`send_all`].
 struct Sending<'a> {
     producer: &'a Producer,
     partition: Option<u32>,
-    /// In the order of sending.
+    /// The records that await their ack, in the order of sending.
     in_flight: VecDeque<InFlight>,
     sent: Sent,
-    /// Records after the rejected line that were already in flight and became durable.
+    /// The number of records after the failed line that were already in flight, and became durable.
     after_stop: u64,
-    /// The first line that failed, and why.
-    stop: Option<(u64, String)>,
+    /// The first line that failed, if any has.
+    stop: Option<FailedLine>,
 }
 
+/// An input line that could not be read or produced.
+struct FailedLine {
+    line: u64,
+    /// The error message, which names the line.
+    why: String,
+}
+
+/// A record that was sent, with its line number and size.
 struct InFlight {
     line: u64,
     bytes: u64,
@@ -114,6 +126,7 @@ struct InFlight {
 }
 
 impl Sending<'_> {
+    /// Sends the records of these lines, and stops early if one fails.
     async fn send(&mut self, lines: Vec<Line>) {
         for Line { number, record } in lines {
             let bytes = content_bytes(&record);
@@ -123,7 +136,8 @@ impl Sending<'_> {
                 }
                 Err(error) => return self.on_error(number, &error),
             }
-            // Its topic may reject it, and it has a batch of its own, which would not stop the next line.
+            // The topic may reject a record of this size. It has a batch of its own, whose
+            // rejection would not stop the following lines, so wait for its ack.
             if bytes > logmill_model::limits::VALUE_BYTES_DEFAULT as u64 {
                 while !self.in_flight.is_empty() {
                     let ack = self.next_ack().await;
@@ -142,6 +156,7 @@ impl Sending<'_> {
         oldest.delivery.wait().await
     }
 
+    /// Removes the oldest record in flight, and accounts for its ack or error.
     fn settle(&mut self, ack: Result<Ack, Error>) {
         let Some(InFlight { line, bytes, .. }) = self.in_flight.pop_front() else { return };
         match ack {
@@ -149,8 +164,9 @@ impl Sending<'_> {
                 self.sent.records += 1;
                 self.sent.duplicates += u64::from(ack.duplicate);
                 self.sent.bytes += bytes;
-                let is_after = self.stop.as_ref().is_some_and(|(stop, _)| *stop < line);
-                self.after_stop += u64::from(is_after);
+                if self.stop.as_ref().is_some_and(|stop| stop.line < line) {
+                    self.after_stop += 1;
+                }
             }
             Err(error) => self.on_error(line, &error),
         }
@@ -160,9 +176,10 @@ impl Sending<'_> {
         self.stop_at(line, format!("line {line}: {}", client_message(error)));
     }
 
+    /// Records that a line has failed, unless an earlier one already has.
     fn stop_at(&mut self, line: u64, why: String) {
-        if self.stop.as_ref().is_none_or(|(stop, _)| line < *stop) {
-            self.stop = Some((line, why));
+        if self.stop.as_ref().is_none_or(|stop| line < stop.line) {
+            self.stop = Some(FailedLine { line, why });
         }
     }
 }

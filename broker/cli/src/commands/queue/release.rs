@@ -44,6 +44,7 @@ impl Args {
         let request = ops::QueueRelease { queue, only: only.into(), mode: Mode::default() };
         let release = async |mode| admin.call(ops::QueueRelease { mode, ..request.clone() }).await;
         let response = confirm.send(release).await?;
+        // Releasing nothing is an error, unless the selection is one that may well be empty.
         anyhow::ensure!(
             all || response.released > 0 || request.only.min_age_ms.is_some(),
             "no lease matches; `logmill queue pending {}` lists them",

@@ -16,7 +16,8 @@ use crate::broker::Stop;
 use crate::quantity::parse_ms;
 use crate::{Result, Session, terminal};
 
-/// Maximum bytes of a command's stderr in the reason of a failed attempt.
+/// The maximum number of bytes from the end of a command's stderr that the reason of a failed
+/// attempt includes.
 const REASON_BYTES_MAX: usize = 500;
 
 /// Run a command for each record
@@ -52,8 +53,9 @@ impl Args {
             options = options.name(name);
         }
         let worker = session.follower().await?.worker(options.lease(Duration::from_millis(lease)));
+
         let mut signals = Stop::on_signals()?;
-        // Set if the command cannot be spawned at all.
+        // Holds the error once the command cannot be spawned at all, which stops the worker.
         let (broken, mut is_broken) = watch::channel(None);
         let stop = async {
             tokio::select! {
@@ -61,6 +63,7 @@ impl Args {
                 _ = is_broken.wait_for(Option::is_some) => {}
             }
         };
+
         let program = command[0].clone();
         worker.run(|job| handle(command.clone(), job, broken.clone()), stop).await?;
         let why = broken.borrow().clone();
@@ -73,6 +76,8 @@ impl Args {
     }
 }
 
+/// Runs the command for one leased record, and returns how to settle it. If the program is missing
+/// or not executable, releases the record and reports that to `broken`.
 async fn handle(
     command: Vec<String>,
     job: LeasedRecord,
@@ -81,7 +86,7 @@ async fn handle(
     let reason = match run_command(&command, &job).await {
         Ok(None) => return Disposition::Ack,
         Ok(Some(reason)) => reason,
-        // Not specific to this record, so do not count an attempt.
+        // The error is not specific to this record, so it does not count as an attempt.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
             broken.send_replace(Some(error.to_string()));
             return Disposition::Release;
@@ -93,7 +98,8 @@ async fn handle(
     Disposition::Retry { after_ms: None, reason }
 }
 
-/// Runs the command and returns the failure reason, if any.
+/// Runs the command with the record's value on its stdin. Returns `None` if it succeeds, and
+/// otherwise its exit status and the end of its stderr.
 async fn run_command(command: &[String], job: &LeasedRecord) -> io::Result<Option<String>> {
     let key = job.record.key.as_deref().map(String::from_utf8_lossy).unwrap_or_default();
     let mut child = Command::new(&command[0])
@@ -107,11 +113,12 @@ async fn run_command(command: &[String], job: &LeasedRecord) -> io::Result<Optio
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
+
     let stdin = child.stdin.take();
     let value = job.record.value.clone().unwrap_or_default();
     let write = async {
         if let Some(mut stdin) = stdin {
-            // A command need not read it.
+            // A command need not read its stdin, so a closed pipe is no error.
             let _ = stdin.write_all(&value).await;
         }
     };
@@ -121,13 +128,15 @@ async fn run_command(command: &[String], job: &LeasedRecord) -> io::Result<Optio
     if status.success() {
         return Ok(None);
     }
+
     let stderr = String::from_utf8_lossy(&stderr);
     let stderr = stderr.trim_end();
     let end = &stderr[stderr.ceil_char_boundary(stderr.len().saturating_sub(REASON_BYTES_MAX))..];
     Ok(Some(if end.is_empty() { status.to_string() } else { format!("{status}: {end}") }))
 }
 
-/// Forwards a command's stderr and returns its tail.
+/// Copies a command's stderr to this process's, and returns its last bytes: up to twice
+/// [`REASON_BYTES_MAX`].
 async fn forward_stderr(stderr: Option<ChildStderr>) -> Vec<u8> {
     let mut end = Vec::new();
     let mut buffer = [0; 4096];

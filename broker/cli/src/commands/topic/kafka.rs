@@ -14,7 +14,8 @@ pub(crate) struct KafkaFlags {
 }
 
 impl KafkaFlags {
-    /// The change that sets these settings and resets those named in `resets`.
+    /// Returns the change that sets the settings of `--kafka-setting`, and resets those named in
+    /// `resets`. Fails if one is invalid or given twice.
     pub(super) fn change(&self, resets: Vec<String>) -> Result<KafkaChange> {
         let mut change: KafkaChange = resets.into_iter().map(|name| (name, None)).collect();
         for text in &self.kafka_setting {

@@ -13,7 +13,8 @@ pub(crate) struct LabelFlags {
 }
 
 impl LabelFlags {
-    /// The change that sets these labels and removes those named in `remove`.
+    /// Returns the change that sets the labels of `--label`, and removes those named in `remove`.
+    /// Fails if one is invalid or set twice.
     pub(super) fn change(self, remove: Vec<String>) -> Result<LabelChange> {
         let mut change =
             LabelChange { remove: remove.into_iter().collect(), ..LabelChange::default() };

@@ -19,13 +19,14 @@ pub(super) fn show_policy(output: &mut Output, policy: &TopicPolicy) -> Result<(
         output.text(format_args!("  max-record-size  {}", format_bytes(bytes)))?;
     }
     if policy.route_only {
-        // It excludes the other settings.
+        // A route-only topic stores no records, so the other settings do not apply.
         return output.text(format_args!("  {:<17}yes (stores no records)", "route-only"));
     }
+
     let unlimited = || "unlimited".to_owned();
     let bytes = |bytes| format!("{} per partition", format_bytes(bytes));
     let window = policy.dedupe_window_ms.map_or_else(|| "off".to_owned(), format_duration);
-    [
+    let settings = [
         ("retention-time", policy.retention_time_ms.map_or_else(unlimited, format_duration)),
         ("retention-bytes", policy.retention_bytes.map_or_else(unlimited, bytes)),
         ("compact", if policy.compact { "yes" } else { "no" }.to_owned()),
@@ -33,9 +34,11 @@ pub(super) fn show_policy(output: &mut Output, policy: &TopicPolicy) -> Result<(
         ("dedupe-window", window),
         ("ttl", policy.ttl_ms.map_or_else(unlimited, format_duration)),
         ("on-expired", policy.on_expired.as_str().to_owned()),
-    ]
-    .iter()
-    .try_for_each(|(name, value)| output.text(format_args!("  {name:<17}{value}")))?;
+    ];
+    for (name, value) in settings {
+        output.text(format_args!("  {name:<17}{value}"))?;
+    }
+
     if policy.dedupe_scope != IdempotencyScope::Topic {
         output.text(format_args!("  dedupe-scope     {}", policy.dedupe_scope))?;
     }

@@ -1,5 +1,6 @@
-//! The `--webhook-secret` flag. The secret is never on the command line, where other users could
-//! see it.
+//! The `--webhook-secret` flag, which sets the secret that verifies the signatures of a topic's
+//! incoming webhooks. The flag names a variable or file, since other users could see a secret on
+//! the command line.
 
 use std::str::FromStr;
 
@@ -9,7 +10,8 @@ use logmill_wire::TopicDescription;
 
 use crate::{secret_source, terminal};
 
-/// The source of a sender's secret. `None` removes the secret.
+/// The value of `--webhook-secret`: the signature scheme, and where to read the secret. `None`
+/// removes the secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WebhookFlag(Option<(WebhookScheme, SecretSource)>);
 
@@ -22,7 +24,8 @@ impl FromStr for WebhookFlag {
 }
 
 impl WebhookFlag {
-    /// Reads the secret, and checks that it fits the scheme.
+    /// Reads the secret from its variable or file, and checks that it fits the scheme. Returns
+    /// `None` for `off`.
     pub(super) fn read(self) -> crate::Result<Option<(WebhookScheme, Secret)>> {
         let Some((scheme, source)) = self.0 else { return Ok(None) };
         let secret = Secret::new(secret_source::read(&source, "the webhook sender")?);
@@ -31,7 +34,8 @@ impl WebhookFlag {
     }
 }
 
-/// Warns if a topic accepts webhooks but would store their retries.
+/// Warns if a topic accepts webhooks but has no dedupe window, and so would store a sender's
+/// retries as duplicates.
 pub(super) fn warn_without_dedupe_window(topic: &TopicDescription) {
     if topic.webhook.is_some() && topic.policy.dedupe_window_ms.is_none() {
         let name = &topic.name;

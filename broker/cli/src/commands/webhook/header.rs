@@ -6,8 +6,9 @@ use logmill_wire::WebhookHeader;
 
 use crate::{Result, secret_source, usage};
 
-/// Parses `NAME=VALUE` or `NAME: VALUE`. If the last word of the value is `env:VARIABLE` or `file:PATH`,
-/// reads a secret from there. Errors never quote the value.
+/// Parses a header given as `NAME=VALUE` or `NAME: VALUE`. If the last word of the value is
+/// `env:VARIABLE` or `file:PATH`, replaces it by the secret from there. Errors never quote the
+/// value.
 pub(super) fn read(text: &str) -> Result<WebhookHeader> {
     let Some((name, value)) = text.split_once(['=', ':']) else {
         return Err(usage("--header must be NAME=VALUE, such as 'authorization=Bearer env:TOKEN'"));
@@ -15,7 +16,8 @@ pub(super) fn read(text: &str) -> Result<WebhookHeader> {
     resolve(name, value.parse::<WebhookHeaderValue>().map_err(usage)?)
 }
 
-/// Reads the secret of a header's value, if it has one.
+/// Returns the header `name` with this value. If the value names a secret, reads and appends that,
+/// and the header is then stored encrypted.
 pub(crate) fn resolve(name: &str, value: WebhookHeaderValue) -> Result<WebhookHeader> {
     let WebhookHeaderValue { text: mut value, secret: source } = value;
     if let Some(source) = &source {

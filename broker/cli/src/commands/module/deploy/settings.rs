@@ -1,4 +1,5 @@
-//! The flags of `module deploy`, merged with the project file.
+//! The flags of `logmill module deploy`, and how they are merged with the settings in the project
+//! file (`logmill.toml`). A module's *world* is its kind: consumer, router or filter.
 
 use logmill_build::project::Module;
 use logmill_build::project::settings::{
@@ -75,12 +76,13 @@ pub(crate) struct Flags {
 }
 
 impl Flags {
-    /// The settings of the project file, but paused.
+    /// Returns flags that deploy a module paused, and otherwise leave the settings to the project
+    /// file.
     pub(crate) fn paused() -> Self {
         Self { paused: true, ..Self::default() }
     }
 
-    /// Whether no flag for a single module was given.
+    /// Whether no flag was given except `--yes`. All others apply to a single module.
     pub(super) fn is_empty(&self) -> bool {
         *self == Self { yes: self.yes, ..Self::default() }
     }
@@ -91,11 +93,13 @@ impl Flags {
             return Err(usage(InapplicableSetting::Flag("--check-last", world)));
         }
         let patch = self.patch()?;
+        // A trial application to the world's defaults rejects each setting that it lacks.
         let mut defaults = patch.assumed_defaults(name, world);
         patch.apply(name, &mut defaults, &mut ModuleLimits::default()).map_err(usage)
     }
 
-    /// Builds the request. Flags override the project file.
+    /// Builds the request that deploys `module`, whose uploaded component has this `digest`. Flags
+    /// override the project file.
     pub(crate) fn request(&self, module: &Module, digest: ModuleDigest) -> Result<DeployRequest> {
         Ok(DeployRequest {
             world: self.world.or(module.world),
@@ -110,6 +114,7 @@ impl Flags {
         })
     }
 
+    /// Returns the settings that the flags change.
     fn patch(&self) -> Result<DeploymentPatch> {
         let flags = self.clone();
         let topic = |name: &String| name.parse().map_err(|why| usage(format!("--on: {why}")));
@@ -130,6 +135,7 @@ impl Flags {
     }
 }
 
+/// Returns the values of a repeatable flag, or `None` if it was not given.
 fn given<T>(values: Vec<T>) -> Option<Vec<T>> {
     (!values.is_empty()).then_some(values)
 }

@@ -1,4 +1,8 @@
-//! Reads the steps of a module test: the lines of a project's test file, or the records of its input.
+//! Reads the *steps* of a module test: the lines of a project's test file, or else the records of
+//! its sample input.
+//!
+//! Each line of a test file is a JSON object that produces a record, advances a clock, prepares the
+//! response to an HTTP call, or reads module state.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,27 +27,27 @@ use crate::project::ProjectInput;
 
 const NOT_A_STEP: &str = "a step must be a JSON object with `topic`, `advance_time`, `advance_watermark`, `respond` or `read_state`";
 
+/// All steps of a test, and the file that they come from.
 pub(super) struct Steps {
     pub(super) file: PathBuf,
-    /// The topic of the project's input; `None` for a test file.
+    /// The topic of the project's sample input; `None` for a test file.
     pub(super) input_topic: Option<TopicName>,
-    /// Each with its line number, from 1.
+    /// The steps, each with its line number in the file, from 1.
     pub(super) lines: Vec<(u64, Step)>,
 }
 
 pub(super) enum Step {
-    /// Without `create_ts`, the record is created at the processing time.
-    Record {
-        topic: TopicName,
-        record: Record,
-        create_ts: Option<Timestamp>,
-    },
+    /// Produces a record. Without `create_ts`, its create time is the current processing time.
+    Record { topic: TopicName, record: Record, create_ts: Option<Timestamp> },
+    /// Advances the processing time, the watermark, or both.
     Advance(Advance),
+    /// Prepares the response to a later HTTP call of a module.
     Respond(TestResponse),
+    /// Adds the modules' state to the results.
     ReadState(Keys),
 }
 
-/// The keys of the state that a step reads; for entries, their record keys.
+/// The keys of the module state that a step reads. For a stream module, these are record keys.
 pub(super) enum Keys {
     One(Bytes),
     Prefix(Bytes),
@@ -58,11 +62,11 @@ pub(super) struct Advance {
     pub(super) watermark: Option<Target>,
 }
 
-/// Where a clock moves.
+/// The time to which a step advances a clock.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(try_from = "Value")]
 pub(super) enum Target {
-    /// In milliseconds.
+    /// A duration after the clock's current time, in milliseconds.
     By(u64),
     To(Timestamp),
 }
@@ -72,7 +76,7 @@ pub(super) enum Target {
 struct RecordLine {
     topic: TopicName,
     key: Option<Content>,
-    /// Required: a tombstone is an explicit null.
+    /// The record's value. The field is required, so a tombstone must be an explicit null.
     #[serde(deserialize_with = "Option::deserialize")]
     value: Option<Content>,
     #[serde(default)]
@@ -83,13 +87,14 @@ struct RecordLine {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RespondLine {
+    /// The name of the HTTP call to respond to.
     respond: String,
     key: Option<Content>,
     status: Option<u16>,
     #[serde(default)]
     headers: Vec<(String, Content)>,
     body: Option<Content>,
-    /// Describes a failure without a response.
+    /// The reason why the call fails without a response.
     error: Option<String>,
     may_have_arrived: Option<bool>,
 }
@@ -107,16 +112,17 @@ struct KeySelection {
     prefix: Option<Content>,
 }
 
-/// The text of a string, the bytes of `{"base64":"…"}`, or the source of any other JSON value.
+/// The bytes of a key, value, header or body in a test file: the text of a JSON string, the bytes
+/// of `{"base64":"…"}`, or the source text of any other JSON value.
 #[derive(Deserialize)]
 #[serde(try_from = "Box<RawValue>")]
 struct Content(Bytes);
 
-/// The names in a JSON object.
+/// The field names of a JSON object, without their values.
 type Fields = BTreeMap<String, IgnoredAny>;
 
 impl Steps {
-    /// Returns `None` if the project has neither a test file nor an input.
+    /// Reads the project's test file, or else its sample input. Returns `None` if it has neither.
     pub(super) async fn read(project: &Project) -> Result<Option<Self>> {
         if let Some(file) = &project.test {
             let text = std::fs::read(file).and_then(decode_text);
@@ -130,6 +136,7 @@ impl Steps {
             }
             return Ok(Some(Self { file: file.clone(), input_topic: None, lines }));
         }
+
         let Some(input) = &project.input else { return Ok(None) };
         let ProjectInput { topic, file, mapping } = ProjectInput::new(input)?;
         let lines = Records::open(&file, mapping)?.read_all().await;
@@ -144,6 +151,7 @@ impl Steps {
 }
 
 impl Step {
+    /// Parses a line of a test file. Its field names determine the kind of step.
     fn parse(line: &str) -> Result<Self> {
         ensure!(line.trim_start().starts_with('{'), NOT_A_STEP);
         let fields: Fields = from_json(line)?;
@@ -219,7 +227,7 @@ impl Keys {
 }
 
 impl Target {
-    /// The time to which it moves a clock that is at `from`.
+    /// Returns the time to which this target moves a clock that is at `from`.
     pub(super) fn time(self, from: Timestamp) -> Timestamp {
         match self {
             Self::By(ms) => from.plus_ms(ms),
