@@ -1,8 +1,10 @@
 //! Limits concurrent connections.
 //!
-//! A connection holds a [`Handshake`] until it authenticates, and a newer connection may evict it. Then it
-//! holds a [`ConnectionPermit`] of its [`Account`]. No connection is rejected for its address, which all
-//! clients share behind a load balancer, or before the broker knows whether it is an administrator's.
+//! A connection holds a [`Handshake`] slot until it authenticates, and a newer connection may
+//! *displace* it from that slot. It then holds a [`ConnectionPermit`] of its [`Account`]. No
+//! connection is rejected because of its address, which all clients share behind a load balancer,
+//! or before the broker knows whether it is an administrator's. A *visitor* is a TCP connection
+//! that has not authenticated yet.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -19,16 +21,17 @@ use tokio::sync::Notify;
 
 use crate::{TokenHash, limits};
 
-/// The credential whose quota of connections and memory a client uses.
+/// The credential to which a client's connections and memory are charged, so that both are shared
+/// fairly between credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Account {
-    /// An operator token.
+    /// An operator token, which is configured on a broker and has all rights.
     Operator(TokenHash),
     /// A stored token with all rights.
     Administrator(TokenName),
-    /// Any other stored token, or anonymous access.
+    /// A stored token without all rights, or anonymous access.
     Token(TokenName),
-    /// The webhook secret of a topic.
+    /// The webhook secret of this topic, with which a request was signed.
     Webhook(TopicName),
 }
 
@@ -38,13 +41,14 @@ impl Message for Account {
 }
 
 impl Account {
-    /// Encodes it in ASCII for a broker that relays the client, and cannot authenticate it.
+    /// Encodes the account in ASCII, for a broker that relays the client's connection and cannot
+    /// authenticate the client itself.
     #[must_use]
     pub fn encode(&self) -> String {
         hex::encode(self.to_bytes().expect("names are shorter than the limit"))
     }
 
-    /// The inverse of [`encode`](Self::encode); None for any other input.
+    /// Decodes the output of [`encode`](Self::encode). Returns `None` for any other input.
     #[must_use]
     pub fn decode(encoded: &[u8]) -> Option<Self> {
         Self::from_bytes(&hex::decode(encoded).ok()?).ok()
@@ -54,30 +58,34 @@ impl Account {
 /// The slots for authenticated connections of all protocols.
 #[derive(Debug)]
 pub struct Admission {
+    /// The slots that every client may use.
     shared: Arc<Mutex<Slots>>,
-    /// For administrators that get no shared slot.
+    /// The slots for administrators that get no shared slot.
     reserved: Arc<Mutex<Slots>>,
 }
 
+/// A pool of connection slots.
 #[derive(Debug)]
 struct Slots {
     free: usize,
+    /// The number of slots that each account holds.
     held: HashMap<Account, usize>,
 }
 
-/// The slot of a client, as long as it is connected.
+/// The connection slot of an authenticated client. Dropping it frees the slot.
 #[derive(Debug)]
 pub struct ConnectionPermit {
     slots: Arc<Mutex<Slots>>,
     account: Account,
 }
 
-/// No connection slot is available to an account.
+/// The error for a connection whose account can get no slot.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "connection limit reached, with {held} open for this token; try again later, or raise the broker's connections_max"
 )]
 pub struct ConnectionLimit {
+    /// The number of slots that the account already holds.
     held: usize,
 }
 
@@ -94,18 +102,24 @@ impl Admission {
         Self { shared: slots(connections_max), reserved: slots(reserved_slots(connections_max)) }
     }
 
-    /// Takes a slot for an authenticated client.
+    /// Takes a slot for an authenticated client. An administrator that gets no shared slot may take
+    /// a reserved one.
     ///
     /// # Errors
-    /// If none is free, or the account has four fifths of those that the others do not use.
+    /// If no slot is free, or the account already has four fifths of the slots that other accounts
+    /// do not use.
     pub fn admit(&self, account: &Account) -> Result<ConnectionPermit, ConnectionLimit> {
-        ConnectionPermit::take(&self.shared, account).or_else(|shared| match account {
+        let shared = match ConnectionPermit::take(&self.shared, account) {
+            Ok(permit) => return Ok(permit),
+            Err(limit) => limit,
+        };
+        match account {
             Account::Operator(_) | Account::Administrator(_) => {
                 ConnectionPermit::take(&self.reserved, account)
                     .map_err(|reserved| ConnectionLimit { held: shared.held + reserved.held })
             }
             Account::Token(_) | Account::Webhook(_) => Err(shared),
-        })
+        }
     }
 }
 
@@ -113,9 +127,13 @@ impl ConnectionPermit {
     fn take(slots: &Arc<Mutex<Slots>>, account: &Account) -> Result<Self, ConnectionLimit> {
         let mut locked = slots.lock();
         let held = locked.held.get(account).copied().unwrap_or(0);
-        let left = locked.free.checked_sub(1);
-        let left = left.filter(|left| held == 0 || held < limits::SHARE_WEIGHT * left);
-        locked.free = left.ok_or(ConnectionLimit { held })?;
+        let Some(left) = locked.free.checked_sub(1) else { return Err(ConnectionLimit { held }) };
+        // Only an account's first connection may take the slots that are left for other accounts.
+        if held > 0 && held >= limits::SHARE_WEIGHT * left {
+            return Err(ConnectionLimit { held });
+        }
+
+        locked.free = left;
         locked.held.insert(account.clone(), held + 1);
         Ok(Self { slots: Arc::clone(slots), account: account.clone() })
     }
@@ -139,22 +157,27 @@ fn reserved_slots(connections_max: usize) -> usize {
     (connections_max / 100).max(limits::RESERVED_CONNECTIONS_MIN)
 }
 
-/// Divides the limit on open files, so that sockets never take the file descriptors that the log needs.
+/// The process's limit on open files. It is divided up so that sockets never take the file
+/// descriptors that the log needs.
 #[derive(Debug, Clone, Copy)]
 struct OpenFiles(usize);
 
 impl OpenFiles {
-    /// HTTP, Kafka and AMQP.
+    /// The number of TCP listeners for whose visitors file descriptors are set aside: HTTP, Kafka
+    /// and AMQP.
     const LISTENERS: usize = 3;
 
     fn current() -> Self {
         Self(logmill_platform::current().open_file_limit().try_into().unwrap_or(usize::MAX))
     }
 
+    /// The most visitors of one listener.
     fn visitors(self) -> usize {
         limits::VISITORS_MAX.min(self.0 / 16)
     }
 
+    /// The most client connections, after setting aside file descriptors for the log, for visitors
+    /// and for administrators.
     fn connections(self) -> usize {
         let sockets = self.0 - limits::RESERVED_FILES.min(self.0 / 4);
         let slots = sockets - Self::LISTENERS * self.visitors();
@@ -162,14 +185,15 @@ impl OpenFiles {
     }
 }
 
-/// The limit of unauthenticated connections of each TCP listener of this process.
+/// The maximum number of unauthenticated connections of each TCP listener of this process.
 #[must_use]
 pub fn visitors_max() -> usize {
     OpenFiles::current().visitors()
 }
 
-/// The limit of client connections of this process: the `configured` one, or else a default for the machine's
-/// memory. If the limit on open files allows only fewer, logs that and returns their number.
+/// The maximum number of client connections of this process: the `configured` number, or else a
+/// default for the machine's memory. If the limit on open files allows fewer, logs that and returns
+/// the lower number.
 #[must_use]
 pub fn connections_max(configured: Option<usize>) -> usize {
     let wanted = configured.unwrap_or_else(|| {
@@ -177,6 +201,7 @@ pub fn connections_max(configured: Option<usize>) -> usize {
             logmill_platform::current().memory_bytes() / limits::MEMORY_BYTES_PER_CONNECTION;
         limits::CONNECTIONS_DEFAULT.min(fitting.try_into().unwrap_or(usize::MAX))
     });
+
     let files = OpenFiles::current();
     let allowed = files.connections();
     if allowed < wanted {
@@ -200,19 +225,20 @@ pub fn host(address: IpAddr) -> IpAddr {
     }
 }
 
-/// The handshakes in progress, the oldest first.
+/// The handshakes in progress on one listener, the oldest first.
 pub type Handshakes = Arc<Mutex<VecDeque<Arc<Pending>>>>;
 
-/// A client that has not sent its hello.
+/// The entry in [`Handshakes`] for a client that has not authenticated yet.
 #[derive(Debug)]
 pub struct Pending {
     address: IpAddr,
     /// Whether the client could have sent data but has not.
     is_silent: AtomicBool,
+    /// Notified when a newer handshake displaces this one.
     end: Notify,
 }
 
-/// A handshake in progress.
+/// The slot of a connection that has not authenticated yet. Dropping it frees the slot.
 #[derive(Debug)]
 pub struct Handshake {
     all: Handshakes,
@@ -220,23 +246,18 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// Starts a handshake. At the limit, evicts one from the address with the most: the oldest
-    /// silent one, or else the oldest. Legitimate clients finish within a few round trips.
+    /// Takes a slot for a new connection from `address`. If `max` slots are taken, displaces a
+    /// handshake of the address that has the most: its oldest silent one, or else its oldest.
+    /// Legitimate clients finish within a few round trips, so they are rarely hit.
     pub fn begin(all: &Handshakes, address: IpAddr, max: usize) -> Self {
         let mut queue = all.lock();
-        if queue.len() >= max {
-            let mut counts = HashMap::new();
-            queue.iter().for_each(|pending| *counts.entry(pending.address).or_insert(0) += 1);
-            let busiest = counts.into_iter().max_by_key(|(_, count)| *count).map(|(from, _)| from);
-            let is_from_busiest = |pending: &Arc<Pending>| Some(pending.address) == busiest;
-            let is_silent = |pending: &Arc<Pending>| pending.is_silent.load(Ordering::Relaxed);
-            let oldest =
-                queue.iter().position(|pending| is_from_busiest(pending) && is_silent(pending));
-            let oldest = oldest.or_else(|| queue.iter().position(is_from_busiest));
-            if let Some(oldest) = oldest.and_then(|at| queue.remove(at)) {
-                oldest.end.notify_one();
-            }
+        if queue.len() >= max
+            && let Some(index) = choose_displaced(&queue)
+            && let Some(displaced) = queue.remove(index)
+        {
+            displaced.end.notify_one();
         }
+
         let is_silent = AtomicBool::new(false);
         let end = Notify::new();
         let pending = Arc::new(Pending { address, is_silent, end });
@@ -244,16 +265,33 @@ impl Handshake {
         Self { all: Arc::clone(all), pending }
     }
 
-    /// Resolves when a newer handshake has taken its slot.
+    /// Resolves when a newer handshake has taken this one's slot. The connection must then be
+    /// closed.
     pub fn displaced(&self) -> impl Future<Output = ()> + use<> {
         let pending = Arc::clone(&self.pending);
         async move { pending.end.notified().await }
     }
 
-    /// Silent clients are displaced first.
+    /// Records whether the client could have sent data but has not. Such silent clients are
+    /// displaced first.
     pub fn set_silent(&self, is_silent: bool) {
         self.pending.is_silent.store(is_silent, Ordering::Relaxed);
     }
+}
+
+/// The index of the handshake to displace: the oldest silent one of the address with the most
+/// handshakes, or else the oldest of that address.
+fn choose_displaced(queue: &VecDeque<Arc<Pending>>) -> Option<usize> {
+    let mut counts = HashMap::new();
+    for pending in queue {
+        *counts.entry(pending.address).or_insert(0) += 1;
+    }
+    let (busiest, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+
+    let is_from_busiest = |pending: &Arc<Pending>| pending.address == busiest;
+    let is_silent = |pending: &Arc<Pending>| pending.is_silent.load(Ordering::Relaxed);
+    let silent = queue.iter().position(|pending| is_from_busiest(pending) && is_silent(pending));
+    silent.or_else(|| queue.iter().position(is_from_busiest))
 }
 
 impl Drop for Handshake {
@@ -262,7 +300,7 @@ impl Drop for Handshake {
     }
 }
 
-/// Lowers the count of a holder, and removes it at zero.
+/// Lowers the amount that `holder` has in a map, and removes its entry at zero.
 pub(crate) fn subtract<K: Hash + Eq>(held: &mut HashMap<K, usize>, holder: K, amount: usize) {
     if let Entry::Occupied(mut entry) = held.entry(holder) {
         *entry.get_mut() -= amount;

@@ -1,8 +1,12 @@
-//! Writes the audit log.
+//! Writes the audit log, an internal topic of each shard that records administrative changes and
+//! denied requests.
 //!
-//! A change is logged twice: before it runs, and with its result. The first record precedes the change in
-//! the same log, so **no crash leaves a change without an entry**. If the log rejects a record, the entry
-//! goes to the broker's own log and the change proceeds: an operator must be able to free a full disk.
+//! A change is logged twice: before it runs, and with its result. The first record precedes the
+//! change in the same log, so **no crash leaves a change without an entry**. If the log rejects a
+//! record, the entry goes to the broker's diagnostic log instead and the change proceeds: an
+//! operator must be able to free a full disk.
+//!
+//! An entry's *detail* lists the parameters of its operation as `key=value`.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -16,14 +20,17 @@ use crate::service::Service;
 use crate::shard::Shard;
 use crate::{Result, metrics};
 
+/// The maximum size of an entry's detail. A longer one is truncated.
 const DETAIL_BYTES_MAX: usize = 1024;
-/// Leaves room in the detail for two lists of names, and for the parameters.
+/// The maximum size of one list of names in a detail. This leaves room for two lists, and for the
+/// parameters.
 const NAMES_BYTES_MAX: usize = 400;
 
-/// An entry that is being written.
+/// An entry of the audit log that is being written.
 pub(crate) struct Audit {
     service: Arc<Service>,
     shard: Arc<Shard>,
+    /// A random ID that both records of the entry carry, so that the second replaces the first.
     id: u64,
     entry: AuditEntry,
 }
@@ -55,7 +62,8 @@ impl Audit {
         }
     }
 
-    /// Logs a denial in the background, unless the rate limit omits it.
+    /// Logs the entry as a denial with this code, in the background, unless the rate limit on
+    /// denials omits it.
     pub(crate) fn deny(mut self, code: ErrorCode) {
         let Some(omitted) = self.service.denials.admit(&self.entry) else { return };
         self.entry.suppressed = (omitted > 0).then_some(omitted);
@@ -71,31 +79,36 @@ impl Audit {
             detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)].trim().to_owned();
     }
 
-    /// Orders the entry before the change, without waiting for the disk.
+    /// Writes the entry's first record, whose result is unknown. When this returns, the record
+    /// precedes the change in the log, but is not yet durable.
     pub(crate) async fn begin(&self) -> Result<()> {
         let record = AuditRecord { id: self.id, entry: Some(self.entry.clone()) };
         drop(self.shard.engine.audit().append(&record, CommitClass::Housekeeping).await?);
         Ok(())
     }
 
-    /// Logs the result, and returns when that is durable.
+    /// Writes the entry's second record, with the change's error code or `None` for success, and
+    /// waits until it is durable. A request that was only redirected to another shard withdraws its
+    /// entry.
     pub(crate) async fn finish(mut self, error: Option<ErrorCode>) {
         self.entry.result = error.map_or("ok", ErrorCode::name).to_owned();
-        let entry = (error != Some(ErrorCode::OtherShard)).then_some(&self.entry);
+        let entry = if error == Some(ErrorCode::OtherShard) { None } else { Some(&self.entry) };
         self.write(entry, CommitClass::Housekeeping).await;
     }
 
+    /// Appends a record and waits until it is durable. `None` withdraws the entry. A failure is
+    /// only logged.
     async fn write(&self, entry: Option<&AuditEntry>, class: CommitClass) {
         let record = AuditRecord { id: self.id, entry: entry.cloned() };
-        if let Err(error) =
-            async { self.shard.engine.audit().append(&record, class).await?.await }.await
-        {
+        let writing = async { self.shard.engine.audit().append(&record, class).await?.await };
+        if let Err(error) = writing.await {
             tracing::warn!(%error, ?entry, "failed to write to the audit log");
         }
     }
 }
 
-/// Formats the topics and deployments that were deleted with a resource; empty if there are none.
+/// Formats the topics and deployments that were deleted along with a resource, for an entry's
+/// detail. Returns an empty string if there are none.
 pub(crate) fn removal_detail(removal: &Removal) -> String {
     let topics = list_names("topics", removal.topics.iter().map(TopicName::as_str));
     let deployments =
@@ -103,7 +116,8 @@ pub(crate) fn removal_detail(removal: &Removal) -> String {
     topics.into_iter().chain(deployments).collect::<Vec<_>>().join(" ")
 }
 
-/// Lists the first names that fit, and counts the others. `None` without names.
+/// Formats `key=["a","b"]` with the first names that fit in [`NAMES_BYTES_MAX`], followed by the
+/// number of the others. Returns `None` if there are no names.
 fn list_names<'a>(key: &str, names: impl ExactSizeIterator<Item = &'a str>) -> Option<String> {
     let count = names.len();
     let mut bytes = 0;
@@ -113,6 +127,7 @@ fn list_names<'a>(key: &str, names: impl ExactSizeIterator<Item = &'a str>) -> O
     });
     let listed: Vec<&str> = listed.collect();
     let list = serde_json::json!(listed);
+
     match count - listed.len() {
         0 if count == 0 => None,
         0 => Some(format!("{key}={list}")),

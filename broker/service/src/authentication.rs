@@ -1,4 +1,8 @@
-//! Exchanges credentials for a [`Caller`].
+//! Exchanges a client's credentials for a [`Caller`].
+//!
+//! A *token* is a secret with rights. *Operator tokens* are configured on the brokers and have all
+//! rights. The other tokens are stored in the controller shard, and every other *shard*, a log with
+//! one owning broker, has a copy that may lag. Each failed authentication is counted and audited.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -16,31 +20,36 @@ use crate::shard::Shard;
 use crate::token::{TokenHash, hash_token};
 use crate::{Result, limits};
 
-/// The principal of an audit entry for a request without valid credentials.
+/// The placeholder for the principal in the audit entry of a request without valid credentials.
 pub(crate) const UNAUTHENTICATED: &str = "-";
 
-/// An AWS access key that a request names. It proves nothing until the signature is verified.
+/// An AWS access key that a request names. The request is not authenticated until
+/// [`verify`](Self::verify) has checked its signature.
 pub struct AccessKey {
     caller: Caller,
     secret: Secret,
 }
 
 impl AccessKey {
-    /// Returns the key's caller if `verify` accepts the signature.
+    /// Passes the key's secret to `verify`, and returns the key's caller if that accepts the
+    /// request's signature.
     ///
     /// # Errors
-    /// Those of `verify`.
+    /// The error of `verify`.
     pub fn verify<E>(self, verify: impl FnOnce(&Secret) -> Result<(), E>) -> Result<Caller, E> {
-        verify(&self.secret).inspect_err(|_| {
-            self.caller.identity().peer().authentication_failed(self.caller.identity().home())
-        })?;
+        if let Err(error) = verify(&self.secret) {
+            let identity = self.caller.identity();
+            identity.peer().authentication_failed(identity.home());
+            return Err(error);
+        }
         Ok(self.caller)
     }
 }
 
 impl Peer {
-    /// Authenticates with a token, which is empty for anonymous access. `name`, if the protocol has a user
-    /// name, must be that of the token.
+    /// Authenticates a client by its token's secret, which is empty for anonymous access. If the
+    /// protocol has a user name, `name` must be the name of the token, unless that is an operator
+    /// token.
     ///
     /// # Errors
     /// Unauthenticated.
@@ -50,11 +59,13 @@ impl Peer {
         name: Option<&str>,
         token: &str,
     ) -> Result<Caller> {
-        self.authenticate_hash(shard, name, (!token.is_empty()).then(|| hash_token(token))).await
+        let hash = if token.is_empty() { None } else { Some(hash_token(token)) };
+        self.authenticate_hash(shard, name, hash).await
     }
 
-    /// Like [`authenticate`](Self::authenticate), with the token's hash. That is no secret, so it
-    /// must come from another broker, or from a verified SCRAM proof.
+    /// Like [`authenticate`](Self::authenticate), with the token's hash, or `None` for anonymous
+    /// access. The hash is no secret, so it must come from another broker, or from a verified SCRAM
+    /// proof.
     pub(crate) async fn authenticate_hash(
         &self,
         shard: &Arc<Shard>,
@@ -64,15 +75,17 @@ impl Peer {
         // A new token takes a moment to reach the other shards.
         let deadline = Instant::now() + limits::TOKEN_WAIT;
         loop {
-            if let Some(hash) = hash.filter(|hash| self.service.accepts(hash)) {
+            if let Some(hash) = hash
+                && self.service.accepts(&hash)
+            {
                 return Ok(Caller::new(self, shard, Credential::Operator(hash)));
             }
-            let found = shard.engine.tokens().grant(hash.as_ref());
-            if let Some(token) =
-                found.filter(|token| name.is_none_or(|name| name == token.name().as_str()))
+            if let Some(token) = shard.engine.tokens().grant(hash.as_ref())
+                && name.is_none_or(|name| name == token.name().as_str())
             {
                 return Ok(Caller::new(self, shard, Credential::Token(token)));
             }
+
             let is_final = hash.is_none() || shard.engine.require_controller().is_ok();
             if is_final || Instant::now() >= deadline {
                 let text = "unknown token: it is invalid, was revoked or has expired; ask the broker's operator for a new one";
@@ -85,36 +98,36 @@ impl Peer {
         }
     }
 
-    /// The caller without a token, if anonymous access is enabled.
+    /// Returns the caller for a client without a token, or `None` unless anonymous access is
+    /// enabled.
     pub fn anonymous(&self, shard: &Arc<Shard>) -> Option<Caller> {
         Some(Caller::new(self, shard, Credential::Token(shard.engine.tokens().grant(None)?)))
     }
 
-    /// Looks up an AWS access key.
+    /// Looks up an AWS access key by its ID.
     ///
     /// # Errors
-    /// Unauthenticated.
+    /// Unauthenticated, if the key is unknown or revoked.
     pub fn access_key(&self, shard: &Arc<Shard>, id: &str) -> Result<AccessKey> {
         let text =
             "unknown or revoked access key; create one with `logmill token create NAME --aws`";
         let Some((token, secret)) = shard.engine.tokens().access_key(id)? else {
             // The ID is not secret, so it does not identify the principal.
             let name = shard.engine.tokens().identify_access_key(id);
-            deny_authentication(
-                self,
-                shard,
-                UNAUTHENTICATED,
-                name.map(|name| format!("token {name}")),
-            );
+            let resource = name.map(|name| format!("token {name}"));
+            deny_authentication(self, shard, UNAUTHENTICATED, resource);
             return Err(Fault::new(ErrorCode::Unauthenticated, text));
         };
         Ok(AccessKey { caller: Caller::new(self, shard, Credential::Token(token)), secret })
     }
 
-    /// Authenticates a webhook delivery with its topic's secret. The caller may only produce to that topic.
+    /// Authenticates an incoming webhook delivery: `verify` checks its signature with the topic's
+    /// scheme and secret. Returns a caller that may only produce to that topic, and the result of
+    /// `verify`.
     ///
     /// # Errors
-    /// Unauthenticated, also if the topic does not exist.
+    /// Unauthenticated, also if the topic does not exist or has no secret; internal if the secret
+    /// cannot be read.
     pub fn authenticate_webhook<T, E: Display>(
         &self,
         shard: &Arc<Shard>,
@@ -143,15 +156,17 @@ impl Peer {
         Ok((self.webhook_caller(shard, topic)?, verified))
     }
 
-    /// The caller of a webhook delivery whose signature this or another broker has verified.
+    /// Creates the caller for a webhook delivery whose signature this or another broker has
+    /// verified. It may only produce to `topic`.
     pub(crate) fn webhook_caller(&self, shard: &Arc<Shard>, topic: &TopicName) -> Result<Caller> {
         let rights = Rights::new([Right::Produce], topic.as_str().parse()?);
         let token = Token::transient("webhook".parse()?, rights);
         Ok(Caller::new(self, shard, Credential::Signature(token, topic.clone())))
     }
 
-    /// Authorizes producing over HTTP with neither a token nor a signature. A topic with a webhook secret
-    /// denies that even if anonymous clients may produce to it: a forger could simply omit the signature.
+    /// Checks that a topic accepts HTTP requests with neither a token nor a signature. A topic with
+    /// a webhook secret denies them even if anonymous clients may produce to it, since a forger
+    /// could simply omit the signature.
     ///
     /// # Errors
     /// Unauthenticated.

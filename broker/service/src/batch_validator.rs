@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{Error, RecordBatch};
+use logmill_model::RecordBatch;
 use logmill_wire::{ErrorCode, Fault};
 use tokio::sync::Semaphore;
 
@@ -15,7 +15,8 @@ use crate::limits;
 /// Validates the batches of all clients.
 #[derive(Debug)]
 pub(crate) struct BatchValidator {
-    /// One permit per decompressed byte. Permit holders never block.
+    /// The budget for decompressing batches, with one permit per decompressed byte. A holder of
+    /// permits never waits for anything else.
     memory: Arc<Semaphore>,
 }
 
@@ -26,17 +27,18 @@ impl Default for BatchValidator {
 }
 
 impl BatchValidator {
-    /// Checks the checksum, the layout and the limits on produced records.
+    /// Checks a batch's checksum and layout, and the limits on produced records.
     pub(crate) async fn check(&self, bytes: Bytes, crc: u32) -> Result<RecordBatch, Fault> {
         let batch = RecordBatch::check(bytes, crc)?;
-        let checked = match batch.plain() {
-            Some(records) => records.check_produced(),
+        match batch.plain() {
+            Some(records) => records.check_produced()?,
             None => self.check_compressed(&batch).await?,
-        };
-        checked.map(|()| batch).map_err(Fault::from)
+        }
+        Ok(batch)
     }
 
-    async fn check_compressed(&self, batch: &RecordBatch) -> Result<Result<(), Error>, Fault> {
+    /// Decompresses a batch to check its records. A large batch is checked on a blocking thread.
+    async fn check_compressed(&self, batch: &RecordBatch) -> Result<(), Fault> {
         let bytes = batch.records_bytes();
         let permits = u32::try_from(bytes).expect("bounded by BATCH_BYTES_MAX");
         let memory = Arc::clone(&self.memory).acquire_many_owned(permits).await;
@@ -47,13 +49,15 @@ impl BatchValidator {
             drop(memory);
             checked
         };
+
         if bytes <= limits::DECOMPRESS_INLINE_BYTES_MAX {
-            return Ok(check());
+            return Ok(check()?);
         }
-        tokio::task::spawn_blocking(check).await.map_err(|error| match error.is_cancelled() {
-            true => Fault::shutting_down(),
-            false => Fault::new(ErrorCode::Internal, "failed to decompress a batch"),
-        })
+        match tokio::task::spawn_blocking(check).await {
+            Ok(checked) => Ok(checked?),
+            Err(error) if error.is_cancelled() => Err(Fault::shutting_down()),
+            Err(_) => Err(Fault::new(ErrorCode::Internal, "failed to decompress a batch")),
+        }
     }
 }
 

@@ -1,4 +1,8 @@
-//! The operations of the console, on the shards of any broker.
+//! The requests of the web console, which run in the shards of any broker.
+//!
+//! A *shard* is a log with one owning broker. A page of the console should still render while some
+//! shards are unavailable, so it keeps a set of those *missing* shards, and does not wait for them
+//! again. A broker's *history* is its recent metrics.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +23,8 @@ use crate::limits::LISTING_WAIT;
 use crate::service::Service;
 
 impl Service {
-    /// Provides this broker's part of [`Console::remote_histories`]. Only the first call has an effect.
+    /// Registers the function that encodes this broker's history when another broker calls
+    /// [`Console::remote_histories`]. Only the first call has an effect.
     pub fn set_history(
         &self,
         source: impl Fn(Option<&DeploymentName>) -> Bytes + Send + Sync + 'static,
@@ -57,8 +62,8 @@ impl Console<'_> {
         self.forwarder.call_owner(ForwardedRequest::read(topic.clone(), partition, from, max)).await
     }
 
-    /// Reads up to `max` records of a partition's corrected view, which starts at `from`. With `after`, it continues behind
-    /// the record with that offset or ID.
+    /// Reads up to `max` records of a partition with the corrections of repairs applied, starting
+    /// at `from`. With `after`, the page continues after the record with that offset or ID.
     ///
     /// # Errors
     /// As [`Caller::call`] and [`TopicReader::subscribe`](crate::TopicReader::subscribe).
@@ -70,15 +75,8 @@ impl Console<'_> {
         after: Option<Offset>,
         max: usize,
     ) -> Result<CorrectedPage> {
-        self.forwarder
-            .call_owner(ForwardedRequest::read_corrected(
-                topic.clone(),
-                partition,
-                from,
-                after,
-                max,
-            ))
-            .await
+        let call = ForwardedRequest::read_corrected(topic.clone(), partition, from, after, max);
+        self.forwarder.call_owner(call).await
     }
 
     /// Returns the next page of a search in a topic.
@@ -105,11 +103,12 @@ impl Console<'_> {
         self.forwarder.call_owner(ForwardedRequest::edit(edit, value)).await
     }
 
-    /// Runs a request on each available shard, and returns at least one response, those of local shards first.
-    /// Skips the shards in `missing`, and adds the unavailable ones to it.
+    /// Runs a request in each available shard. Returns at least one response, with the responses of
+    /// this broker's shards first. Skips the shards in `missing`, and adds the unavailable ones to
+    /// it.
     ///
     /// # Errors
-    /// As [`Caller::call`]. Unavailability is an error only if no shard responds.
+    /// As [`Caller::call`]. An unavailable shard is an error only if no shard responds.
     pub async fn broadcast(
         self,
         request: Request,
@@ -119,6 +118,7 @@ impl Console<'_> {
         let mut shards: Vec<_> =
             self.forwarder.shards().difference(&missing.lock()).copied().collect();
         shards.sort_by_cached_key(|shard| self.service.shard(*shard).is_none());
+
         let mut calls = Vec::new();
         for shard in &shards {
             calls.push(self.forwarder.call_shard_within(*shard, &call, LISTING_WAIT));
@@ -127,10 +127,12 @@ impl Console<'_> {
         available(shards.into_iter().zip(results), &mut missing.lock())
     }
 
-    /// Fetches the recent metrics of the other brokers that own non-empty shards, and decodes them. Adds the
-    /// shards of those that fail to `missing`, and does not call the shards that are in it.
+    /// Fetches and decodes the histories of the other brokers that own a shard, with the chart of
+    /// the deployment `chart`. Does not call the shards in `missing`, and adds the shards of each
+    /// broker that fails to it.
     ///
-    /// **The metrics are not filtered by rights.** Show only those of resources that the caller may see.
+    /// **The metrics are not filtered by rights.** Show only the metrics of resources that the
+    /// caller may see.
     pub async fn remote_histories<T>(
         self,
         chart: Option<&DeploymentName>,
@@ -140,6 +142,7 @@ impl Console<'_> {
         let call = ForwardedRequest::history(chart.cloned());
         let wanted: BTreeSet<_> =
             self.forwarder.shards().difference(&missing.lock()).copied().collect();
+
         let mut owners = Vec::new();
         let mut calls = Vec::new();
         for broker in self.service.brokers() {
@@ -151,6 +154,7 @@ impl Console<'_> {
             }
         }
         let results = join_all(calls).await;
+
         let mut histories = Vec::new();
         for ((id, shards), result) in owners.into_iter().zip(results) {
             let history = match result {
@@ -167,7 +171,8 @@ impl Console<'_> {
     }
 }
 
-/// Returns the responses of the available shards, and adds the others to `missing`.
+/// Returns the responses of the available shards, and adds the other shards to `missing`. Fails if
+/// no shard is available, or one fails for another reason.
 fn available(
     results: impl IntoIterator<Item = (ShardId, Result<Response>)>,
     missing: &mut BTreeSet<ShardId>,

@@ -1,4 +1,7 @@
-//! The proof of a caller's identity, and its revocation.
+//! The credential with which a client has authenticated, and its revocation.
+//!
+//! A client's *home* is the shard that authenticated it, whose copy of the stored tokens decides
+//! whether the credential is still valid.
 
 use logmill_engine::{Principal, Token};
 use logmill_model::TopicName;
@@ -12,12 +15,15 @@ use crate::service::Service;
 use crate::shard::Shard;
 use crate::token::TokenHash;
 
-/// The proof of a caller's identity.
+/// The credential with which a client has authenticated.
 #[derive(Clone)]
 pub(crate) enum Credential {
+    /// An operator token, which is configured on a broker and has all rights.
     Operator(TokenHash),
+    /// A stored token, or anonymous access.
     Token(Token),
-    /// Valid for one request to this topic.
+    /// A verified signature, which is valid for one request to this topic. The token is not stored,
+    /// and only lists the request's rights.
     Signature(Token, TopicName),
 }
 
@@ -48,7 +54,8 @@ impl Credential {
         }
     }
 
-    /// Fails if the token was revoked or altered, or has expired.
+    /// Fails if the credential is a stored token that was revoked or altered, or has expired, or if
+    /// `home` is stopping and can no longer tell.
     pub(crate) fn verify(&self, home: &Shard) -> Result<()> {
         match self {
             // A stopping shard's copy of the tokens is no longer updated.
@@ -61,6 +68,8 @@ impl Credential {
         }
     }
 
+    /// Waits until the credential is no longer valid, and returns the fault for the client. Never
+    /// resolves for a signature.
     pub(crate) async fn revoked(&self, service: &Service, home: &Shard) -> Fault {
         match self {
             Self::Operator(hash) => {
@@ -73,7 +82,8 @@ impl Credential {
         self.invalidated(home)
     }
 
-    /// Clients retry if their token was only altered, and then have its new rights.
+    /// The fault for a credential that is no longer valid. If its token was only altered, the fault
+    /// makes the client retry, and so get the token's new rights.
     fn invalidated(&self, home: &Shard) -> Fault {
         if matches!(self, Self::Token(token) if home.engine.tokens().accepts_secret(token)) {
             return Fault::new(ErrorCode::RightsChanged, "this token was altered");
@@ -85,14 +95,15 @@ impl Credential {
 /// A [`Credential`] as one broker presents it to another.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Proof {
-    /// The hash with which the receiver finds the token; None for anonymous access.
+    /// The hash with which the receiver finds the client's token, or `None` for anonymous access.
     Token(Option<TokenHash>),
     /// The sender has verified a webhook signature for this topic.
     Signature(TopicName),
 }
 
 impl Service {
-    /// Whether this is an operator token of any broker of the cluster. Compares in constant time.
+    /// Whether `hash` belongs to an operator token of any broker of the cluster. Compares in
+    /// constant time.
     pub(crate) fn accepts(&self, hash: &TokenHash) -> bool {
         let found = self
             .operator_tokens

@@ -1,4 +1,5 @@
-//! Limits how many denials are logged.
+//! Limits how many denied requests are logged, so that a misconfigured client cannot flood the
+//! audit log or the broker's log.
 
 use std::num::NonZeroUsize;
 
@@ -7,14 +8,17 @@ use logmill_wire::{AuditEntry, Protocol};
 use lru::LruCache;
 use parking_lot::Mutex;
 
-/// The denials that are logged per principal, protocol, operation and window.
+/// The most denials that are logged in one window for the same principal, protocol and operation.
 const DENIALS_MAX: u64 = 5;
 
+/// The length of a rate-limiting window, in milliseconds.
 const DENIAL_WINDOW_MS: u64 = 60_000;
 
+/// The most combinations of principal, protocol and operation that are tracked. The least recently
+/// used one is evicted.
 const DENIAL_KEYS_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 
-/// A fixed-window rate limit, so that a misconfigured client cannot flood the audit log or the broker's log.
+/// A fixed-window rate limit on logged denials, for each principal, protocol and operation.
 pub(crate) struct DenialLimiter(Mutex<LruCache<(String, Protocol, String), Window>>);
 
 impl Default for DenialLimiter {
@@ -24,13 +28,15 @@ impl Default for DenialLimiter {
 }
 
 impl DenialLimiter {
-    /// Returns the number of denials omitted since the last logged one; None omits this one too.
+    /// Counts the denial in an audit entry. Returns `None` if it must not be logged, and otherwise
+    /// the number of similar denials that were omitted since the last logged one.
     pub(crate) fn admit(&self, entry: &AuditEntry) -> Option<u64> {
         let key = (entry.principal.clone(), entry.protocol, entry.operation.clone());
         self.admit_at(key, entry.ts)
     }
 
-    /// Like [`admit`](Self::admit), for a principal, protocol and operation.
+    /// Like [`admit`](Self::admit), for a denial at the time `now` whose `key` is its principal,
+    /// protocol and operation.
     pub(crate) fn admit_at(&self, key: (String, Protocol, String), now: Timestamp) -> Option<u64> {
         let mut windows = self.0.lock();
         let window = windows.get_or_insert_mut(key, Window::default);
@@ -43,9 +49,11 @@ impl DenialLimiter {
     }
 }
 
+/// The current window of one principal, protocol and operation.
 #[derive(Default)]
 struct Window {
     end: Timestamp,
+    /// The number of denials in the window, including the omitted ones.
     denials: u64,
 }
 

@@ -1,4 +1,10 @@
 //! The path of every operation: route, authorize, run, audit, confirm ownership and count.
+//!
+//! A *shard* is a log with one owning broker, and a *local* shard is one that this broker owns. A
+//! shard that does not have an operation's resource fails with a *redirect*, which names the right
+//! shard. A *spread* resource has a part in each of several shards. The *controller* shard commits
+//! all definitions. A *control* operation is one of the native protocol, which can be sent to
+//! another broker. An operation's *subject* is the topic or deployment that it is about.
 
 pub(crate) mod erased;
 
@@ -24,16 +30,16 @@ use crate::{Result, limits};
 use erased::{AnyResponse, Properties, downcast};
 
 impl Caller {
-    /// Runs an operation on the shard that has its resource. A control operation is forwarded to that
-    /// shard's owner, unless the caller is [pinned](Self::pinned).
+    /// Runs an operation in the shard that has its resource. If another broker owns that shard, a
+    /// control operation is forwarded to it, unless the caller is [pinned](Self::pinned).
     ///
     /// # Errors
-    /// Unauthenticated, forbidden, other shard, not owner, unknown, or those of the operation.
+    /// Unauthenticated, forbidden, other shard, not owner, unknown, or the operation's own errors.
     pub async fn call<O: Handler>(&self, operation: O) -> Result<O::Response> {
         route(self, Box::new(operation)).await.map(downcast)
     }
 
-    /// Runs a decoded control request.
+    /// Like [`call`](Self::call), for a control request whose type is known only at run time.
     ///
     /// # Errors
     /// As [`call`](Self::call).
@@ -104,37 +110,47 @@ fn forward(caller: Caller, request: Request, redirects: Vec<Fault>) -> Work<Resp
 }
 
 impl Context {
+    /// Authorizes an operation, and returns the future that runs it in this shard. An administrative
+    /// change is audited, and a slow operation runs on a low-priority thread.
     fn start(mut self, operation: Box<dyn erased::Operation>) -> Work<AnyResponse> {
         let Properties { name, scope, cost, returns_records, resolved_detail, .. } =
             operation.properties();
         let permission = operation.permission();
-        if let Err(fault) =
-            self.identity().authorize(&self.shard, name, operation.effect(), &permission)
-        {
+        let effect = operation.effect();
+        if let Err(fault) = self.identity().authorize(&self.shard, name, effect, &permission) {
             return Box::pin(std::future::ready(Err(fault)));
         }
+
         let resource = permission.to_string();
-        let subject = permission.subject().filter(|_| self.service().is_clustered());
-        let is_audited = operation.effect() == Effect::Admin;
+        // A standalone broker has no other shard to redirect to, or to wait for.
+        let subject = if self.service().is_clustered() { permission.subject() } else { None };
+        let is_audited = effect == Effect::Admin;
         let has_resource = !matches!(permission, Permission::Authenticated);
         let is_throttled =
             !is_audited && matches!(permission, Permission::Topic(Right::Produce, _));
-        let audit = is_audited.then(|| {
-            (self.identity().audit(&self.shard, name, resource.clone()), operation.detail())
-        });
-        self.removed = is_audited.then(Arc::default);
+
+        let mut audit = None;
+        if is_audited {
+            let entry = self.identity().audit(&self.shard, name, resource.clone());
+            audit = Some((entry, operation.detail()));
+            self.removed = Some(Arc::default());
+        }
         let removed = self.removed.clone();
         let slow_requests = Arc::clone(&self.service().slow_requests);
+
         let work: Work<AnyResponse> = Box::pin(async move {
             self.check_scope(scope, subject.as_ref())?;
             if is_throttled {
                 self.ready_to_write().await?;
             }
-            let result = self.run_confirmed(operation, subject).await;
-            // The token may have been revoked while the records were read.
-            let result =
-                if returns_records { self.identity().verify().and(result) } else { result };
-            // The engine denies the settings that a request resolves to.
+
+            let mut result = self.run_confirmed(operation, subject).await;
+            if returns_records {
+                // The token may have been revoked while the records were read.
+                result = self.identity().verify().and(result);
+            }
+
+            // The engine, too, may deny a request: it authorizes the settings that it resolves to.
             if !is_audited
                 && has_resource
                 && let Err(fault) = &result
@@ -152,10 +168,12 @@ impl Context {
         }
     }
 
-    /// Fails, with the right shard, unless this one runs the operation.
+    /// Fails with a redirect unless this shard is the one that must run an operation with this
+    /// scope and subject.
     fn check_scope(&self, scope: Scope, subject: Option<&ResourceName>) -> Result<()> {
         match (scope, subject) {
-            // Its coordinator has chosen the shard.
+            // The shard that coordinates the parts of a spread resource has already chosen this
+            // one.
             _ if self.caller.is_part() => Ok(()),
             (Scope::Controller, _) => Ok(self.engine().require_controller()?),
             (Scope::Owner, Some(subject)) => Ok(self.engine().shards().require_part(subject)?),
@@ -163,20 +181,26 @@ impl Context {
         }
     }
 
-    /// Runs an operation. Returns once the shards that it affects have followed, and this broker still owns its own.
+    /// Runs an operation. After a change of a definition, waits until the shards that it affects
+    /// have applied it. Then confirms that this broker still owns this shard, unless the response
+    /// does not come from the log.
     async fn run_confirmed(
         &self,
         operation: Box<dyn erased::Operation>,
         subject: Option<ResourceName>,
     ) -> Result<AnyResponse> {
-        let (effect, scope) = (operation.effect(), operation.properties().scope);
-        let subject = subject.filter(|_| effect == Effect::Admin && scope == Scope::Controller);
+        let effect = operation.effect();
+        let scope = operation.properties().scope;
+        let changes_definition = effect == Effect::Admin && scope == Scope::Controller;
+        let subject = if changes_definition { subject } else { None };
+
         let before = self.affected_shards(subject.as_ref());
         let mut result = operation.run(self).await;
         if result.is_ok() && subject.is_some() {
             let affected = &before | &self.affected_shards(subject.as_ref());
             result = Box::pin(self.wait_for_replicas(affected)).await.and(result);
         }
+
         match effect {
             _ if scope == Scope::Broker => result.map_err(Fault::from),
             Effect::Read | Effect::Idempotent => self.confirmed(result).await,
@@ -185,7 +209,11 @@ impl Context {
     }
 }
 
-/// Runs on its own task, so that a disconnect cannot separate a change from its audit entry.
+/// Runs an administrative change between the two writes of its audit entry. It runs on its own
+/// task, so that a disconnect cannot separate the change from the entry.
+///
+/// The entry's detail lists the parameters that `resolved_detail` finds in the response, then the
+/// resources in `removed` that were deleted along the way, and then the request's own `detail`.
 async fn run_audited(
     work: Work<AnyResponse>,
     mut audit: Audit,
@@ -197,6 +225,7 @@ async fn run_audited(
         audit.prepend_detail(&detail);
         audit.begin().await?;
         let result = work.await;
+
         if let Some(removed) = removed.as_deref().and_then(OnceLock::get) {
             audit.prepend_detail(removed);
         }
@@ -209,7 +238,8 @@ async fn run_audited(
     task.await.map_err(|_| StateError::Panicked("an operation panicked"))?
 }
 
-/// Runs on its own thread, for as long as the client waits.
+/// Runs a slow operation on its own low-priority thread, once it has one of the `permits`. Dropping
+/// the returned future cancels the operation.
 async fn run_at_low_priority(
     work: Work<AnyResponse>,
     permits: Arc<Semaphore>,
@@ -228,6 +258,7 @@ async fn run_at_low_priority(
             }
         });
     });
+
     thread
         .map_err(|source| StateError::Io { what: "failed to spawn a thread".to_owned(), source })?;
     receiver.await.map_err(|_| StateError::Panicked("an operation panicked"))?

@@ -1,12 +1,17 @@
 //! Forwards requests to the broker of a cluster that owns their shard.
 //!
-//! Each request takes one stream of a [link](Links). The sender writes a [`Header`], and sends the request
-//! only after the receiver has accepted that. Until then, it retries with whichever broker owns the shard.
-//! **After that it never retries**, since the request may have run: the outcome of a lost stream is unknown.
+//! A *shard* is a log with one owning broker, and a client may connect to any broker. So a broker
+//! passes a request for another broker's shard on, over one stream of a *[link](Links)*, its
+//! connection to that broker. Each such step is a *hop*.
 //!
-//! The stream then carries either a [`Tunnel`] with the client's own bytes, or one [call](calls). In both
-//! cases the receiver authenticates and authorizes the client itself, and trusts the sender only for its
-//! [`Origin`].
+//! The owner may change at any time, and a request must not run twice. So the sender first writes a
+//! [`Header`], and sends the request only after the receiver has accepted that. Until then, it
+//! retries with whichever broker owns the shard. **After that it never retries**, since the request
+//! may have run: the outcome of a lost stream is unknown.
+//!
+//! The stream then carries either a [`Tunnel`] with the client's own bytes, or one decoded
+//! [call](calls). In both cases the receiver authenticates and authorizes the client itself, and
+//! trusts the sender only for the client's [`Origin`].
 
 pub(crate) mod calls;
 mod incoming;
@@ -39,22 +44,29 @@ use placement::Resource;
 
 /// The wait before another attempt to reach a shard's owner.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Shorter failures of a link are not logged: after a restart, others accept it with the next heartbeat.
+/// How long a broker must be unreachable before that is logged. Shorter failures are normal: after
+/// a restart, the others accept a broker's links only once they see its next heartbeat.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
-/// A request needs this many hops at most while all brokers agree on its shard: to any owner, to the owner
-/// of the controller shard, which knows all names, and to its own.
+/// The most hops that a request needs while all brokers agree on its shard: to the owner of any
+/// shard, to the owner of the controller shard, which knows all names, and to the owner of the
+/// request's shard.
 const DIRECT_HOPS_MAX: u8 = 3;
-/// The wait before each further hop, so that the brokers can learn of a name that was just created or deleted.
+/// The wait before each hop beyond [`DIRECT_HOPS_MAX`], so that the brokers can learn of a name
+/// that was just created or deleted.
 const HOP_DELAY: Duration = Duration::from_millis(500);
+/// The most hops of a request. Beyond that, it fails instead of circling between brokers.
 const HOPS_MAX: u8 = 10;
 
-/// The outcome of reaching a shard.
+/// The place where a request for a shard can now be run.
 enum Reached {
+    /// This broker owns the shard.
     Local(Arc<Shard>),
+    /// The shard's owner has accepted this stream, and waits for the request.
     Remote(Box<dyn LinkStream>, InFlight),
 }
 
-/// The fault for a request whose stream failed after the owner had accepted it.
+/// Returns the fault for a request whose stream failed after the owner had accepted it, so that the
+/// request may or may not have run. `cause` is only logged.
 #[must_use]
 pub fn unknown_outcome(cause: &dyn std::fmt::Display) -> Fault {
     tracing::debug!(%cause, "a forwarded request has no response");
@@ -63,17 +75,19 @@ pub fn unknown_outcome(cause: &dyn std::fmt::Display) -> Fault {
 }
 
 impl Service {
-    /// Enables forwarding. Only the first call has an effect.
+    /// Enables forwarding over these links to the other brokers. Only the first call has an effect.
     pub fn set_links(&self, links: Arc<dyn Links>) {
         self.forwarding.links.get_or_init(|| links);
     }
 
-    /// Passes the tunnels that other brokers open for a protocol to its listener.
+    /// Registers the channel on which a protocol's listener receives the tunnels that other brokers
+    /// open for that protocol.
     pub fn accept_tunnels(&self, protocol: Protocol, listener: mpsc::Sender<Tunnel>) {
         self.forwarding.listeners.lock().push((protocol, listener));
     }
 
-    /// Whether this is the link secret of a live broker. No token of a client is.
+    /// Whether `secret` is the secret with which a live broker of the cluster authenticates its
+    /// links. A client's token is never accepted.
     pub fn accepts_link(&self, secret: &str) -> bool {
         let hash = hex::encode(hash_token(secret));
         self.brokers()
@@ -87,11 +101,11 @@ impl Service {
         self.forwarding.in_flight.closed().await;
     }
 
-    /// Finds the broker that serves a resource, and opens a tunnel if it is another one. Waits up to
-    /// [`OWNER_WAIT`](limits::OWNER_WAIT) during a failover.
+    /// Finds the broker that serves a resource, and opens a tunnel to it unless it is this broker.
+    /// Waits up to [`OWNER_WAIT`](limits::OWNER_WAIT) during a failover.
     ///
     /// # Errors
-    /// Not owner, shutting down. The request has not been sent to any broker.
+    /// Not owner, shutting down. In either case, the request has not been sent to any broker.
     pub async fn locate(
         &self,
         resource: &Resource,
@@ -107,6 +121,7 @@ impl Service {
             }
             sleep(HOP_DELAY).await;
         }
+
         Ok(match self.reach(resource, protocol, purpose).await? {
             Reached::Local(shard) => Route::Local(shard),
             Reached::Remote(stream, in_flight) => {
@@ -115,7 +130,8 @@ impl Service {
         })
     }
 
-    /// Waits until the resource's shard is served here, or its owner has accepted a stream.
+    /// Waits until this broker owns the resource's shard, or the shard's owner has accepted a
+    /// stream for `purpose`. Retries for up to [`OWNER_WAIT`](limits::OWNER_WAIT).
     fn reach<'a>(
         &'a self,
         resource: &'a Resource,
@@ -130,6 +146,7 @@ impl Service {
                     metrics::forwarded(protocol, result);
                 }
             };
+
             loop {
                 let shard = self.shard_for(resource);
                 if let Some(local) = self.shard(shard) {
@@ -144,6 +161,7 @@ impl Service {
                         "the log is being recovered; try again",
                     ));
                 }
+
                 let header = Header { shard, protocol, purpose: purpose.clone() };
                 let fault = match self.offer(&header, deadline).await {
                     Ok(reached) => {
@@ -162,6 +180,7 @@ impl Service {
                         Fault::new(ErrorCode::NotOwner, text)
                     }
                 };
+
                 if !fault.retryable || Instant::now() + RETRY_DELAY >= deadline {
                     count(fault.code.name());
                     return Err(fault);
@@ -171,7 +190,8 @@ impl Service {
         })
     }
 
-    /// Offers a stream to the current owner of a shard. Gives up as soon as another broker owns it.
+    /// Opens a stream to the current owner of the header's shard, and waits until it accepts or
+    /// declines the header. Gives up at `deadline`, or as soon as another broker owns the shard.
     async fn offer(&self, header: &Header, deadline: Instant) -> Result<Reached, Declined> {
         let shard = header.shard;
         let unowned = || {
@@ -187,6 +207,7 @@ impl Service {
         let mut brokers = cluster.brokers();
         let owner = placement::remote_owner(shard, &brokers.borrow_and_update()).cloned();
         let owner = owner.ok_or_else(unowned)?;
+
         let in_flight = InFlight(self.forwarding.in_flight.subscribe());
         let offered = timeout_at(deadline, async {
             let mut stream = links.open(&owner, header.purpose.traffic()).await?;
@@ -199,6 +220,7 @@ impl Service {
             current.is_none_or(|current| current.address != owner.address)
         };
         let moved = async { brokers.wait_for(has_moved).await.is_ok() };
+
         let offered: std::io::Result<_> = tokio::select! {
             offered = offered => offered.unwrap_or_else(|elapsed| Err(elapsed.into())),
             true = moved => return Err(unowned()),
@@ -222,14 +244,19 @@ impl Service {
     }
 }
 
-/// The reason that a request was not sent.
+/// The reason that the owner of a shard did not accept a stream. The request was not sent.
 enum Declined {
+    /// The shard has no known owner, or its owner responded with this fault.
     Fault(Fault),
+    /// The link to this owner failed or timed out.
     Unreachable(Box<BrokerView>, std::io::Error),
 }
 
-/// The shard that an error names as the owner of a resource.
+/// Returns the shard to which a fault redirects its request, or `None` unless its code is other
+/// shard.
 pub(crate) fn redirect(fault: &Fault) -> Option<ShardId> {
-    let shard = fault.index.filter(|_| fault.code == ErrorCode::OtherShard)?;
-    u16::try_from(shard).ok().map(ShardId)
+    if fault.code != ErrorCode::OtherShard {
+        return None;
+    }
+    u16::try_from(fault.index?).ok().map(ShardId)
 }

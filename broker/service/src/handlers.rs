@@ -1,6 +1,11 @@
-//! The [`Handler`](crate::Handler) of each operation, one file per resource.
+//! The [`Handler`](crate::Handler) of each operation, in one file per kind of resource, and the
+//! helpers that they share.
+//!
+//! A *deployment* is a named handler of records, such as a module or a queue. The *impacts* of a
+//! change are its destructive effects, which a request must accept.
 
-/// Declares an operation that is not sent on a control stream.
+/// Declares an operation that is not part of the native protocol, with its name in metrics and the
+/// audit log, its response type and its effect.
 macro_rules! operation {
     ($op:literal $name:ident -> $response:ty, $effect:ident) => {
         impl logmill_wire::Operation for $name {
@@ -38,8 +43,8 @@ use crate::context::Context;
 
 type Result<T> = std::result::Result<T, Error>;
 
-/// Lists all resources of one kind. With millions of partitions this takes seconds and much memory, so it
-/// runs on blocking threads, one list at a time.
+/// Runs `list`, which lists all resources of one kind. With millions of partitions that takes
+/// seconds and much memory, so it runs on a blocking thread, and only one listing runs at a time.
 async fn list<T, F>(cx: &Context, list: fn(Context) -> F) -> Result<T>
 where
     T: Send + 'static,
@@ -48,20 +53,22 @@ where
     let permit = Arc::clone(&cx.service().listing).acquire_owned().await;
     let listing = list(cx.clone());
     let work = async move {
-        // Held here, since a canceled list still finishes its current computation.
+        // The permit is held here, since a canceled listing still finishes its current computation.
         let _permit = permit;
         listing.await
     };
     offload(Box::pin(work)).await.ok_or(Error::State(StateError::ShuttingDown))
 }
 
-/// Describes all deployments, including those that the caller may not see. Run it in [`list`].
+/// Describes all deployments, including those that the caller may not see. Call it only within
+/// [`list`].
 async fn report_all(cx: &Context) -> Vec<DeploymentDescription> {
     let format = |reason: &WaitReason| cx.redactor().format_wait_reason(reason);
     cx.engine().reports().report_all(&format).await
 }
 
-/// Removes the topic's name from a denial: the caller may not know the topics of an earlier version.
+/// Removes the topic's name from a denial of the right to deploy, since the caller may not be
+/// allowed to know the topics of an earlier version of deployment `name`.
 fn redact_topic(cx: &Context, name: &DeploymentName, error: Error) -> Error {
     match error {
         Error::Catalog(CatalogError::Forbidden { right: Right::Deploy, .. }) => {
@@ -71,7 +78,8 @@ fn redact_topic(cx: &Context, name: &DeploymentName, error: Error) -> Error {
     }
 }
 
-/// Formats the fields of JSON objects as `key=value`, for the audit log. `name` is the entry's resource.
+/// Formats the fields of JSON objects as `key=value`, for the audit log. Omits null fields, and the
+/// field `name`, which the entry already has as its resource.
 fn parameters<const N: usize>(objects: [Value; N]) -> String {
     let fields = objects.iter().filter_map(Value::as_object).flatten();
     let fields = fields.filter(|(key, value)| *key != "name" && !value.is_null());

@@ -1,4 +1,7 @@
-//! Handles for the data path. Each is authorized and routed once, when it is opened.
+//! The handles through which protocols use topics, queues, consumer groups and transactions.
+//!
+//! A handle to one resource is authorized, and bound to the local shard of that resource, when it
+//! is opened.
 
 pub(crate) mod atomic;
 pub(crate) mod group;

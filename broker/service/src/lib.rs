@@ -1,10 +1,23 @@
-//! The service layer between the protocols and the engine. It authenticates, authorizes, routes to a
-//! shard and forwards to its owner, confirms ownership, enforces quotas, records metrics and audits.
+//! The service layer between the protocols and the engine.
 //!
-//! A protocol gets a [`Caller`] from the [`Service`] in exchange for credentials, and reaches the engine
-//! only through it: [`Caller::call`] runs a typed operation, and [`TopicWriter`], [`TopicReader`],
-//! [`Group`] and [`Queue`] are handles that are authorized when opened. Every error is a [`Fault`] with an
-//! [`ErrorCode`].
+//! A protocol crate only decodes requests and encodes responses. This crate does everything that is
+//! the same for all protocols: it authenticates and authorizes clients, enforces quotas and memory
+//! budgets, finds the shard that must run a request or forwards the request to that shard's owner,
+//! and records metrics and audit entries. A *shard* is a log with one owning broker, and its
+//! *engine* runs the requests.
+//!
+//! A protocol gets a [`Peer`] for each connection from the [`Service`], and exchanges the client's
+//! credentials for a [`Caller`]. It reaches the engine only through that caller:
+//!
+//! - [`Caller::call`] runs a typed operation, such as creating a topic.
+//! - [`TopicWriter`], [`TopicReader`], [`Queue`], [`Group`] and [`Transaction`] are handles to one
+//!   resource, which are authorized when they are opened.
+//! - [`Metadata`] and [`Topology`] look up and change definitions, and [`Console`] has the requests
+//!   of the web console.
+//! - [`Caller::identity`] describes the client's connection, rights and quota.
+//!
+//! Every error is a [`Fault`] with an [`ErrorCode`]. The `# Errors` sections of this crate name
+//! those codes in words: "other shard" is [`ErrorCode::OtherShard`].
 
 #![forbid(unsafe_code)]
 
@@ -86,7 +99,8 @@ pub use shard::{Phase, Shard};
 pub use token::{TokenHash, hash_token, random_token};
 pub use transfer::TransferDeadline;
 
-/// The control operations, and those that only uploads and other protocols offer.
+/// The operations for [`Caller::call`]: those of the native protocol's control streams, and those
+/// that only uploads and other protocols offer.
 pub mod ops {
     pub use logmill_wire::ops::*;
 
@@ -97,10 +111,10 @@ pub mod ops {
     pub use crate::handlers::topics::TopicTrim;
 }
 
-/// The result of a request.
+/// The result of a request, whose error is by default the [`Fault`] that the client gets.
 pub type Result<T, E = Fault> = std::result::Result<T, E>;
 
-/// Converts the fault for a missing topic or deployment to None.
+/// Converts the fault for a missing topic or deployment to `Ok(None)`.
 ///
 /// # Errors
 /// Any other fault.

@@ -25,16 +25,17 @@ pub trait LinkStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> LinkStream for T {}
 
-/// The result of [`Links::open`].
+/// A future that resolves to a new stream to another broker: the result of [`Links::open`].
 pub type OpeningStream<'a> =
     Pin<Box<dyn Future<Output = std::io::Result<Box<dyn LinkStream>>> + Send + 'a>>;
 
-/// What a link carries. Shards have links of their own, so that they never queue behind clients.
+/// The kind of traffic on a link. The requests between shards have links of their own, so that they
+/// never queue behind those for clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Traffic {
-    /// Tunnels and calls, whose receiver may stop reading for any time.
+    /// Tunnels and calls for clients. Their receiver may stop reading for any length of time.
     Clients,
-    /// The requests between shards, which are read at once.
+    /// The requests between shards, which their receiver reads at once.
     Shards,
 }
 
@@ -50,45 +51,50 @@ pub trait Links: Send + Sync {
 pub struct Origin {
     /// The client's address.
     pub address: SocketAddr,
-    /// Whether it connected to a loopback address.
+    /// Whether the client connected to a loopback address of the broker.
     pub is_loopback: bool,
-    /// Whether it uses TLS.
+    /// Whether the client uses TLS.
     pub is_tls: bool,
-    /// How often the request has been forwarded.
+    /// How often the client's request or connection has been forwarded; 0 at the broker that
+    /// accepted it.
     pub hops: u8,
 }
 
 /// A stream that carries a client's HTTP request or TCP connection between two brokers.
 pub struct Tunnel {
-    /// The stream.
+    /// The stream to the other broker.
     pub stream: Box<dyn LinkStream>,
-    /// The client.
+    /// The client whose bytes the tunnel carries.
     pub origin: Origin,
-    /// Keep this until the response has been delivered.
+    /// A guard that delays a shutdown. Keep it until the response has been delivered.
     pub in_flight: InFlight,
 }
 
-/// Delays the shutdown for a moment, so that a forwarded request can complete.
+/// A guard for a forwarded request. While it exists, a shutdown waits for a moment, so that the
+/// request can complete.
 pub struct InFlight(
     #[expect(dead_code, reason = "counted while it lives")] pub(crate) watch::Receiver<()>,
 );
 
 /// The broker that serves a request.
 pub enum Route {
-    /// This broker, on this shard.
+    /// This broker serves the request, in this shard.
     Local(Arc<Shard>),
-    /// Another broker, which waits for the request.
+    /// Another broker serves the request, and waits for it on this tunnel.
     Remote(Tunnel),
 }
 
-/// The state of forwarding.
+/// The state that a broker needs to forward requests, and to serve forwarded ones.
 #[derive(Default)]
 pub(crate) struct Forwarding {
+    /// The connections to the other brokers. Unset on a standalone broker, and during startup.
     pub(crate) links: OnceLock<Arc<dyn Links>>,
+    /// The source of the metrics that the consoles of other brokers request. Unset during startup.
     pub(crate) history: OnceLock<HistorySource>,
-    /// The listeners that serve incoming tunnels.
+    /// The channel to each protocol's listener, which serves the incoming tunnels of that protocol.
     pub(crate) listeners: Mutex<Vec<(Protocol, mpsc::Sender<Tunnel>)>>,
-    /// Has a receiver for each request in flight.
+    /// Tracks the forwarded requests in flight: each [`InFlight`] guard is a receiver of this
+    /// channel.
     pub(crate) in_flight: watch::Sender<()>,
 }
 

@@ -1,15 +1,23 @@
 //! Limits the memory for incoming requests and unsent responses.
 //!
+//! Each pool of memory is shared by all clients. A client has a [`MemoryBudget`] in it, and holds a
+//! [`MemoryPermit`] for each request or response. A *frame* is one request that arrives in pieces.
+//! An *account* is the credential that a client has authenticated with.
+//!
 //! Memory is charged when bytes arrive, not when they are announced. A client may grow while it
 //! holds less than the free memory, so some always remains for another client: the dynamic
-//! thresholds of Choudhury and Hahne (1998). The clients of one account always leave a fifth to other
-//! accounts, since their requests may wait for a full topic indefinitely. Within an account, so do those
-//! of one address. A client that gets no memory is not read from, so its data waits in its own buffers.
+//! thresholds of Choudhury and Hahne (1998). The clients of one account always leave a fifth to
+//! other accounts, since their requests may wait for a full topic indefinitely. Within an account,
+//! so do the clients of one address. A client that gets no memory is not read from, so its data
+//! waits in its own buffers.
 //!
-//! Incomplete frames could still hold all memory. So one frame at a time, the one with the fewest
-//! missing bytes, may exceed the budget. While others wait, the slowest sender's frame is evicted.
+//! Incomplete frames could still hold all memory, and none could finish. So one frame at a time may
+//! exceed the budget, which is called holding the *reserve*: the frame with the fewest missing
+//! bytes, of the account that holds the least. While others wait for memory, the slowest sender's
+//! frame is *evicted*, which fails its request.
 //!
-//! **A task that holds a permit may grow that, but must not wait for another**: its own could be the one beyond the budget.
+//! **A task that holds a permit may grow that permit, but must not wait for another one**: its own
+//! could be the one that holds the reserve.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
@@ -24,81 +32,95 @@ use tokio::time::{Instant, timeout_at};
 use crate::admission::{Account, subtract};
 use crate::limits::SHARE_WEIGHT;
 
-/// How long others must wait before a frame is evicted, and the minimum age of that frame.
+/// How long a client must wait for memory before it evicts another's frame, and the minimum age of
+/// that frame.
 const EVICTION_DELAY: Duration = Duration::from_millis(500);
 
-/// The memory of all clients.
+/// A pool of memory that all clients share.
 #[derive(Debug, Clone)]
 pub(crate) struct Memory(Arc<Shared>);
 
-/// One client's quota of the shared memory.
+/// One client's share of a pool of memory. Clones refer to the same share.
 #[derive(Debug, Clone)]
 pub struct MemoryBudget {
     memory: Memory,
-    /// Shared by its clones, since a connection learns its account only when it authenticates.
+    /// The client that new permits are charged to. The budget's clones share it, since a connection
+    /// learns its account only when it authenticates.
     client: Arc<Mutex<ClientId>>,
 }
 
+/// The client, address and account to which memory is charged.
 #[derive(Debug, Clone, Copy)]
 struct ClientId {
+    /// A number that is unique to the client within the pool.
     number: u64,
     address: IpAddr,
     account: AccountKey,
 }
 
-/// The keyed hash of an [`Account`]; None until the client has authenticated.
+/// The keyed hash of an [`Account`], or `None` until the client has authenticated.
 type AccountKey = Option<u64>;
 
-/// Memory that is freed when this is dropped.
+/// The memory that one request or response holds. Dropping the permit frees it.
 #[derive(Debug)]
 pub struct MemoryPermit {
     budget: MemoryBudget,
     /// The client that `bytes` are charged to.
     client: ClientId,
     bytes: usize,
-    /// The frame's ID, while it is incomplete or waiting.
+    /// The ID of the permit's frame in the ledger, while the frame is incomplete or waits for
+    /// memory.
     frame: Option<u64>,
+    /// Whether this permit holds the reserve, and so grows without being charged.
     has_reserve: bool,
+    /// Notified when the permit's frame is evicted.
     evicted: Arc<Notify>,
 }
 
 #[derive(Debug)]
 struct Shared {
     ledger: Mutex<Ledger>,
-    /// Wakes all frames that have begun to wait within [`EVICTION_DELAY`].
+    /// Notified when memory is freed. Wakes all tasks that have waited for less than
+    /// [`EVICTION_DELAY`].
     freed: Notify,
-    /// Wakes the others one at a time. Thousands may wait for a full topic, and waking them all would
-    /// slow down every request.
+    /// Notified when memory is freed. Wakes the tasks that have waited for longer than
+    /// [`EVICTION_DELAY`], one at a time: thousands may wait for a full topic, and waking them all
+    /// would slow down every request.
     freed_for_overdue: Notify,
     hasher: RandomState,
 }
 
-/// The memory accounts of all clients.
+/// The record of who holds how much of a pool, and of the frames that are incomplete.
 #[derive(Debug, Default)]
 struct Ledger {
+    /// The size of the pool, in bytes.
     total: usize,
     used: usize,
+    /// The most bytes that one client may hold, unless a single request needs more.
     client_max: usize,
-    /// Bytes held, by client.
+    /// The bytes that each client holds, by its number.
     held: HashMap<u64, usize>,
-    /// Bytes held, by account.
+    /// The bytes that each account holds.
     by_account: HashMap<AccountKey, usize>,
-    /// Bytes held, by account and address.
+    /// The bytes that each account holds from each address.
     by_address: HashMap<(AccountKey, IpAddr), usize>,
-    /// The frames that wait for their sender.
+    /// The incomplete frames that wait for more bytes from their sender, by ID.
     arriving: BTreeMap<u64, Incoming>,
-    /// The account and the missing bytes of each frame that waits for memory.
+    /// The account and the number of missing bytes of each frame that waits for memory, by ID.
     waiting: BTreeMap<u64, (AccountKey, usize)>,
-    /// Whether a frame has grown beyond the budget.
+    /// Whether a frame holds the reserve, and so may exceed the budget.
     is_reserve_taken: bool,
+    /// The last number that was given to a client or frame.
     last: u64,
 }
 
+/// An incomplete frame that waits for more bytes from its sender.
 #[derive(Debug)]
 struct Incoming {
     account: AccountKey,
-    /// When the sender last became free to send, and the bytes that have arrived since.
+    /// When the sender last became free to send, because the frame no longer waited for memory.
     since: Instant,
+    /// The bytes that have arrived since `since`.
     arrived: usize,
     evict: Arc<Notify>,
 }
@@ -132,17 +154,20 @@ impl Memory {
 }
 
 impl MemoryBudget {
-    /// Charges this budget's future permits to an account. Returns a budget that keeps that account,
-    /// even if a later request of the connection has another.
+    /// Charges this budget's future permits to an account. Returns a budget that keeps that
+    /// account, even if a later request of the connection authenticates as another.
     pub(crate) fn assign_to(&self, account: &Account) -> Self {
         let mut client = self.client.lock();
         client.account = Some(self.memory.0.hasher.hash_one(account));
         Self { memory: self.memory.clone(), client: Arc::new(Mutex::new(*client)) }
     }
 
-    /// Reports a stalled client. Resolves when it must be disconnected because others wait for memory.
+    /// Reports that the client has stopped reading its responses. Resolves when the client must be
+    /// disconnected because others wait for memory.
     pub async fn stalled(&self) {
         let mut permit = self.permit();
+        // An incomplete frame at which nothing arrives is the slowest, and so the first to be
+        // evicted.
         permit.grow(0, 1).await;
         permit.evicted().await;
     }
@@ -161,7 +186,8 @@ impl MemoryBudget {
 }
 
 impl MemoryPermit {
-    /// The client to charge. An empty permit follows its budget to another account.
+    /// The client to which the permit is charged. While the permit is empty, it follows its budget
+    /// to another account.
     fn current_client(&mut self) -> ClientId {
         if self.bytes == 0 {
             self.client = *self.budget.client.lock();
@@ -169,16 +195,16 @@ impl MemoryPermit {
         self.client
     }
 
-    /// Grows the permit to the `bytes` that have arrived of a frame, with `missing` bytes still to
-    /// come. Waits for free memory, and returns whether it had to wait.
+    /// Grows the permit to `bytes`, the part of a frame that has arrived, with `missing` bytes
+    /// still to come. Waits for free memory, and returns whether it had to wait.
     pub async fn grow(&mut self, bytes: usize, missing: usize) -> bool {
         self.wait_until(|permit| permit.try_grow(bytes, missing)).await
     }
 
     /// Grows the permit to `bytes`, for records that have yet to be read.
     ///
-    /// An empty permit waits for room within the budget. Its read may have to wait until responses
-    /// with large records are sent, and those may need to exceed the budget.
+    /// An empty permit waits for room within the budget, and never takes the reserve. Its read may
+    /// have to wait until responses with large records are sent, and those may need the reserve.
     pub async fn grow_for_read(&mut self, bytes: usize) {
         if self.bytes == 0 && !self.has_reserve {
             self.wait_until(|permit| permit.try_add(bytes)).await;
@@ -187,19 +213,19 @@ impl MemoryPermit {
         }
     }
 
-    /// Repeats `attempt` whenever memory is freed, and evicts others if that takes long. Returns
-    /// whether it had to wait.
+    /// Calls `attempt` until it succeeds, again whenever memory is freed. Evicts another frame
+    /// after each [`EVICTION_DELAY`] of waiting. Returns whether it had to wait.
     async fn wait_until(&mut self, attempt: impl Fn(&mut Self) -> bool) -> bool {
         let mut has_waited = false;
         let mut is_overdue = false;
-        // Not restarted when memory is freed: under load, some always is.
+        // The deadline is not restarted when memory is freed: under load, some always is.
         let mut deadline = None;
         while !attempt(self) {
             has_waited = true;
             let memory = self.budget.memory.clone();
             let freed = if is_overdue { &memory.0.freed_for_overdue } else { &memory.0.freed };
             let freed = freed.notified();
-            // It may have been freed in between.
+            // Memory may have been freed before the notification was registered.
             if attempt(self) {
                 break;
             }
@@ -211,7 +237,7 @@ impl MemoryPermit {
             }
         }
         if is_overdue {
-            // There may be enough for the next one, too.
+            // There may be enough memory for the next overdue task, too.
             self.budget.memory.0.freed_for_overdue.notify_one();
         }
         has_waited
@@ -222,9 +248,11 @@ impl MemoryPermit {
         let more = bytes.saturating_sub(self.bytes);
         let client = self.current_client();
         let mut ledger = self.budget.memory.ledger();
-        // Otherwise every large record would need the reserve, which one blocked client can hold indefinitely.
+        // A client's only permit may exceed the limit per client. Otherwise every large record
+        // would need the reserve, which one blocked client can hold indefinitely.
         let is_alone = ledger.held.get(&client.number).is_none_or(|held| *held == self.bytes);
         let max = if is_alone { usize::MAX } else { ledger.client_max };
+
         if !self.has_reserve && !ledger.take_within(client, more, max) {
             let frame = *self.frame.get_or_insert_with(|| ledger.next_number());
             ledger.arriving.remove(&frame);
@@ -237,6 +265,7 @@ impl MemoryPermit {
         if !self.has_reserve {
             self.bytes += more;
         }
+
         if missing > 0 {
             let frame = *self.frame.get_or_insert_with(|| ledger.next_number());
             ledger.track(frame, client.account, more, &self.evicted);
@@ -246,7 +275,7 @@ impl MemoryPermit {
         true
     }
 
-    /// Adds `bytes` for optional work, only if they are free now. Returns whether they were.
+    /// Adds `bytes` to the permit if they are free now, for optional work. Returns whether it did.
     pub fn try_add(&mut self, bytes: usize) -> bool {
         let client = self.current_client();
         let is_added = self.budget.memory.ledger().take(client, bytes);
@@ -266,7 +295,7 @@ impl MemoryPermit {
         }
     }
 
-    /// Resolves when the frame is evicted so that others can use its memory.
+    /// Resolves when the permit's frame is evicted so that other clients can use its memory.
     pub async fn evicted(&self) {
         self.evicted.notified().await;
     }
@@ -284,7 +313,7 @@ impl Drop for MemoryPermit {
         }
         drop(ledger);
         if self.has_reserve {
-            // Only one particular frame may take it next.
+            // Only one particular frame may take the reserve next, so all must check.
             self.budget.memory.0.freed_for_overdue.notify_waiters();
         }
         self.budget.memory.notify_freed();
@@ -301,11 +330,14 @@ impl Ledger {
         self.take_within(client, bytes, self.client_max)
     }
 
+    /// Charges `bytes` to a client unless it would exceed `client_max`, or its share of the free
+    /// memory. Returns whether it did.
     fn take_within(&mut self, client: ClientId, bytes: usize, client_max: usize) -> bool {
         let ClientId { number, address, account } = client;
         if bytes == 0 {
             return true;
         }
+
         let held = self.held.get(&number).copied().unwrap_or(0);
         let account_held = self.held_by(account);
         let address_held = self.by_address.get(&(account, address)).copied().unwrap_or(0);
@@ -316,6 +348,7 @@ impl Ledger {
         if held + bytes > client_max.min(free) && self.used > 0 {
             return false;
         }
+
         self.used += bytes;
         self.held.insert(number, held + bytes);
         self.by_account.insert(account, account_held + bytes);
@@ -334,6 +367,7 @@ impl Ledger {
         self.by_account.get(&account).copied().unwrap_or(0)
     }
 
+    /// Records that `more` bytes have arrived of a frame that is still incomplete.
     fn track(&mut self, frame: u64, account: AccountKey, more: usize, evict: &Arc<Notify>) {
         self.waiting.remove(&frame);
         let new =
@@ -346,7 +380,9 @@ impl Ledger {
         self.waiting.remove(&frame);
     }
 
-    /// Lets a waiting frame exceed the budget, if its account holds the least, and it is the closest to completion there.
+    /// Gives the reserve to a waiting frame if it is free, and the frame is next in line: its
+    /// account holds the least memory, and among such frames it misses the fewest bytes. Returns
+    /// whether it did.
     fn take_reserve(&mut self, frame: u64) -> bool {
         if self.is_reserve_taken {
             return false;
@@ -359,7 +395,9 @@ impl Ledger {
         self.is_reserve_taken
     }
 
-    /// Evicts a frame for a `waiting` account, but none of an account that holds less than it does.
+    /// Evicts the incomplete frame that arrives the slowest, to make room for the `waiting`
+    /// account. Spares frames younger than [`EVICTION_DELAY`], and those of accounts that hold less
+    /// than the waiting one.
     fn evict_slowest(&self, waiting: AccountKey, now: Instant) {
         let held = self.held_by(waiting);
         let rate =
@@ -373,7 +411,8 @@ impl Ledger {
     }
 }
 
-/// The bytes that a holder can take before it has [`SHARE_WEIGHT`] times the remaining free memory.
+/// The bytes that an account or address with `held` bytes can still take of the `free` ones, before
+/// it holds [`SHARE_WEIGHT`] times the memory that then remains free.
 fn available(free: usize, held: usize) -> usize {
     (SHARE_WEIGHT * free).saturating_sub(held) / (SHARE_WEIGHT + 1)
 }

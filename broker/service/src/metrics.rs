@@ -1,6 +1,8 @@
-//! The broker's metrics, named after the steps of a record: *received* from a producer, *acked*
-//! when durable (or *rejected*), and *sent* to subscribers. Engine and log record theirs in the same
-//! registry. [`catalog`] lists them all.
+//! The registry of the broker's metrics, and the functions that record them.
+//!
+//! The metrics are named after the steps of a record: *received* from a producer, *acked* when
+//! durable (or *rejected*), and *sent* to consumers. The engine and the log record their metrics in
+//! the same registry. [`catalog`] lists them all.
 
 pub mod catalog;
 pub mod collect;
@@ -23,7 +25,8 @@ use catalog::{
 };
 use series::Series;
 
-/// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
+/// The upper bounds of the buckets of all histograms, in seconds. They range from 10 µs, for a
+/// module's call, to 10 s, for a slow disk.
 pub const SECONDS_BUCKETS: [f64; 18] = [
     1e-5, 2.5e-5, 5e-5, 1e-4, 2.5e-4, 5e-4, 1e-3, 2.5e-3, 5e-3, 1e-2, 2.5e-2, 5e-2, 0.1, 0.25, 0.5,
     1.0, 2.5, 10.0,
@@ -36,8 +39,8 @@ struct Registry {
     batches: [BatchMetrics; Protocol::ALL.len()],
 }
 
-/// Installs the process's registry, unless that is done. All servers of a process share it, since `metrics` has
-/// only one.
+/// Installs the process's registry of metrics, unless it is installed already. All servers of a
+/// process share it, since the `metrics` crate has only one global recorder.
 pub fn install() {
     LazyLock::force(&REGISTRY);
 }
@@ -76,7 +79,7 @@ pub fn ready(is_ready: bool) {
     gauge!(READY).set(f64::from(u8::from(is_ready)));
 }
 
-/// Increments a gauge until dropped.
+/// A guard that counts an open connection or stream in its gauge, until it is dropped.
 pub struct Open {
     gauge: metrics::Gauge,
 }
@@ -87,13 +90,13 @@ impl Open {
         Self { gauge }
     }
 
-    /// A client whose hello was accepted.
+    /// Counts a QUIC connection whose client has authenticated.
     pub fn connection() -> Self {
         counter!(CONNECTIONS_TOTAL).increment(1);
         Self::new(gauge!(CONNECTIONS))
     }
 
-    /// A stream of a client.
+    /// Counts a QUIC stream of this kind.
     pub fn stream(kind: StreamKind) -> Self {
         let kind = match kind {
             StreamKind::Hello => "hello",
@@ -149,7 +152,7 @@ fn batch_metrics(protocol: Protocol) -> &'static BatchMetrics {
     &REGISTRY.batches[protocol as usize]
 }
 
-/// Counts a valid batch.
+/// Counts a valid batch that was received from a producer.
 pub(crate) fn received(protocol: Protocol, records: u32, bytes: usize) {
     let metrics = batch_metrics(protocol);
     metrics.received_frames.increment(1);
@@ -157,7 +160,7 @@ pub(crate) fn received(protocol: Protocol, records: u32, bytes: usize) {
     metrics.received_bytes.increment(bytes as u64);
 }
 
-/// Counts the batches of a durable commit.
+/// Counts the batches of a durable commit as acked, each with the `latency` since it was received.
 pub(crate) fn acked(protocol: Protocol, batches: usize, latency: Duration) {
     let metrics = batch_metrics(protocol);
     metrics.acked_frames.increment(batches as u64);
@@ -178,7 +181,8 @@ pub(crate) fn request(operation: &'static str, protocol: Protocol, result: &'sta
         .increment(1);
 }
 
-/// Counts a request for a shard of another broker. `result` is `ok` or the name of an error code.
+/// Counts an attempt to forward a request to another broker. `result` is `ok` or the name of an
+/// error code.
 pub(crate) fn forwarded(protocol: Protocol, result: &'static str) {
     counter!(FORWARDED, "protocol" => protocol.as_str(), "result" => result).increment(1);
 }

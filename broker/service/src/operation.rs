@@ -1,4 +1,8 @@
-//! What the service needs to know about an operation.
+//! Describes an operation to the service: the right that it needs, where it runs, what it costs,
+//! and how it is audited.
+//!
+//! A *shard* is a log with one owning broker. A *lane* is the work of one deployment on one
+//! partition. A *fault* is an error in the form that clients get.
 
 use futures_util::future::BoxFuture;
 use logmill_engine::{Error, StateError};
@@ -7,58 +11,61 @@ use logmill_wire::{Fault, Operation, Request, with_operation};
 use crate::context::Context;
 use crate::permission::Permission;
 
-/// The broker's side of an operation.
+/// The broker's implementation of an operation, such as creating a topic.
 pub trait Handler: Operation {
-    /// The shard that runs it.
+    /// The shard in which the operation must run.
     const SCOPE: Scope = Scope::Owner;
-    /// The resources that it takes.
+    /// The memory and time that the operation may take.
     const COST: Cost = Cost::Small;
-    /// Whether its response has records or is derived from a scan of them, so that it waits for the
-    /// token's quota like other reads.
+    /// Whether the operation's response has records or is derived from a scan of them. Such an
+    /// operation waits for the token's quota like other reads.
     const RETURNS_RECORDS: bool = false;
 
-    /// The resource that it uses, and the right that it needs there.
+    /// The resource that the operation uses, and the right that the client needs on it.
     fn permission(&self) -> Permission<'_>;
 
-    /// Its parameters for the audit log. They must contain no secrets, URLs, configuration or payloads.
+    /// The operation's parameters for the audit log. They must contain no secrets, URLs,
+    /// configuration or payloads.
     fn detail(&self) -> String {
         String::new()
     }
 
-    /// Parameters that are known only from its response, such as a version. They precede the others.
+    /// The parameters for the audit log that are known only from the response, such as a new
+    /// version's number. They precede those of [`detail`](Self::detail).
     fn resolved_detail(_response: &Self::Response) -> Option<String> {
         None
     }
 
-    /// The bytes of records that it stores without producing them. They count toward the token's quota.
+    /// The size in bytes of the records that the operation stores other than by producing them, or
+    /// `None` if it stores none. They count toward the token's quota.
     fn stored_bytes(&self) -> Option<usize> {
         None
     }
 
-    /// Runs it once it is authorized. Returns when its changes are durable.
+    /// Runs the operation, which is already authorized. Returns when its changes are durable.
     fn run(self, cx: &Context) -> impl Future<Output = Result<Self::Response, Error>> + Send;
 }
 
 /// The shard that runs an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// One that has partitions of its topic, or lanes of its deployment.
+    /// The operation runs in a shard that has partitions of its topic, or lanes of its deployment.
     Owner,
-    /// The one that commits definitions, and stores groups and tokens. A change returns once the shards that it
-    /// affects have applied it.
+    /// The operation runs in the controller shard, which commits definitions, and stores consumer
+    /// groups and tokens. A change returns once the shards that it affects have applied it.
     Controller,
-    /// Any: the response does not come from the log.
+    /// The operation runs in any shard, since its response does not come from the log.
     Broker,
 }
 
-/// The resources that an operation takes.
+/// The memory and time that an operation may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cost {
-    /// Little memory and time.
+    /// The operation takes little memory and time.
     Small,
-    /// Its response may take megabytes.
+    /// The operation's response may take megabytes.
     Large,
-    /// It reads much from the disk, and runs on a low-priority thread.
+    /// The operation reads much from the disk, so it runs on a low-priority thread.
     Slow,
 }
 
@@ -71,10 +78,11 @@ impl From<&Request> for Cost {
     }
 }
 
-/// An operation in progress.
+/// The future of an operation in progress.
 pub(crate) type Work<T> = BoxFuture<'static, Result<T, Fault>>;
 
-/// Coordinates a change on its own task, so that a disconnect cannot stop it between two shards.
+/// Runs `work` on its own task once the returned future is polled, so that a client's disconnect
+/// cannot stop a change halfway. A panic becomes an error.
 pub(crate) fn run_to_end<T, E>(
     work: BoxFuture<'static, Result<T, E>>,
 ) -> BoxFuture<'static, Result<T, E>>
@@ -90,9 +98,10 @@ where
     })
 }
 
-/// The fault of one shard, when others may have changed.
+/// Adapts the fault of a step that failed after earlier steps may have taken effect. Prefixes its
+/// text with `context`, and marks it as having side effects and as not retryable.
 pub(crate) fn after_change(mut fault: Fault, context: &str) -> Fault {
-    // This truncates the text.
+    // `Fault::new` truncates the text.
     fault.text = Fault::new(fault.code, format!("{context}: {}", fault.text)).text;
     fault.no_side_effects = false;
     fault.retryable = false;

@@ -1,5 +1,13 @@
-//! Decides which rights an operation needs. The engine additionally authorizes the settings that a deploy,
-//! rollback or replay resolves to, since those depend on stored versions.
+//! Decides which rights an operation needs.
+//!
+//! A *principal* is the identity of a request, and has *grants*: rights on the names that match a
+//! pattern. Using a deployment, a consumer group or a producer name usually needs a right both on
+//! that name and on each of its topics. A *private* queue has a name that the broker generated for
+//! one token, its *creator*. An *exclusive* queue belongs to one connection. A *shard* is a log
+//! with one owning broker.
+//!
+//! The engine additionally authorizes the settings that a deploy, rollback or replay resolves to,
+//! since those depend on stored versions.
 
 use std::fmt;
 
@@ -12,62 +20,74 @@ use logmill_model::{
 };
 use logmill_wire::ReplayId;
 
-/// The resource that an operation uses, and how.
+/// The resource that an operation uses, and the right that the client needs on it.
 #[derive(Debug, Clone)]
 pub enum Permission<'a> {
-    /// Any principal. The response is filtered.
+    /// Any authenticated client is allowed. The operation filters its response by the client's
+    /// rights.
     Authenticated,
-    /// A right on at least one topic.
+    /// The client needs this right on at least one topic.
     AnyTopic(Right),
-    /// Reading the state of the whole broker.
+    /// The client needs the right to monitor, to read the state of the whole broker.
     Monitor,
-    /// Managing the broker.
+    /// The client must be an administrator, to manage the broker.
     Administrator,
-    /// Managing a token.
+    /// The client must be an administrator, to manage this token.
     Token(&'a TokenName),
-    /// A right on a topic.
+    /// The client needs this right on the topic.
     Topic(Right, &'a TopicName),
-    /// Any right on a topic, other than `read-state`.
+    /// The client needs any right on the topic other than `read-state`.
     Describe(&'a TopicName),
-    /// Like `Describe`, as the first step of a request that needs this right. A denial names that right. None
-    /// stands for a declaration, which needs `deploy` only if the topic is missing.
+    /// Like `Describe`, for a lookup that is the first step of a request which needs this right. A
+    /// denial names that right. `None` stands for a declaration, which needs `deploy` only if the
+    /// topic is missing.
     Find(Option<Right>, &'a TopicName),
-    /// Binding from a topic. The engine authorizes the destination and the conditions.
+    /// The client must be allowed to create a binding from this topic. The engine authorizes the
+    /// binding's destination and conditions.
     Bind(&'a TopicName),
-    /// Removing a binding. The engine authorizes its topics.
+    /// The client removes this binding. Nothing is checked here, since the engine authorizes the
+    /// binding's topics.
     Unbind(&'a DeploymentName),
-    /// Registering a producer name, which fences its current holder.
+    /// The client registers this producer name, which fences its current holder. It needs the right
+    /// to produce on the name, and on the topics that the name's holder has written to.
     Producer(&'a ProducerName),
-    /// Using a transactional ID, which needs the same rights.
+    /// The client uses this transactional ID. It needs the right to produce on the ID, and the
+    /// rights on the topics that the ID has used.
     Transaction(&'a TransactionalId),
-    /// Managing a deployment.
+    /// The client manages this deployment. It needs the right to deploy on the name and on the
+    /// deployment's topics.
     Deployment(&'a DeploymentName),
-    /// The same, including its dead-letter topic.
+    /// Like `Deployment`, but the right is also needed on the deployment's dead-letter topic.
     DeadLetters(&'a DeploymentName),
-    /// The same, including the topics of its earlier versions.
+    /// Like `Deployment`, but the right is also needed on the topics of the deployment's earlier
+    /// versions.
     History(&'a DeploymentName),
-    /// Reading a deployment's state. Unless the principal could create it, a missing deployment is
-    /// treated like a missing queue.
+    /// The client reads this deployment's state. Unless the client could create the deployment, a
+    /// missing one counts as one on the topic of the same name, so that a denial does not reveal
+    /// whether it exists.
     State(&'a DeploymentName),
-    /// A right on the topics of a queue. A missing queue counts as one on the topic of the same name,
-    /// so that a denial does not reveal whether it exists.
+    /// The client needs this right on the topics of a queue. A missing queue counts as one on the
+    /// topic of the same name, so that a denial does not reveal whether it exists.
     Queue(Right, &'a DeploymentName),
-    /// The same, for clients that are not redirected: a queue of another shard counts as missing.
+    /// Like `Queue`, for clients that cannot be redirected: a queue of another shard counts as
+    /// missing.
     LocalQueue(Right, &'a DeploymentName),
-    /// Taking part in a group, with these topics.
+    /// The client takes part in this consumer group. It needs the right to consume on the group's
+    /// name and on these topics.
     Member(&'a GroupName, Vec<&'a TopicName>),
-    /// Describing or deleting a group.
+    /// The client describes or deletes this consumer group. It needs the right to consume on the
+    /// group's name and on all of the group's topics.
     Group(&'a GroupName),
-    /// Managing a replay.
+    /// The client manages this replay, which needs the right to deploy.
     Replay(ReplayId),
-    /// A right on the topic of a delayed record.
+    /// The client needs this right on the topic of a delayed record.
     Schedule(Right, ScheduleId),
-    /// Managing a cron entry.
+    /// The client manages this cron entry, which needs the right to deploy on the entry's topic.
     Cron(&'a CronName),
 }
 
 impl Permission<'_> {
-    /// The topic or deployment that the operation is about.
+    /// The topic or deployment that the operation is about, if any.
     pub(crate) fn subject(&self) -> Option<ResourceName> {
         match *self {
             Self::Topic(_, name)
@@ -96,12 +116,14 @@ impl Permission<'_> {
         }
     }
 
-    /// A denial names only resources that the request itself names, or that the principal may see.
+    /// Checks that a principal has this permission. A denial names only resources that the request
+    /// itself names, or that the principal may see.
     pub(crate) fn check(&self, principal: &Principal, engine: &Engine) -> Result<(), Error> {
         self.check_grants(principal, engine, &mut MissingGrants::default())
     }
 
-    /// Like [`check`](Self::check). A state read also sets `missing`, which its denial may omit.
+    /// Like [`check`](Self::check). For a read of a deployment's state, also sets `missing` to the
+    /// grants that the principal lacks, which the denial itself may omit.
     pub(crate) fn check_grants(
         &self,
         principal: &Principal,
@@ -111,11 +133,12 @@ impl Permission<'_> {
         if principal.is_administrator() {
             return Ok(());
         }
+
         let denial = |right, resource: &str| Error::from(principal.denial(right, resource));
-        let require = |right, is_allowed| match is_allowed {
-            true => Ok(()),
-            false => Err(denial(right, &self.to_string())),
+        let require = |right, is_allowed: bool| {
+            if is_allowed { Ok(()) } else { Err(denial(right, &self.to_string())) }
         };
+        // The topics of a resource may be another tenant's, so a denial does not name them.
         let foreign = |right| denial(right, &format!("a topic of {self}"));
         let topics = |right, topics: &[TopicName]| {
             require(right, principal.has(right))?;
@@ -125,6 +148,7 @@ impl Permission<'_> {
             |right, kind, name: &str| require(right, principal.allows_name(right, kind, name));
         let deployment =
             |right, name: &DeploymentName| named(right, ResourceKind::Deployment, name.as_str());
+
         match *self {
             Self::Authenticated | Self::Unbind(_) => Ok(()),
             Self::AnyTopic(right) => topics(right, &[]),
@@ -145,9 +169,10 @@ impl Permission<'_> {
             }
             Self::Describe(topic) => require(Consume, principal.sees(topic)),
             Self::Find(Some(right), topic) => require(right, principal.sees(topic)),
-            Self::Find(None, topic) => principal.sees(topic).then_some(()).ok_or_else(|| {
-                denial(Deploy, &format!("{self} (if it exists, any right is enough)"))
-            }),
+            Self::Find(None, topic) if principal.sees(topic) => Ok(()),
+            Self::Find(None, _) => {
+                Err(denial(Deploy, &format!("{self} (if it exists, any right is enough)")))
+            }
             Self::Bind(topic) => {
                 require(Principal::right_to_bind(topic), principal.may_bind_from(topic))
             }
@@ -158,10 +183,11 @@ impl Permission<'_> {
             Self::Transaction(id) => {
                 named(Produce, ResourceKind::Producer, id.as_str())?;
                 require(Produce, principal.has(Produce))?;
-                engine
-                    .transactions()
-                    .missing_right(id, |right, topic| principal.allows(right, topic))
-                    .map_or(Ok(()), |right| Err(foreign(right)))
+                let allows = |right, topic: &TopicName| principal.allows(right, topic);
+                match engine.transactions().missing_right(id, allows) {
+                    Some(right) => Err(foreign(right)),
+                    None => Ok(()),
+                }
             }
             Self::Deployment(name) => {
                 deployment(Deploy, name)?;
@@ -199,6 +225,8 @@ impl Permission<'_> {
         }
     }
 
+    /// Checks a `Queue` or `LocalQueue` permission: the right on the queue's name, and then `right`
+    /// on each of its topics.
     fn check_queue(
         &self,
         principal: &Principal,
@@ -207,24 +235,30 @@ impl Permission<'_> {
         name: &DeploymentName,
     ) -> Result<(), Error> {
         let is_local = matches!(self, Self::LocalQueue(..));
-        // The owner of a private queue needs neither right on any other topic.
+        // The creator of a private queue may consume or delete it without having that right on any
+        // other topic.
         if principal.is_creator(name.as_str())
             && !principal.allows_everywhere(Admin)
             && (right == Consume || (right == Deploy && is_local))
         {
             return authorize_private(principal, engine, name);
         }
-        let may_use = |right| principal.allows_name(right, ResourceKind::Deployment, name.as_str());
-        let missing = match right {
+
+        let right_on_name = match right {
             // Sending to a queue is producing to its topic.
             Produce => None,
             Consume => Some(Consume),
             ReadState | Right::Monitor | Deploy | Admin => Some(Deploy),
         };
-        let missing = missing.filter(|right| !may_use(*right));
-        if let Some(right) = missing.or_else(|| (!principal.has(right)).then_some(right)) {
+        if let Some(needed) = right_on_name
+            && !principal.allows_name(needed, ResourceKind::Deployment, name.as_str())
+        {
+            return Err(principal.denial(needed, &self.to_string()).into());
+        }
+        if !principal.has(right) {
             return Err(principal.denial(right, &self.to_string()).into());
         }
+
         let foreign = || principal.denial(right, &format!("a topic of {self}"));
         let used = engine.reports().topics_of(name);
         principal.require(right, &used).map_err(|_| foreign())?;
@@ -233,6 +267,8 @@ impl Permission<'_> {
         } else if right == Admin || (right == Deploy && !is_local) {
             authorize_exclusive(principal, engine, name.as_str())?;
         }
+
+        // This shard knows no topics for a missing queue, which counts as one on the topic of its name.
         if !used.is_empty() || principal.allows_name(right, ResourceKind::Topic, name.as_str()) {
             return Ok(());
         }
@@ -260,7 +296,8 @@ fn authorize_private(
     authorize_sources(principal, engine, name, &used)
 }
 
-/// Authorizes reading the topics of a queue through it. An exclusive queue checks the connection itself.
+/// Authorizes reading a queue's `topics` through that queue. The own topic of an exclusive queue is
+/// skipped, since the queue itself checks the connection.
 fn authorize_sources(
     principal: &Principal,
     engine: &Engine,
@@ -273,7 +310,8 @@ fn authorize_sources(
     engine.topics().authorize_read(principal, Vec::from_iter(others))
 }
 
-/// Authorizes changing a queue or its topic other than through a connection, in case it is exclusive.
+/// Authorizes changing the queue or topic `name` from outside the connection that may own it. If
+/// the queue is exclusive, that needs the admin right on all topics.
 pub(crate) fn authorize_exclusive(
     principal: &Principal,
     engine: &Engine,
@@ -285,7 +323,8 @@ pub(crate) fn authorize_exclusive(
     Ok(())
 }
 
-/// Authorizes reading a deployment's state.
+/// Authorizes reading a deployment's state, and sets `missing` to the grants that the principal
+/// lacks for that.
 fn authorize_state(
     principal: &Principal,
     engine: &Engine,
@@ -296,7 +335,7 @@ fn authorize_state(
     *missing = engine.reports().missing_state_grants(principal, name);
     let is_allowed = principal.may_read_state(name)
         && if exists { missing.is_empty() } else { covers_unknown(principal, engine, name) };
-    is_allowed.then_some(()).ok_or_else(|| principal.state_denial(name, missing).into())
+    if is_allowed { Ok(()) } else { Err(principal.state_denial(name, missing).into()) }
 }
 
 /// Whether a principal's topic grants allow a state read for a deployment that this shard does not have.
@@ -308,7 +347,7 @@ fn covers_unknown(principal: &Principal, engine: &Engine, name: &DeploymentName)
         || principal.allows_name(ReadState, ResourceKind::Topic, name.as_str())
 }
 
-/// The resource, for denials and the audit log.
+/// Names the permission's resource, for denials and the audit log.
 impl fmt::Display for Permission<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,7 +1,11 @@
-//! Removes the topics and deployments that a caller may not see from errors. A request reaches them
-//! without naming them: its records are routed to other topics, and other tenants use its topics.
+//! Removes from errors and reports what a client may not see.
 //!
-//! The status names all of them, but omits the settings and messages of those that the caller may not manage.
+//! A request can reach topics and deployments without naming them: its records are routed to other
+//! topics, and other tenants use its topics. Errors must not reveal those names. Neither must a
+//! *wait reason*, which explains why a deployment makes no progress.
+//!
+//! The broker's status names all resources, but omits the settings and messages of those that the
+//! client may not manage.
 //!
 //! Only administrators see the paths of files and the URLs of buckets; see [`Error::redacted`].
 
@@ -18,8 +22,15 @@ use logmill_wire::{
 
 use crate::permission::Permission;
 
-/// Replaces a text that may quote a record, a setting or the response of a receiver.
+/// The placeholder for a message that may quote a record, a setting or the response of a webhook's
+/// receiver.
 const HIDDEN: &str = "the details require the deploy right";
+/// The error text for records that are routed to a full topic which the client may not see.
+const HIDDEN_TOPIC_FULL: &str = "topic full: the records are routed to a topic that is full; ask an administrator to raise its limit";
+/// The error text, after the topic's name, for a topic that a deployment uses which the client may not see.
+const HIDDEN_USER: &str = "is in use by a deployment that this token cannot access; ask an administrator to delete or redeploy it first";
+/// The error text for a stopped router or binding that the client may not see.
+const HIDDEN_ROUTER_NOT_READY: &str = "router not ready: a router or binding that this token cannot access is not running; try again later, or ask an administrator";
 
 /// Decides what one principal may see of the resources in one shard.
 pub(crate) struct Redactor<'a> {
@@ -36,13 +47,14 @@ impl<'a> Redactor<'a> {
         permission.check(self.principal, self.engine).is_ok()
     }
 
-    /// Removes from a status what the right to monitor does not cover, unless the caller could get it with
-    /// another request. Names, states and counts remain.
+    /// Removes from the broker's status whatever the right to monitor does not cover, unless the
+    /// principal could get it with another request. Names, states and counts remain.
     pub(crate) fn redact_status(&self, status: &mut BrokerStatus) {
         let principal = self.principal;
         if principal.is_administrator() {
             return;
         }
+
         // Only administrators may list tokens, and see paths.
         status.unreadable_access_keys.clear();
         for corruption in &mut status.corrupt {
@@ -53,6 +65,7 @@ impl<'a> Redactor<'a> {
             topic.gateway = None;
             topic.exchange = None;
         }
+
         for deployment in &mut status.deployments {
             // The name may belong to another deployment by now.
             let topics = deployment.settings.sources_and_outputs();
@@ -63,6 +76,7 @@ impl<'a> Redactor<'a> {
                 redact_messages(deployment);
             }
         }
+
         status.history_holds.retain(|hold| self.allows(Permission::Replay(hold.replay)));
         for waiting in &mut status.waiting_replays {
             if !self.allows(Permission::Replay(waiting.replay)) {
@@ -71,12 +85,14 @@ impl<'a> Redactor<'a> {
         }
     }
 
-    /// Whether an error must not name a deployment. The topics of a deleted one are unknown.
+    /// Whether an error for this principal must not name a deployment. The topics of a deleted
+    /// deployment are unknown, so they cannot make it visible.
     pub(crate) fn hides(&self, name: &DeploymentName) -> bool {
         !self.engine.reports().is_visible(self.principal, name)
     }
 
-    /// The text of a wait reason, or a replacement if it names a deployment or topic hidden from the caller.
+    /// The text of a wait reason, or a generic one if it names a deployment or topic that the
+    /// principal may not see.
     pub(crate) fn format_wait_reason(&self, reason: &WaitReason) -> String {
         let is_hidden = match reason.blocked_by() {
             Some(BlockedBy::Binding(binding)) => self.hides(binding),
@@ -86,10 +102,11 @@ impl<'a> Redactor<'a> {
             }
             Some(BlockedBy::Writer(_)) | None => false,
         };
-        match is_hidden {
-            true => "its records are routed to a binding or topic that accepts none now, and that this token cannot access; ask an administrator".to_owned(),
-            false => self.format_locations(reason),
+        if is_hidden {
+            let text = "its records are routed to a binding or topic that accepts none now, and that this token cannot access; ask an administrator";
+            return text.to_owned();
         }
+        self.format_locations(reason)
     }
 
     /// The text of a wait reason, with paths and URLs only for an administrator.
@@ -97,33 +114,133 @@ impl<'a> Redactor<'a> {
         if self.principal.is_administrator() { reason.to_string() } else { reason.redacted() }
     }
 
-    /// The message that replaces that of an error; None if it names no hidden topic or deployment.
+    /// Returns the message that must replace an error's own, or `None` if the error names no topic
+    /// or deployment that the principal may not see.
+    ///
+    /// Every variant is listed, so that a new one needs a decision. The ones without a replacement
+    /// name only what the request names, or what it was authorized for.
     pub(crate) fn redacted_text(&self, error: &Error) -> Option<String> {
         match error {
-            Error::State(StateError::TopicFull { topic, .. } | StateError::QueueFull { topic, .. }) => (!self.principal.sees(topic)).then(|| {
-                "topic full: the records are routed to a topic that is full; ask an administrator to raise its limit".to_owned()
-            }),
-            Error::Catalog(CatalogError::TopicInUse { topic, deployment }) => self.hides(deployment).then(|| {
-                format!("topic {topic} is in use by a deployment that this token cannot access; ask an administrator to delete or redeploy it first")
-            }),
-            Error::Runtime(RuntimeError::RouterNotReady { deployment, .. }) => self.hides(deployment).then(|| {
-                "router not ready: a router or binding that this token cannot access is not running; try again later, or ask an administrator".to_owned()
-            }),
-            Error::Runtime(RuntimeError::RouterRejected { deployment, index, reason, detail }) => {
+            Error::Catalog(error) => self.redacted_catalog_text(error),
+            Error::State(error) => self.redacted_state_text(error),
+            Error::Runtime(error) => self.redacted_runtime_text(error),
+            Error::History(_)
+            | Error::InvalidParameter(_)
+            | Error::NoCluster
+            | Error::ShardRejected { .. }
+            | Error::NotReplicated(_)
+            | Error::Member(_)
+            | Error::AmbiguousOffset { .. }
+            | Error::UnknownGroup(_)
+            | Error::GroupInUse(_)
+            | Error::NotProcessed { .. }
+            | Error::RecordFailed { .. }
+            | Error::TooManyWaiters(_)
+            | Error::NoWatermark(_)
+            | Error::ResetRejected { .. }
+            | Error::QueueRejected(_)
+            | Error::LettersRejected(_)
+            | Error::TooCostly { .. }
+            | Error::Wasm(_)
+            | Error::Fault(_) => None,
+        }
+    }
+
+    fn redacted_catalog_text(&self, error: &CatalogError) -> Option<String> {
+        match error {
+            CatalogError::TopicInUse { topic, deployment } => {
+                self.hides(deployment).then(|| format!("topic {topic} {HIDDEN_USER}"))
+            }
+            CatalogError::UnknownTopic(_)
+            | CatalogError::TopicExists(_)
+            | CatalogError::TimersTopic(_)
+            | CatalogError::CorrectionsTopic(_)
+            | CatalogError::UnknownDeployment(_)
+            | CatalogError::UnknownModule(_)
+            | CatalogError::DeploymentRejected(_)
+            | CatalogError::NotAQueue { .. }
+            | CatalogError::QueueLocked(_)
+            | CatalogError::FilterNotReady { .. }
+            | CatalogError::FilterUnusable { .. }
+            | CatalogError::Forbidden { .. }
+            | CatalogError::QuotaExceeded { .. }
+            | CatalogError::ConfirmationRequired(_)
+            | CatalogError::QueueNotEmpty(_)
+            | CatalogError::StartOutOfRange { .. }
+            | CatalogError::InvalidChange(_)
+            | CatalogError::BadExpression(_)
+            | CatalogError::Invalid(_)
+            | CatalogError::OutdatedLookup
+            | CatalogError::Conflict
+            | CatalogError::NoFact(_) => None,
+        }
+    }
+
+    fn redacted_state_text(&self, error: &StateError) -> Option<String> {
+        match error {
+            StateError::TopicFull { topic, .. } | StateError::QueueFull { topic, .. } => {
+                (!self.principal.sees(topic)).then(|| HIDDEN_TOPIC_FULL.to_owned())
+            }
+            StateError::Catalog(_)
+            | StateError::NoStore
+            | StateError::OtherShard { .. }
+            | StateError::ShardUnavailable { .. }
+            | StateError::NoController
+            | StateError::UnknownPartition { .. }
+            | StateError::Invalid(_)
+            | StateError::OffsetOutOfRange { .. }
+            | StateError::ReadInterrupted
+            | StateError::OutputsPending
+            | StateError::CorrectionsPending(_)
+            | StateError::StateNotReady(_)
+            | StateError::DeliveryMemory
+            | StateError::Backup(_)
+            | StateError::Unreadable { .. }
+            | StateError::Rejected(_)
+            | StateError::DiskFull
+            | StateError::CorruptRange(_)
+            | StateError::StateUnavailable(_)
+            | StateError::Corrupt(_)
+            | StateError::Quarantined(_)
+            | StateError::Unknown
+            | StateError::Panicked(_)
+            | StateError::ShuttingDown
+            | StateError::UnreadableState { .. }
+            | StateError::Log(_)
+            | StateError::Io { .. }
+            | StateError::Secret(_)
+            | StateError::DamagedModule(_)
+            | StateError::StateCompacted(_) => None,
+        }
+    }
+
+    fn redacted_runtime_text(&self, error: &RuntimeError) -> Option<String> {
+        match error {
+            RuntimeError::RouterNotReady { deployment, .. } => {
+                self.hides(deployment).then(|| HIDDEN_ROUTER_NOT_READY.to_owned())
+            }
+            RuntimeError::RouterRejected { deployment, index, reason, detail } => {
                 // Routers run only on the producer's topic, so a module's own error is meant for it.
                 let is_from_module = reason.as_str() == FailureReason::Error.as_str();
-                let detail = if is_from_module { detail.as_str() } else { "ask an administrator for details" };
+                let detail = if is_from_module {
+                    detail.as_str()
+                } else {
+                    "ask an administrator for details"
+                };
                 self.hides(deployment).then(|| {
                     format!("a router or binding rejected record {index}: {reason}: {detail}")
                 })
             }
-            // These name only what the request names, or what it was authorized for.
-Error::Catalog(CatalogError::UnknownTopic(_) | CatalogError::TopicExists(_) | CatalogError::TimersTopic(_) | CatalogError::CorrectionsTopic(_) | CatalogError::UnknownDeployment(_) | CatalogError::UnknownModule(_) | CatalogError::DeploymentRejected(_) | CatalogError::NotAQueue { .. } | CatalogError::QueueLocked(_) | CatalogError::FilterNotReady { .. } | CatalogError::FilterUnusable { .. } | CatalogError::Forbidden { .. } | CatalogError::QuotaExceeded { .. } | CatalogError::ConfirmationRequired(_) | CatalogError::QueueNotEmpty(_) | CatalogError::StartOutOfRange { .. } | CatalogError::InvalidChange(_) | CatalogError::BadExpression(_) | CatalogError::Invalid(_) | CatalogError::OutdatedLookup | CatalogError::Conflict | CatalogError::NoFact(_)) | Error::State(StateError::Catalog(_) | StateError::NoStore | StateError::OtherShard { .. } | StateError::ShardUnavailable { .. } | StateError::NoController | StateError::UnknownPartition { .. } | StateError::Invalid(_) | StateError::OffsetOutOfRange { .. } | StateError::ReadInterrupted | StateError::OutputsPending | StateError::CorrectionsPending(_) | StateError::StateNotReady(_) | StateError::DeliveryMemory | StateError::Backup(_) | StateError::Unreadable { .. } | StateError::Rejected(_) | StateError::DiskFull | StateError::CorruptRange(_) | StateError::StateUnavailable(_) | StateError::Corrupt(_) | StateError::Quarantined(_) | StateError::Unknown | StateError::Panicked(_) | StateError::ShuttingDown | StateError::UnreadableState { .. } | StateError::Log(_) | StateError::Io { .. } | StateError::Secret(_) | StateError::DamagedModule(_) | StateError::StateCompacted(_)) | Error::Runtime(RuntimeError::Catalog(_) | RuntimeError::State(_) | RuntimeError::ModuleRejected(_) | RuntimeError::ConsumerConflict(_) | RuntimeError::FilterFailed { .. }) | Error::History(_) | Error::InvalidParameter(_) | Error::NoCluster | Error::ShardRejected { .. } | Error::NotReplicated(_) | Error::Member(_) | Error::AmbiguousOffset { .. } | Error::UnknownGroup(_) | Error::GroupInUse(_) | Error::NotProcessed { .. } | Error::RecordFailed { .. } | Error::TooManyWaiters(_) | Error::NoWatermark(_) | Error::ResetRejected { .. } | Error::QueueRejected(_) | Error::LettersRejected(_) | Error::TooCostly { .. } | Error::Wasm(_) | Error::Fault(_) => None,
+            RuntimeError::Catalog(_)
+            | RuntimeError::State(_)
+            | RuntimeError::ModuleRejected(_)
+            | RuntimeError::ConsumerConflict(_)
+            | RuntimeError::FilterFailed { .. } => None,
         }
     }
 }
 
-/// Removes the settings that may hold credentials or values of records.
+/// Removes the settings of a deployment that may hold credentials or values of records.
 fn redact_settings(settings: &mut DeploymentSpec) {
     settings.config.clear();
     settings.annotations.clear();
@@ -146,8 +263,9 @@ fn redact_settings(settings: &mut DeploymentSpec) {
     }
 }
 
-/// Replaces the messages that may quote a module, an expression or a receiver. Each remains present, so that
-/// the deployment has the same problems.
+/// Replaces the messages in a deployment's description that may quote a module, an expression or a
+/// webhook's receiver. No message is removed, so that the description still shows the same
+/// problems.
 fn redact_messages(deployment: &mut DeploymentDescription) {
     if deployment.state == DeploymentStatus::Failed {
         hide(deployment.reason.as_mut());

@@ -21,15 +21,17 @@ use crate::shard::Shard;
 use crate::token::random_token;
 use crate::{Result, limits};
 
-/// The minimum that clients accept. Stored verifiers depend on it.
+/// The PBKDF2 iteration count, which is the minimum that clients accept. Changing it would
+/// invalidate all stored verifiers.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).expect("it is not zero");
 
-/// Stored verifiers depend on this function.
+/// Derives the salt from a user name. Changing this function would invalidate all stored verifiers.
 fn salt(name: &str) -> Vec<u8> {
     digest::digest(&digest::SHA256, format!("logmill-scram/{name}").as_bytes()).as_ref().to_vec()
 }
 
-/// Derives the verifiers of a new token.
+/// Derives the values that the broker stores to verify SCRAM proofs of a new token, for both hash
+/// functions.
 pub(crate) fn scram_verifiers(name: &str, secret: &str) -> ScramVerifiers {
     let salt = salt(name);
     ScramVerifiers {
@@ -74,11 +76,11 @@ impl ScramHash {
     }
 }
 
-/// An exchange that waits for the client's proof.
+/// A SCRAM exchange in which the broker has made its challenge, and waits for the client's proof.
 pub struct ScramExchange {
     hash: ScramHash,
     name: String,
-    /// The GS2 header in Base64, which the client repeats.
+    /// The client's GS2 header in Base64, which its final message must repeat.
     binding: String,
     /// The client's nonce, followed by the broker's.
     nonce: String,
@@ -88,7 +90,9 @@ pub struct ScramExchange {
 }
 
 impl ScramExchange {
-    /// Parses `n,[a=NAME],n=NAME,r=NONCE[,EXTENSIONS]`. Token names have no characters that need escaping.
+    /// Parses the client's first message, `n,[a=NAME],n=NAME,r=NONCE[,EXTENSIONS]`, and prepares
+    /// the challenge. Returns `None` if the message is invalid. Token names have no characters that
+    /// need escaping.
     fn parse(
         hash: ScramHash,
         message: &str,
@@ -103,6 +107,7 @@ impl ScramExchange {
         if !identity.is_empty() && identity.strip_prefix("a=") != Some(name) {
             return None;
         }
+
         let nonce = format!("{client_nonce}{own_nonce}");
         Some(Self {
             hash,
@@ -120,19 +125,21 @@ impl ScramExchange {
         &self.name
     }
 
-    /// The broker's first message.
+    /// The broker's first message, with the nonce, salt and iteration count.
     #[must_use]
     pub fn challenge(&self) -> &str {
         &self.challenge
     }
 
-    /// Verifies `c=BINDING,r=NONCE[,EXTENSIONS],p=PROOF`, and returns the broker's final message.
+    /// Verifies the client's final message, `c=BINDING,r=NONCE[,EXTENSIONS],p=PROOF`. Returns the
+    /// broker's final message, or `None` if the proof is invalid.
     fn verify(&self, message: &str, verifiers: &ScramVerifiers) -> Option<String> {
         let (unsigned, proof) = message.rsplit_once(",p=")?;
         let mut attributes = unsigned.split(',');
         let binding = attributes.next()?.strip_prefix("c=")?;
         // Older versions of librdkafka repeat their own nonce in front, which Kafka accepts too.
         let has_nonce = attributes.next()?.strip_prefix("r=")?.ends_with(&self.nonce);
+
         let verifier = match self.hash {
             ScramHash::Sha256 => &verifiers.sha256,
             ScramHash::Sha512 => &verifiers.sha512,
@@ -148,6 +155,7 @@ impl ScramExchange {
         if !is_proven || !has_nonce || binding != self.binding || proof.len() != stored_key.len() {
             return None;
         }
+
         let server_key = BASE64.decode(&verifier.server_key).ok()?;
         Some(format!("v={}", BASE64.encode(self.hash.sign(&server_key, &signed))))
     }
@@ -165,15 +173,19 @@ impl Peer {
         message: &str,
     ) -> Result<ScramExchange> {
         let nonce = random_token()?;
-        let message = Some(message).filter(|text| text.len() <= limits::HANDSHAKE_BYTES_MAX);
-        message.and_then(|text| ScramExchange::parse(hash, text, &nonce, salt)).ok_or_else(|| {
-            self.authentication_failed(shard);
-            let text = "invalid SCRAM message; channel binding and an authorization identity other than the username are not supported";
-            Fault::new(ErrorCode::Unauthenticated, text)
-        })
+        if message.len() <= limits::HANDSHAKE_BYTES_MAX
+            && let Some(exchange) = ScramExchange::parse(hash, message, &nonce, salt)
+        {
+            return Ok(exchange);
+        }
+
+        self.authentication_failed(shard);
+        let text = "invalid SCRAM message; channel binding and an authorization identity other than the username are not supported";
+        Err(Fault::new(ErrorCode::Unauthenticated, text))
     }
 
-    /// Authenticates with the client's final message. Also returns the broker's final message.
+    /// Authenticates the client by the proof in its final message. Returns its caller, and the
+    /// broker's final message.
     ///
     /// # Errors
     /// Unauthenticated, with the same text for every cause.
@@ -187,6 +199,7 @@ impl Peer {
             let text = "unknown token; use a token's name as the username and its secret as the password. Operator tokens work only with the mechanism PLAIN";
             Fault::new(ErrorCode::Unauthenticated, text)
         };
+
         // A new token takes a moment to reach the other shards.
         let deadline = Instant::now() + limits::TOKEN_WAIT;
         loop {
@@ -203,6 +216,7 @@ impl Peer {
                 let caller = self.authenticate_hash(shard, Some(exchange.name()), Some(hash)).await;
                 return Ok((caller.map_err(|_| denial())?, last));
             }
+
             if shard.engine.require_controller().is_ok() || Instant::now() >= deadline {
                 self.authentication_failed(shard);
                 return Err(denial());

@@ -1,4 +1,8 @@
-//! The state that all clients share, and the shards that this broker serves.
+//! The state that all clients of a broker share, and the shards that the broker serves.
+//!
+//! A *shard* is a log with one owning broker, and its *engine* runs requests. A *local* shard is
+//! one that this broker owns and has opened. The *controller* shard commits all definitions. An
+//! *operator token* is configured on a broker, and has all rights.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,13 +28,13 @@ use crate::shard::{Phase, Shard};
 use crate::token::TokenHash;
 use crate::{Result, limits};
 
-/// Why the broker is not ready.
+/// The reason that the broker reports itself as not ready for requests.
 #[derive(Debug, thiserror::Error)]
 pub enum NotReady {
-    /// An engine no longer accepts work.
+    /// The broker is shutting down, or the engine of a local shard no longer accepts work.
     #[error(transparent)]
     Engine(#[from] Unavailable),
-    /// The cluster's store does not respond.
+    /// The cluster's object store does not respond.
     #[error("the cluster's store is unreachable")]
     StoreUnreachable,
     /// A shard recently failed to open; see [`Service::failure`].
@@ -39,39 +43,48 @@ pub enum NotReady {
     /// The broker runs, but cannot serve shards.
     #[error(transparent)]
     Impaired(#[from] Impairment),
-    /// The log is not open yet.
+    /// The standalone broker has not finished recovering its log.
     #[error("the log is being recovered")]
     Recovering,
 }
 
-/// The state that all clients share.
+/// The state that all clients of a broker share, whatever their protocol.
 pub struct Service {
     /// The slots for connections of all protocols.
     pub admission: Admission,
-    /// Whether TCP clients need no TLS on any address. False by default.
+    /// Whether TCP clients may connect without TLS on any address, and not only on loopback. False
+    /// by default.
     pub allows_plaintext: bool,
+    /// The hashes of this broker's operator tokens. Connections watch it to notice that theirs was
+    /// removed.
     pub(crate) operator_tokens: watch::Sender<Vec<TokenHash>>,
     pub(crate) validator: BatchValidator,
-    /// Permits to compile modules.
+    /// The permits that limit how many modules are compiled at once.
     pub(crate) compiling: Semaphore,
-    /// Permits for [`Cost::Slow`](crate::Cost::Slow) operations.
+    /// The permits that limit how many [`Cost::Slow`](crate::Cost::Slow) operations run at once.
     pub(crate) slow_requests: Arc<Semaphore>,
-    /// The permit to list all topics or deployments.
+    /// The single permit to list all topics or deployments, which can take much memory.
     pub(crate) listing: Arc<Semaphore>,
     pub(crate) lag_meter: LagMeter,
     pub(crate) denials: DenialLimiter,
     pub(crate) throttles: Throttles,
+    /// The broker's membership in its cluster, or `None` if it is standalone.
     pub(crate) cluster: Option<Arc<dyn Cluster>>,
     pub(crate) forwarding: Forwarding,
     pub(crate) request_memory: Memory,
     pub(crate) upload_memory: Memory,
     pub(crate) response_memory: Memory,
+    /// The memory for HTTP bodies whose signature is not verified yet.
     pub(crate) unverified_memory: Memory,
+    /// The progress of the process's shutdown.
     phase: watch::Receiver<Phase>,
-    /// Whether a shutdown has begun. The phase advances only after the shards are handed off.
+    /// Whether a shutdown has begun. This is set earlier than `phase` advances, which happens only
+    /// after the shards are handed off.
     is_leaving: AtomicBool,
+    /// The local shards.
     shards: watch::Sender<BTreeMap<ShardId, Arc<Shard>>>,
-    /// The assigned shards that failed to open, with the time and the reason.
+    /// The shards that were assigned to this broker and failed to open, each with the time and the
+    /// reason of its last failure.
     failures: Mutex<BTreeMap<ShardId, (Instant, String)>>,
 }
 
@@ -79,8 +92,10 @@ impl Service {
     /// The shard that stores the consumer groups.
     pub const GROUPS_SHARD: ShardId = ShardId::CONTROLLER;
 
-    /// Creates a service without shards or operator tokens. `request_bytes` is the memory for the
-    /// requests of all clients.
+    /// Creates a service without shards or operator tokens.
+    ///
+    /// `request_bytes` is the memory for the requests of all clients. `phase` reports the progress
+    /// of the process's shutdown, and `cluster` is `None` for a standalone broker.
     pub fn new(
         connections_max: usize,
         request_bytes: usize,
@@ -114,15 +129,16 @@ impl Service {
         }
     }
 
-    /// Replaces the tokens that have all rights. Clients of removed tokens are disconnected.
+    /// Replaces the hashes of the operator tokens. The clients of removed tokens are disconnected.
     pub fn set_operator_tokens(&self, tokens: Vec<TokenHash>) {
         self.operator_tokens.send_replace(tokens);
     }
 
-    /// The local shard that has a topic, or else the first local one, whose errors name the topic's shard.
+    /// Returns the local shard that has a topic. Without a topic or such a shard, returns the first
+    /// local shard, whose errors name the topic's shard.
     ///
     /// # Errors
-    /// Not owner, if no shard is served here; shutting down.
+    /// Not owner, if there is no local shard; shutting down.
     pub fn local_shard(&self, topic: Option<&TopicName>) -> Result<Arc<Shard>> {
         if let Some(shard) = topic.and_then(|topic| self.shard_of(topic)) {
             return Ok(shard);
@@ -142,64 +158,66 @@ impl Service {
         self.cluster.is_some()
     }
 
-    /// This broker's ID in its cluster; None if it is standalone.
+    /// This broker's ID in its cluster, or `None` if it is standalone.
     pub fn own_id(&self) -> Option<u32> {
         self.brokers().iter().find(|broker| broker.is_self).map(|broker| broker.id)
     }
 
-    /// The number of shards.
+    /// The number of shards in the whole cluster; 1 for a standalone broker.
     pub fn shard_count(&self) -> u16 {
         self.cluster.as_ref().map_or(1, |cluster| cluster.shard_count())
     }
 
-    /// Whether the process accepts no new clients.
+    /// Whether the process is shutting down, and accepts no new clients.
     pub(crate) fn is_ending(&self) -> bool {
         *self.phase.borrow() >= Phase::Stopping
     }
 
-    /// Waits until the process accepts no new clients.
+    /// Waits until the process is shutting down, and accepts no new clients.
     pub async fn ending(&self) {
         // Fails if the server was dropped, which also counts as stopping.
         let _ = self.phase.clone().wait_for(|now| *now >= Phase::Stopping).await;
     }
 
-    /// Waits until any shard is served here.
+    /// Waits until this broker has at least one local shard.
     pub async fn serves_a_shard(&self) {
         // This can't fail, since `self` owns the sender.
         let _ = self.shards.subscribe().wait_for(|shards| !shards.is_empty()).await;
     }
 
-    /// A shard that is served here.
+    /// Returns the shard with this ID if it is local.
     pub fn shard(&self, shard: ShardId) -> Option<Arc<Shard>> {
         self.shards.borrow().get(&shard).cloned()
     }
 
-    /// The shard that has a topic, if it is served here.
+    /// Returns the first local shard that has partitions of a topic, if any.
     pub(crate) fn shard_of(&self, topic: &TopicName) -> Option<Arc<Shard>> {
         let shards = self.shards.borrow();
         let name = logmill_model::internal::ResourceName::Topic(topic.clone());
         shards.values().find(|shard| shard.engine.shards().has_part(&name)).cloned()
     }
 
-    /// The brokers that are alive, with this one; none if it is standalone.
+    /// The live brokers of the cluster, including this one. Empty for a standalone broker.
     pub fn brokers(&self) -> Vec<BrokerView> {
         let brokers = self.cluster.as_ref().map(|cluster| cluster.brokers());
         brokers.map(|brokers| brokers.borrow().clone()).unwrap_or_default()
     }
 
-    /// The cluster's shards; none if this broker is standalone.
+    /// The IDs of all shards of the cluster. Empty for a standalone broker.
     pub fn known_shards(&self) -> BTreeSet<ShardId> {
         self.cluster.iter().flat_map(|cluster| (0..cluster.shard_count()).map(ShardId)).collect()
     }
 
-    /// Starts serving a shard, or stops for `None`.
-    pub fn set_shard(self: &Arc<Self>, shard: ShardId, broker: Option<Arc<Shard>>) {
-        if let Some(broker) = broker.as_ref().filter(|_| self.is_clustered()) {
-            broker.engine.shards().connect(self.shard_links());
+    /// Starts serving the shard with this ID, or stops serving it if `shard` is `None`.
+    pub fn set_shard(self: &Arc<Self>, id: ShardId, shard: Option<Arc<Shard>>) {
+        if let Some(shard) = &shard
+            && self.is_clustered()
+        {
+            shard.engine.shards().connect(self.shard_links());
         }
-        self.shards.send_modify(|shards| match broker {
-            Some(broker) => drop(shards.insert(shard, broker)),
-            None => drop(shards.remove(&shard)),
+        self.shards.send_modify(|shards| match shard {
+            Some(shard) => drop(shards.insert(id, shard)),
+            None => drop(shards.remove(&id)),
         });
     }
 
@@ -212,7 +230,8 @@ impl Service {
         }
     }
 
-    /// Returns a recent local failure to open a shard. Another broker may have tried since.
+    /// Describes a recent failure of this broker to open `shard`, or any shard for `None`. Another
+    /// broker may have opened the shard since.
     pub fn failure(&self, shard: Option<ShardId>) -> Option<String> {
         let failures = self.failures.lock();
         let mut found = failures.iter().filter(|(failed, (at, _))| {
@@ -221,20 +240,20 @@ impl Service {
         found.next().map(|(shard, (_, reason))| format!("cannot open shard {shard}: {reason}"))
     }
 
-    /// The shards that are served here.
+    /// The local shards, ordered by ID.
     pub fn local_shards(&self) -> Vec<Arc<Shard>> {
         self.shards.borrow().values().cloned().collect()
     }
 
-    /// The engines of the shards that are served here.
+    /// The engines of the local shards, ordered by shard ID.
     pub(crate) fn engines(&self) -> Vec<Engine> {
         self.shards.borrow().values().map(|shard| shard.engine.clone()).collect()
     }
 
-    /// The brokers that share the log.
+    /// Describes the live and dead brokers of the cluster, and the shards without an owner.
     ///
     /// # Errors
-    /// [`Error::NoCluster`] if this one is standalone.
+    /// [`Error::NoCluster`] if this broker is standalone.
     pub(crate) fn describe_cluster(&self) -> Result<ClusterDescription, Error> {
         let Some(cluster) = &self.cluster else { return Err(Error::NoCluster) };
         let describe = |broker: &BrokerView| BrokerDescription {
@@ -247,6 +266,7 @@ impl Service {
             is_drained: broker.is_drained,
         };
         let brokers = self.brokers().iter().map(describe).collect();
+
         let health = cluster.health();
         let dead = health.dead.into_iter().map(|broker| DeadBrokerDescription {
             id: broker.id,
@@ -262,10 +282,13 @@ impl Service {
         })
     }
 
-    /// Drains a broker, or undoes that. Returns the cluster with the shards as they were before.
+    /// Drains the broker with the ID or address `name`, so that it hands its shards off, or undoes
+    /// that. Returns the cluster with the broker's new status, but with the shards as they were
+    /// before.
     ///
     /// # Errors
-    /// [`Error::NoCluster`], [`Error::InvalidParameter`], [`StateError::NoStore`].
+    /// [`Error::NoCluster`]; [`Error::InvalidParameter`] if there is no such broker, or no other
+    /// could take its shards; [`StateError::NoStore`].
     pub(crate) async fn set_drained(
         &self,
         name: &str,
@@ -278,6 +301,7 @@ impl Service {
                 "{name:?} is not the ID or address of exactly one live broker; `logmill cluster status` lists them"
             )));
         };
+
         let can_take = |other: &BrokerView| {
             other.id != id && !other.is_leaving && !other.is_drained && !other.is_suspect
         };
@@ -286,6 +310,7 @@ impl Service {
                 "cannot drain broker {id}: no other broker can take its shards; start one, or run `logmill cluster drain BROKER --undo` for a drained one"
             )));
         }
+
         if !cluster.set_drained(id, is_drained).await {
             return Err(StateError::NoStore.into());
         }
@@ -300,9 +325,13 @@ impl Service {
         self.is_leaving.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the disk level if the broker is ready, or the reason why it is not.
+    /// Checks whether the broker is ready for requests, and returns the fill level of its fullest
+    /// disk.
     ///
     /// A shard without an owner does not count: it would make all brokers unready at once.
+    ///
+    /// # Errors
+    /// The reason that the broker is not ready.
     pub fn ready(&self) -> Result<DiskLevel, NotReady> {
         if self.is_leaving.load(Ordering::Relaxed) {
             return Err(Unavailable::ShuttingDown.into());
@@ -321,6 +350,7 @@ impl Service {
         if self.cluster.is_none() && engines.is_empty() {
             return Err(NotReady::Recovering);
         }
+
         let levels = engines.iter().map(Engine::space_level);
         Ok(levels.max_by_key(|level| *level as u8).unwrap_or(DiskLevel::Normal))
     }

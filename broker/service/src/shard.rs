@@ -1,4 +1,7 @@
-//! A shard that this broker serves.
+//! A shard that this broker serves, and the phases of its shutdown.
+//!
+//! A *shard* is a log with one owning broker, and its *engine* runs requests. A shard stops when
+//! the broker shuts down, or hands it off to another broker.
 
 use logmill_engine::Engine;
 use logmill_model::{Epoch, ShardId, Timestamp};
@@ -7,18 +10,18 @@ use tokio::sync::watch;
 
 use crate::time_index::TimeIndexes;
 
-/// The stage of a shutdown.
+/// The progress of the shutdown of a shard or of the whole process. The phases only advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// Accepting work.
+    /// No shutdown has begun, and new work is accepted.
     Serving,
-    /// Rejecting new work and draining in-flight work.
+    /// New work is rejected, while the work in flight completes.
     Stopping,
     /// All work has completed, and the last responses are being sent.
     Settled,
 }
 
-/// A shard that this broker serves.
+/// A shard that this broker owns and has opened.
 pub struct Shard {
     pub(crate) engine: Engine,
     pub(crate) time_indexes: TimeIndexes,
@@ -26,7 +29,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Serves an engine until `phase` advances.
+    /// Creates a shard that serves requests with `engine` until `phase` advances.
     pub fn new(engine: Engine, phase: watch::Receiver<Phase>) -> Self {
         Self { engine, time_indexes: TimeIndexes::default(), phase }
     }
@@ -36,12 +39,12 @@ impl Shard {
         self.engine.shard()
     }
 
-    /// The epoch of this ownership.
+    /// The epoch in which this broker owns the shard. Each change of ownership has a higher one.
     pub fn epoch(&self) -> Epoch {
         self.engine.epoch()
     }
 
-    /// The broker's time.
+    /// The current time on the broker's clock.
     pub fn now(&self) -> Timestamp {
         self.engine.now()
     }
@@ -51,7 +54,10 @@ impl Shard {
         self.reaches(Phase::Stopping).await;
     }
 
-    /// Waits for a part of a request, unless the shard stops before it is done.
+    /// Awaits `work`, unless the shard stops first.
+    ///
+    /// # Errors
+    /// Shutting down, if the shard is or becomes stopping before `work` is done.
     pub async fn unless_stopping<T>(&self, work: impl Future<Output = T>) -> Result<T, Fault> {
         tokio::select! {
             biased;
@@ -60,7 +66,7 @@ impl Shard {
         }
     }
 
-    /// Waits until all accepted work has its outcome.
+    /// Waits until the shard has stopped, and all work that it had accepted has its outcome.
     pub async fn settled(&self) {
         self.reaches(Phase::Settled).await;
     }

@@ -1,7 +1,12 @@
 //! Runs operations on topics and deployments that are spread over shards.
 //!
-//! Any shard that has a part of the resource *coordinates*: it sends the operation to the shards that it
-//! concerns, as a client would, and merges their responses. Each of them authorizes and audits its part.
+//! A *shard* is a log with one owning broker. A *spread* topic or deployment has a *part* in each
+//! of several shards: some of its partitions, or its *lanes*, each of which processes one
+//! partition. The *controller* shard commits all definitions.
+//!
+//! Any shard that gets a request for such a resource *coordinates* it: it sends the operation to
+//! the shards that it concerns, as a client would, and merges their responses. Each of those shards
+//! authorizes and audits its own part.
 
 mod definitions;
 mod lanes;
@@ -23,39 +28,40 @@ use crate::forwarding::requests::{ForwardedRequest, mismatch};
 use crate::operation::{Scope, Work, after_change, run_to_end};
 use crate::permission::Permission;
 
-/// The parts of a spread topic or deployment.
+/// The shards that have a part of one topic or deployment, with the methods that coordinate
+/// operations across them.
 pub(crate) struct Parts {
-    /// Its operations are not coordinated again.
+    /// The client, marked so that the shards run its operations on their own part and do not
+    /// coordinate them again.
     caller: Caller,
-    /// From that of partition 0 on.
+    /// The shards of the parts, beginning with the shard of partition 0.
     shards: Vec<ShardId>,
 }
 
 impl Parts {
-    /// The parts of a resource that a shard of the caller knows.
+    /// Finds the parts of a resource, even if it has only one. Returns `None` if none of the
+    /// caller's local shards knows the resource.
     fn find(caller: &Caller, name: &ResourceName) -> Option<Self> {
         let mut all = caller.local_shards().into_iter().map(|shard| shard.engine.shards().of(name));
         let shards = all.find(|shards| !shards.is_empty())?;
         Some(Self { caller: caller.clone().for_part(), shards })
     }
 
-    /// Like [`find`](Self::find), if there are several.
+    /// Finds the parts of a resource. Returns `None` unless it is spread over several shards.
     pub(crate) fn if_spread(caller: &Caller, name: &ResourceName) -> Option<Self> {
         Self::find(caller, name).filter(|parts| parts.shards.len() > 1)
     }
 
-    /// The parts of a deployment's dead-letter topic, which may be more than its own.
+    /// Finds the parts of a deployment's dead-letter topic, which may be in more shards than the
+    /// deployment. Returns `None` unless that topic is spread.
     pub(crate) fn for_dead_letters(caller: &Caller, name: &DeploymentName) -> Option<Self> {
-        let topic = caller
-            .identity()
-            .home()
-            .engine
-            .shards()
-            .with_definitions(|catalog| catalog.settings(name)?.dlq().cloned())?;
+        let shards = caller.identity().home().engine.shards();
+        let topic = shards.with_definitions(|catalog| catalog.settings(name)?.dlq().cloned())?;
         Self::if_spread(caller, &ResourceName::Topic(topic))
     }
 
-    /// Coordinates an operation, if it needs that.
+    /// Returns the future that runs an operation in the shards that it concerns, or `None` if the
+    /// operation needs no coordination.
     pub(crate) fn coordinate(
         caller: &Caller,
         operation: &dyn erased::Operation,
@@ -69,6 +75,7 @@ impl Parts {
         Some(if operation.effect() == Effect::Admin { run_to_end(work) } else { work })
     }
 
+    /// Finds the shards that a request concerns, or `None` if one shard can serve it alone.
     fn for_request(
         caller: &Caller,
         request: &Request,
@@ -83,7 +90,7 @@ impl Parts {
             R::DlqLs(ops::DlqLs { name, .. })
             | R::DlqRedrive(ops::DlqRedrive { name, .. })
             | R::DlqPurge(ops::DlqPurge { name, .. }) => Self::for_dead_letters(caller, name),
-            // These begin in the controller shard, and continue in those of the resource.
+            // These begin in the controller shard, and continue in the shards of the resource.
             R::TopicAlter(_)
             | R::TopicWebhook(_)
             | R::ReplayStart(_)
@@ -104,7 +111,8 @@ impl Parts {
         Forwarder::new(&self.caller)
     }
 
-    /// Puts the controller shard first, also if it has no part. None if there is no other.
+    /// Puts the controller shard first, even if it has no part. Returns `None` if no other shard
+    /// has a part.
     fn with_controller(mut self) -> Option<Self> {
         self.shards.retain(|shard| *shard != ShardId::CONTROLLER);
         self.shards.insert(0, ShardId::CONTROLLER);
@@ -116,8 +124,9 @@ impl Parts {
         shard_of_partition(&self.shards, partition)
     }
 
-    /// Rejects a request that no shard gets to authorize. Only an authorized caller learns that the resource
-    /// exists.
+    /// Rejects an invalid request before it is sent to any shard. Returns `fault` only if the
+    /// caller has the permission, and otherwise the denial, so that only an authorized caller
+    /// learns that the resource exists.
     fn reject(&self, operation: &'static str, permission: &Permission<'_>, fault: Fault) -> Fault {
         let cx = match permission.subject() {
             Some(name) => Context::for_resource(&self.caller, || name),
@@ -141,11 +150,12 @@ impl Parts {
         self.send(shard, operation.into()).await?.try_into().map_err(|_| mismatch())
     }
 
-    /// Runs an operation on all shards, and returns their responses in order. One shard goes first, so
-    /// that a request which it rejects changes nothing, and is denied once.
+    /// Runs an operation in all shards, and returns their responses in the order of the shards. The
+    /// first shard runs it before the others, so that a request which it rejects changes nothing,
+    /// and is denied only once.
     ///
     /// # Errors
-    /// The first failure. If a change has succeeded elsewhere, the error says so.
+    /// The first failure. If a change has succeeded in another shard, the error says so.
     pub(crate) async fn all<O: Control>(&self, operation: O) -> Result<Vec<O::Response>> {
         let is_change = operation.effect() != Effect::Read;
         let responses = self.send_all(operation.into(), is_change).await?;
@@ -157,18 +167,22 @@ impl Parts {
         let others = &self.shards[1..];
         let results = join_all(others.iter().map(|shard| self.send(*shard, request.clone()))).await;
         for (shard, result) in others.iter().zip(results) {
-            responses.push(result.map_err(|fault| {
-                let context = format!(
-                    "done in shard {} and perhaps others, but not in shard {shard}",
-                    self.shards[0]
-                );
-                if is_change { after_change(fault, &context) } else { fault }
-            })?);
+            match result {
+                Ok(response) => responses.push(response),
+                Err(fault) if is_change => {
+                    let first = self.shards[0];
+                    let context = format!(
+                        "done in shard {first} and perhaps others, but not in shard {shard}"
+                    );
+                    return Err(after_change(fault, &context));
+                }
+                Err(fault) => return Err(fault),
+            }
         }
         Ok(responses)
     }
 
-    /// Sends each operation to the shards that it concerns.
+    /// Sends a request to the shards that it concerns, and merges their responses.
     async fn run(&self, request: Request) -> Result<Response> {
         use Request as R;
         Ok(match request {
@@ -179,7 +193,7 @@ impl Parts {
             R::ModuleVersions(op) => self.versions(op).await?.into(),
             R::ModuleResume(op) => self.skip_lost(op).await?.into(),
 
-            // The partition's shard has all of it.
+            // These concern one partition, so its shard serves them alone.
             R::DlqLs(ref op) => self.send(self.shard_of(op.partition), request).await?,
             R::DlqRedrive(ref op) => self.send(self.shard_of(op.partition), request).await?,
             R::DlqPurge(ref op) => self.send(self.shard_of(op.partition), request).await?,

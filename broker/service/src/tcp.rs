@@ -1,8 +1,10 @@
-//! The listener of the protocols that have a TCP port of their own.
+//! The listener for the protocols that have a TCP port of their own, such as Kafka and AMQP.
 //!
-//! TLS is optional on loopback and required elsewhere, unless the operator allows plaintext. An unauthenticated client
-//! has a deadline, and can be evicted by newer connections. Once authenticated, it shares connection slots and memory with clients
-//! of other protocols.
+//! TLS is optional on loopback and required elsewhere, unless the operator allows plaintext. A new
+//! connection holds a *handshake slot*: it has a deadline to authenticate, and newer connections
+//! can *displace* it. Once authenticated, it is *admitted* to a *connection slot*, and shares those
+//! slots and memory with the clients of other protocols. A *tunnel* carries the connection of a
+//! client that has connected to another broker.
 
 mod relay;
 
@@ -30,35 +32,40 @@ use crate::{LinkStream, MemoryBudget, Origin, Service, TransferDeadline, Tunnel,
 
 pub use relay::serve_at_controller;
 
-/// The first byte of a TLS handshake. No connection of these protocols starts with it.
+/// The first byte of a TLS handshake. No plaintext connection of these protocols starts with it, so
+/// one port serves both.
 const TLS_HANDSHAKE: u8 = 0x16;
-/// A client that accepts no byte of a response for this long is stalled.
+/// How long a client must accept no byte of a response to count as stalled. It may then be
+/// disconnected if others need its memory.
 const STALL_TIME: Duration = Duration::from_secs(1);
 
-/// The protocol of a listener.
+/// Describes the protocol that a listener serves.
 #[derive(Debug, Clone, Copy)]
 pub struct TcpProtocol {
-    /// Selects the tunnels that the listener serves.
+    /// The protocol, which selects the tunnels that the listener serves.
     pub protocol: Protocol,
     /// The protocol's name in log messages.
     pub name: &'static str,
-    /// How a client enables TLS, for the log message about a plaintext connection.
+    /// Explains how a client enables TLS, for the log message about a rejected plaintext
+    /// connection.
     pub tls_hint: &'static str,
-    /// The protocol that TLS negotiates (RFC 7301), if its clients require one.
+    /// The protocol ID that TLS negotiates with ALPN (RFC 7301), if the protocol's clients require
+    /// one.
     pub alpn: Option<&'static [u8]>,
 }
 
 /// A connection that has not authenticated, after any TLS handshake.
 pub struct TcpClient {
-    /// The service that it is connected to.
+    /// The service that the client is connected to.
     pub service: Arc<Service>,
     /// The byte stream, decrypted if the client uses TLS.
     pub stream: Box<dyn LinkStream>,
     /// The client, as seen by the broker that accepted it.
     pub origin: Origin,
-    /// Its slot.
+    /// The connection's slot, and its deadline to authenticate.
     pub visitor: Visitor,
-    /// The address that it has connected to; None if it comes through a tunnel.
+    /// The broker's address that the client has connected to, or `None` if the client comes through
+    /// a tunnel.
     pub local: Option<SocketAddr>,
 }
 
@@ -71,16 +78,17 @@ pub enum AdmissionError {
     /// The connection has no TLS, and is not on loopback.
     #[error("TLS is required; {0}, or use `logmill serve --allow-plaintext`")]
     TlsRequired(&'static str),
-    /// [`AUTHENTICATION_DEADLINE`](limits::AUTHENTICATION_DEADLINE) has passed.
+    /// The client did not authenticate within
+    /// [`AUTHENTICATION_DEADLINE`](limits::AUTHENTICATION_DEADLINE).
     #[error("the client did not authenticate in time")]
     HandshakeTimeout,
-    /// A newer connection has taken its handshake slot.
+    /// A newer connection has taken this connection's handshake slot.
     #[error("too many connections are unauthenticated")]
     Displaced,
-    /// No connection slot is free.
+    /// No connection slot is available to the client's account.
     #[error(transparent)]
     ConnectionLimit(#[from] ConnectionLimit),
-    /// No broker serves the shard that it needs, for this reason.
+    /// No broker serves the shard that the connection needs. The text gives the reason.
     #[error("{0}")]
     NoOwner(String),
 }
@@ -94,13 +102,18 @@ pub struct Visitor {
     deadline: Instant,
 }
 
+/// The slot that a connection currently holds.
 enum Slot {
+    /// The connection has not authenticated. If it has its own socket, it also holds the
+    /// [`Acceptor`]'s permit for that.
     Handshake { handshake: Handshake, _socket: Option<OwnedSemaphorePermit> },
+    /// The connection has authenticated.
     Admitted(ConnectionPermit),
 }
 
 impl Visitor {
-    /// Takes a handshake slot, and starts the deadline.
+    /// Takes a handshake slot for a new connection from `peer`, and starts its deadline to
+    /// authenticate.
     pub fn new(all: &Handshakes, peer: SocketAddr) -> Self {
         Self::with_socket(all, peer, None)
     }
@@ -116,18 +129,19 @@ impl Visitor {
         Self { peer, slot, deadline: Instant::now() + limits::AUTHENTICATION_DEADLINE }
     }
 
-    /// Runs a step of the handshake.
+    /// Awaits a step of the connection's handshake, such as reading its credentials.
     ///
     /// # Errors
-    /// If the deadline passes first.
+    /// If the deadline to authenticate passes first.
     pub async fn step<T>(&self, step: impl Future<Output = T>) -> Result<T, AdmissionError> {
         timeout_at(self.deadline, step).await.map_err(|_| AdmissionError::HandshakeTimeout)
     }
 
-    /// Exchanges its slot for a connection slot of `account`, unless it has one.
+    /// Exchanges the connection's current slot for a connection slot of `account`, unless it
+    /// already has one of that account.
     ///
     /// # Errors
-    /// [`AdmissionError::ConnectionLimit`]. It then keeps its slot.
+    /// [`AdmissionError::ConnectionLimit`]. The connection then keeps its current slot.
     pub fn admit(&self, service: &Service, account: &Account) -> Result<(), AdmissionError> {
         let mut slot = self.slot.lock();
         if !matches!(&*slot, Slot::Admitted(permit) if permit.account() == account) {
@@ -136,7 +150,7 @@ impl Visitor {
         Ok(())
     }
 
-    /// Whether it has a connection slot.
+    /// Whether the connection has authenticated, and holds a connection slot.
     #[must_use]
     pub fn is_admitted(&self) -> bool {
         matches!(*self.slot.lock(), Slot::Admitted(_))
@@ -149,7 +163,7 @@ impl Visitor {
         }
     }
 
-    /// Runs `work`; None if a newer connection takes its handshake slot first.
+    /// Awaits `work`. Returns `None` if a newer connection takes this one's handshake slot first.
     async fn unless_displaced<T>(&self, work: impl Future<Output = T> + Unpin) -> Option<T> {
         let displaced = match &*self.slot.lock() {
             Slot::Handshake { handshake, .. } => Some(handshake.displaced()),
@@ -168,11 +182,12 @@ impl Visitor {
     }
 }
 
-/// Yields None for a connection that sends nothing.
+/// A future that completes a new connection's TLS handshake, if it has one. It yields `None` for a
+/// connection that sends nothing.
 type Accepting = Pin<Box<dyn Future<Output = Result<Option<TcpClient>, AdmissionError>> + Send>>;
 
-/// Accepts connections and the tunnels of other brokers until the process stops, and runs `serve` for each on
-/// its own task. Logs the errors that it returns.
+/// Accepts connections, and the tunnels of other brokers, until the process stops. Runs `serve` for
+/// each on its own task, and logs the errors that it returns.
 pub async fn listen<S, F, E>(
     service: Arc<Service>,
     protocol: TcpProtocol,
@@ -190,6 +205,7 @@ pub async fn listen<S, F, E>(
     let handshakes = Handshakes::default();
     let (sender, mut tunnels) = mpsc::channel(limits::TUNNELS_QUEUED_MAX);
     service.accept_tunnels(protocol, sender);
+
     loop {
         let (visitor, accepting): (Visitor, Accepting) = tokio::select! {
             () = service.ending() => break,
@@ -208,6 +224,7 @@ pub async fn listen<S, F, E>(
                 (client.visitor.clone(), Box::pin(std::future::ready(Ok::<_, AdmissionError>(Some(client)))) as Accepting)
             }
         };
+
         let serve = serve.clone();
         let peer = visitor.peer;
         let served = async move {
@@ -230,10 +247,10 @@ pub async fn listen<S, F, E>(
         };
         clients.spawn(served.instrument(debug_span!("connection", %protocol, %peer)));
     }
+
     // Let in-flight requests complete.
-    let _ =
-        timeout(limits::GOODBYE_DEADLINE, async { while clients.join_next().await.is_some() {} })
-            .await;
+    let all_closed = async { while clients.join_next().await.is_some() {} };
+    let _ = timeout(limits::GOODBYE_DEADLINE, all_closed).await;
 }
 
 fn tls_acceptor(config: &Arc<rustls::ServerConfig>, alpn: Option<&[u8]>) -> TlsAcceptor {
@@ -244,11 +261,14 @@ fn tls_acceptor(config: &Arc<rustls::ServerConfig>, alpn: Option<&[u8]>) -> TlsA
     TlsAcceptor::from(config)
 }
 
-/// Whether a client must be rejected before it sends credentials. This also applies to tunneled clients.
+/// Whether a client must be rejected for its lack of TLS, before it sends credentials. This also
+/// applies to tunneled clients.
 fn lacks_required_tls(origin: Origin, allows_plaintext: bool) -> bool {
     !origin.is_tls && !origin.is_loopback && !allows_plaintext
 }
 
+/// Detects from a connection's first byte whether it uses TLS, and if so completes that handshake.
+/// Returns `None` if the client sends nothing.
 async fn accept(
     service: Arc<Service>,
     stream: TcpStream,
@@ -257,11 +277,13 @@ async fn accept(
 ) -> Result<Option<TcpClient>, AdmissionError> {
     stream.set_nodelay(true)?;
     let local = stream.local_addr()?;
+
     let mut first = [0];
     visitor.set_silent(true);
     // Not logged: health checks connect and send nothing.
     let Ok(Ok(1)) = visitor.step(stream.peek(&mut first)).await else { return Ok(None) };
     visitor.set_silent(false);
+
     let is_tls = first[0] == TLS_HANDSHAKE;
     let is_loopback = local.ip().is_loopback();
     let origin = Origin { address: visitor.peer, is_loopback, is_tls, hops: 0 };
@@ -281,23 +303,25 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(limits::LISTEN_BACKLOG)
 }
 
-/// Accepts sockets no faster than evicted ones are closed, so that a burst cannot exhaust the file descriptors.
+/// A TCP listener that limits its unauthenticated sockets. It accepts new ones no faster than
+/// displaced ones are closed, so that a burst cannot exhaust the file descriptors.
 pub struct Acceptor {
     listener: TcpListener,
     name: &'static str,
+    /// One permit for each open socket that has not authenticated.
     unauthenticated: Arc<Semaphore>,
 }
 
 impl Acceptor {
-    /// `name` is the protocol's name in log messages.
+    /// Wraps a listener. `name` is its protocol's name in log messages.
     pub fn new(listener: TcpListener, name: &'static str) -> Self {
-        // The additional socket is the one that evicts another.
+        // The additional socket is the one that displaces another.
         let unauthenticated = Arc::new(Semaphore::new(admission::visitors_max() + 1));
         Self { listener, name, unauthenticated }
     }
 
-    /// Returns the next connection, and a permit to hold until it is admitted or closed. Logs errors and
-    /// retries. Cancellation safe.
+    /// Returns the next connection, its address, and a permit to hold until the connection is
+    /// admitted or closed. Logs errors and retries. This method is cancellation safe.
     pub async fn accept(&self) -> (TcpStream, SocketAddr, OwnedSemaphorePermit) {
         let permit = Arc::clone(&self.unauthenticated).acquire_owned().await;
         let permit = permit.expect("the semaphore is never closed");
@@ -319,8 +343,10 @@ impl Acceptor {
     }
 }
 
-/// Sends a response. While `may_pause` returns true, the client may stop reading for any time, as
-/// long as no other client needs its memory.
+/// Writes a response to a client and flushes it.
+///
+/// While `may_pause` returns true, the client may stop reading for any length of time, as long as
+/// no other client needs the `memory` that it holds.
 ///
 /// # Errors
 /// Any error of writing to `writer`; [`ErrorKind::TimedOut`] if the client stalls.
@@ -348,6 +374,7 @@ pub async fn send(
             result = deadline.wait(step) => result,
             () = evicted => return Err(ErrorKind::TimedOut.into()),
         };
+
         if result.is_err() && may_pause() {
             deadline = TransferDeadline::new(limits::REPLY_DEADLINE);
             continue;

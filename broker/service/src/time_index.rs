@@ -1,7 +1,9 @@
-//! Sparse indexes of the timestamps in partitions, which lookups build as they scan.
+//! Sparse indexes of the timestamps in partitions, which lookups by time build as they scan.
 //!
-//! An index divides a partition into spans, each with an **upper bound** of its timestamps. Retention and
-//! compaction only remove records, so a bound stays valid. A scan of a span makes its bound exact again.
+//! Producers choose timestamps freely, so a partition is not sorted by them, and a lookup must
+//! scan. To skip most of it next time, an index divides the partition into *spans* of offsets, each
+//! with a *bound*: an **upper bound** of its timestamps. Retention and compaction only remove
+//! records, so a bound stays valid. A scan of a span makes its bound exact again.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -12,18 +14,24 @@ use logmill_model::{Offset, Timestamp};
 use lru::LruCache;
 use parking_lot::Mutex;
 
-/// The maximum number of indexes of a shard.
+/// The maximum number of indexes that a shard keeps. The least recently used one is evicted.
 const INDEXES_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
-/// The maximum number of spans of an index.
+/// The maximum number of spans in an index. Beyond that, neighboring spans are merged.
 const SPANS_MAX: usize = 512;
-/// The bound of records that were not scanned.
+/// The bound of a span that was never scanned, and so may have any timestamp.
 const UNKNOWN: Option<Timestamp> = Some(Timestamp(u64::MAX));
 
-/// A topic's ID, a partition, and whether the timestamps are append times.
-type Key = (u64, u32, bool);
+/// Identifies the index of one partition.
+#[derive(PartialEq, Eq, Hash)]
+pub(crate) struct TimeIndexKey {
+    pub(crate) topic_id: u64,
+    pub(crate) partition: u32,
+    /// Whether the indexed timestamps are the times of appending, rather than those of the producers.
+    pub(crate) uses_append_time: bool,
+}
 
 /// The most recently used indexes of a shard.
-pub(crate) struct TimeIndexes(Mutex<LruCache<Key, Arc<Mutex<TimeIndex>>>>);
+pub(crate) struct TimeIndexes(Mutex<LruCache<TimeIndexKey, Arc<Mutex<TimeIndex>>>>);
 
 impl Default for TimeIndexes {
     fn default() -> Self {
@@ -32,27 +40,31 @@ impl Default for TimeIndexes {
 }
 
 impl TimeIndexes {
-    pub(crate) fn get(&self, key: Key) -> Arc<Mutex<TimeIndex>> {
+    /// Returns the index of a partition, which is empty if none is cached.
+    pub(crate) fn get(&self, key: TimeIndexKey) -> Arc<Mutex<TimeIndex>> {
         Arc::clone(self.0.lock().get_or_insert(key, Arc::default))
     }
 }
 
-/// The bound of each span, by its first offset; None if it has no records. The last span is endless.
+/// The index of one partition. Maps the first offset of each span to its bound, which is `None` if
+/// the span has no records. A span ends where the next begins, and the last one never ends.
 #[derive(Default)]
 pub(crate) struct TimeIndex(BTreeMap<Offset, Option<Timestamp>>);
 
 impl TimeIndex {
-    /// Where to scan for the first record of a range with at least this timestamp.
+    /// Returns the offset from which to scan for the first record in `range` with a timestamp of at
+    /// least `time`, or `None` if there is certainly no such record.
     pub(crate) fn first(&self, range: Range<Offset>, time: Timestamp) -> Option<Offset> {
         self.spans(range).find(|(_, bound)| *bound >= Some(time)).map(|(start, _)| start)
     }
 
-    /// The upper bound of a range's timestamps.
+    /// An upper bound of the timestamps in `range`, or `None` if it certainly has no records.
     pub(crate) fn highest(&self, range: Range<Offset>) -> Option<Timestamp> {
         self.spans(range).filter_map(|(_, bound)| bound).max()
     }
 
-    /// Records the highest timestamp of a range.
+    /// Makes a scanned range one span, whose bound is its `highest` timestamp, or `None` if it has
+    /// no records.
     pub(crate) fn set(&mut self, range: Range<Offset>, highest: Option<Timestamp>) {
         if range.is_empty() {
             return;
@@ -65,7 +77,8 @@ impl TimeIndex {
         }
     }
 
-    /// Joins the two narrowest neighbors. The boundary `kept` holds the progress of a scan.
+    /// Merges the two neighboring spans that together are the narrowest. The boundary at `kept` is
+    /// never removed, since it records the progress of a scan.
     fn merge(&mut self, kept: Offset) {
         let starts: Vec<Offset> = self.0.keys().copied().collect();
         let pairs = starts.windows(3).filter(|starts| starts[1] != kept);
@@ -76,10 +89,13 @@ impl TimeIndex {
         }
     }
 
+    /// The bound of the span that contains an offset.
     fn bound(&self, offset: Offset) -> Option<Timestamp> {
         self.0.range(..=offset).next_back().map_or(UNKNOWN, |(_, bound)| *bound)
     }
 
+    /// The first offset and the bound of each span that overlaps `range`. The first span is cut to
+    /// begin with the range.
     fn spans(&self, range: Range<Offset>) -> impl Iterator<Item = (Offset, Option<Timestamp>)> {
         let later = self.0.range(range.start.next()..).map(|(start, bound)| (*start, *bound));
         let spans = std::iter::once((range.start, self.bound(range.start))).chain(later);

@@ -1,4 +1,4 @@
-//! Generates and hashes tokens.
+//! Generates and hashes tokens, the secrets with which clients authenticate.
 
 use logmill_wire::{ErrorCode, Fault};
 use sha2::{Digest as _, Sha256};
@@ -8,7 +8,7 @@ use crate::{Result, limits};
 /// The SHA-256 of a token. The broker does not store tokens themselves.
 pub type TokenHash = [u8; 32];
 
-/// Hashes a token.
+/// Returns the SHA-256 of a token's secret.
 pub fn hash_token(token: &str) -> TokenHash {
     Sha256::digest(token).into()
 }

@@ -1,4 +1,4 @@
-//! The deadline of a request or response of any size.
+//! A timeout for receiving a request or sending a response, which adapts to its size.
 
 use std::time::Duration;
 
@@ -9,9 +9,10 @@ use crate::limits::TRANSFER_BYTES_PER_SECOND_MIN;
 
 /// Detects a stalled transfer, but lets a large one take as long as it needs.
 ///
-/// A transfer starts with a grace period. Waiting for the client uses that up, and each byte earns
-/// some back, up to the full period. So it fails if the client pauses for that long, or stays below
-/// [`TRANSFER_BYTES_PER_SECOND_MIN`]. Only the time in [`wait`](Self::wait) counts.
+/// A transfer starts with a grace period. Waiting for the client uses that time up, and each
+/// transferred byte earns some back, up to the full period. So the transfer fails if the client
+/// pauses for a whole period, or stays slower than [`TRANSFER_BYTES_PER_SECOND_MIN`]. Only the time
+/// spent in [`wait`](Self::wait) counts.
 #[derive(Debug, Clone)]
 pub struct TransferDeadline {
     grace: Duration,
@@ -25,10 +26,10 @@ impl TransferDeadline {
         Self { grace, remaining: grace }
     }
 
-    /// Awaits one read or write.
+    /// Awaits one read or write of the transfer.
     ///
     /// # Errors
-    /// If the transfer has stalled.
+    /// If the transfer has stalled: its remaining time ran out before `step` was done.
     pub async fn wait<T>(&mut self, step: impl Future<Output = T>) -> Result<T, Elapsed> {
         let started = Instant::now();
         let result = timeout(self.remaining, step).await;

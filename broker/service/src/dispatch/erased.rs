@@ -1,4 +1,4 @@
-//! Operations without their types, so that the steps around a [`Handler`] are compiled once, and not for
+//! Type-erased operations, so that the steps around a [`Handler`] are compiled once, and not for
 //! each operation in each crate that calls it.
 
 use std::any::Any;
@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
-/// Has the response type of the operation that returned it.
+/// A boxed response. Its concrete type is the response type of the operation that returned it.
 pub(crate) type AnyResponse = Box<dyn Any + Send>;
 
 /// The methods of a [`Handler`], as a trait object.
@@ -26,12 +26,14 @@ pub(crate) trait Operation: Send + Sync {
     fn run(self: Box<Self>, cx: &Context) -> BoxFuture<'_, Result<AnyResponse, Error>>;
 }
 
-/// The constants and associated functions of a [`Handler`].
+/// The constants and associated functions of a [`Handler`], as plain values.
 pub(crate) struct Properties {
     pub(super) name: &'static str,
     pub(crate) scope: Scope,
     pub(super) cost: Cost,
     pub(super) returns_records: bool,
+    /// Converts a response from another broker. Returns `None` if it belongs to another kind of
+    /// operation.
     pub(super) from_response: fn(Response) -> Option<AnyResponse>,
     pub(super) resolved_detail: fn(&AnyResponse) -> Option<String>,
 }
@@ -79,7 +81,8 @@ impl<O: Handler> Operation for O {
     }
 }
 
-/// A control operation, and the conversion of its response.
+/// A type-erased operation of the native protocol, and the function that converts its result to
+/// that protocol's [`Response`].
 type Control = (Box<dyn Operation>, fn(AnyResponse) -> Response);
 
 pub(super) fn from_request(request: Request) -> Control {

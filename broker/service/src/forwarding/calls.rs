@@ -1,7 +1,12 @@
-//! Runs one operation on a shard of any broker, for a client that has authenticated with this one.
+//! Runs a request in a shard of any broker, for a client that has authenticated with this broker.
 //!
-//! The owner gets the hash of the client's token, not its rights, and looks it up in its own copy of the tokens.
-//! For a webhook delivery, it gets the topic whose signature the sender has verified.
+//! A *shard* is a log with one owning broker, and a *call* is a decoded request that is sent to
+//! that owner. A *redirect* is an error with which a shard names the shard that has the requested
+//! resource. A *pinned* caller is restricted to one shard.
+//!
+//! The owner gets the hash of the client's token, not its rights, and looks the hash up in its own
+//! copy of the tokens. For a webhook delivery, it gets the topic whose signature the sender has
+//! verified.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -33,7 +38,8 @@ impl<'a> Forwarder<'a> {
         Self { caller }
     }
 
-    /// Runs a call on the shard that has its resource, whichever broker owns it.
+    /// Runs a call in the shard that has its resource. Tries this broker's shards first, and then
+    /// follows their redirect, unless the caller is pinned.
     pub(crate) async fn call_owner<R>(self, call: Call<R>) -> Result<R> {
         let response = call.request.clone().serve(&LocalShards(self.caller)).await;
         match response.and_then(|response| (call.extract)(response).ok_or_else(mismatch)) {
@@ -44,7 +50,7 @@ impl<'a> Forwarder<'a> {
         }
     }
 
-    /// Runs a call on a shard, whichever broker owns it.
+    /// Runs a call in the given shard, whichever broker owns it.
     pub(crate) async fn call_shard<R>(self, shard: ShardId, call: &Call<R>) -> Result<R> {
         self.call_shard_within(shard, call, Duration::MAX).await
     }
@@ -66,20 +72,23 @@ impl<'a> Forwarder<'a> {
         call: &ForwardedRequest,
         wait: Duration,
     ) -> Result<ForwardedResponse> {
-        let peer = self.caller.identity().peer();
+        let identity = self.caller.identity();
+        let peer = identity.peer();
         let client = Client {
             address: peer.address,
-            proof: self.caller.identity().proof(),
-            is_read_only: self.caller.identity().is_read_only,
+            proof: identity.proof(),
+            is_read_only: identity.is_read_only,
             is_part: self.caller.is_part(),
         };
-        // An error here is known to have had no effect.
+        // Encoding comes first, since an error before the owner is reached certainly had no effect.
         let encoded = call.to_bytes()?;
+
         let resource = Resource::Shard(shard);
         let reaching = peer.service.reach(&resource, peer.protocol, Purpose::Call(client));
         let reached = timeout(wait, reaching).await.map_err(|_| {
             Fault::new(ErrorCode::NotOwner, format!("shard {shard} is unavailable; try again"))
         })?;
+
         match reached? {
             Reached::Local(shard) => {
                 call.clone().serve(&LocalShards(&self.caller.clone().pinned(shard))).await
@@ -95,15 +104,17 @@ impl<'a> Forwarder<'a> {
                     messages::read_body(&mut stream, length).await
                 };
                 let exchanged: io::Result<Outcome> = exchange.await;
-                exchanged.map_err(|error| unknown_outcome(&error))?.0.map_err(Fault::from)
+                let Outcome(result) = exchanged.map_err(|error| unknown_outcome(&error))?;
+                result.map_err(Fault::from)
             }
         }
     }
 
-    /// Runs a call on the shards that errors redirect it to, starting with those of the local shards.
+    /// Runs a call in the shard that a redirect names, and follows further redirects. `redirects`
+    /// are the errors with which the local shards have rejected the call. No shard is tried twice.
     ///
     /// # Errors
-    /// The last redirect, if it leads to a shard that has rejected the call before.
+    /// The last redirect, if all redirects lead to shards that have already rejected the call.
     pub(crate) async fn follow<R>(self, call: &Call<R>, mut redirects: Vec<Fault>) -> Result<R> {
         let mut tried: BTreeSet<_> =
             self.caller.local_shards().iter().map(|shard| shard.id()).collect();
@@ -119,7 +130,8 @@ impl<'a> Forwarder<'a> {
         Err(redirects.pop().unwrap_or_else(Fault::shutting_down))
     }
 
-    /// The shards that a list covers.
+    /// The shards that a listing for this caller must cover: all shards of the cluster, or only the
+    /// one that the caller is pinned to.
     pub(crate) fn shards(self) -> BTreeSet<ShardId> {
         let mut shards: BTreeSet<_> =
             self.caller.local_shards().iter().map(|shard| shard.id()).collect();

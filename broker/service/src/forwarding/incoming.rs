@@ -24,10 +24,13 @@ use crate::service::Service;
 use crate::shard::Shard;
 use crate::{Result, limits};
 
-/// A stream that this broker serves.
+/// The purpose of a stream that this broker has accepted, with what it needs to serve it.
 enum Accepted {
+    /// A client's connection, with a reserved place in the queue of its protocol's listener.
     Tunnel(mpsc::OwnedPermit<Tunnel>, Origin),
+    /// A call, with the client that it runs for.
     Call(Caller),
+    /// A request of another shard to this local one.
     Peer(Arc<Shard>),
     Probe,
 }
@@ -45,6 +48,7 @@ impl Service {
                 let accepted = self.accept(header).await;
                 let receipt = accepted.as_ref().map(drop).map_err(|fault| fault.clone().into());
                 messages::write(&mut stream, &Receipt(receipt)).await?;
+
                 match accepted {
                     Ok(Accepted::Tunnel(listener, origin)) => {
                         listener.send(Tunnel { stream, origin, in_flight });
@@ -52,7 +56,8 @@ impl Service {
                     }
                     Ok(Accepted::Call(caller)) => serve_call(&caller, stream).await,
                     Ok(Accepted::Peer(shard)) => {
-                        // Its sender repeats it, so it need not delay a shutdown.
+                        // A shard repeats a request that fails, so this one need not delay a
+                        // shutdown.
                         drop(in_flight);
                         peers::serve(&shard, stream).await
                     }
@@ -66,6 +71,8 @@ impl Service {
         })
     }
 
+    /// Decides whether to accept a stream. Fails unless this broker serves the header's shard and,
+    /// for a call, can authenticate the client.
     async fn accept(self: &Arc<Self>, header: Header) -> Result<Accepted> {
         let Header { shard, protocol, purpose } = header;
         let served_shard = || {
@@ -74,6 +81,7 @@ impl Service {
                 Fault::new(ErrorCode::NotOwner, self.failure(Some(shard)).unwrap_or_else(moving))
             })
         };
+
         match purpose {
             Purpose::Call(client) => {
                 Ok(Accepted::Call(client.authenticate(self, protocol, served_shard()?).await?))
@@ -95,6 +103,8 @@ impl Service {
 }
 
 impl Client {
+    /// Authenticates the client of a forwarded call, and returns a caller that is restricted to
+    /// `shard`.
     async fn authenticate(
         self,
         service: &Arc<Service>,
@@ -112,7 +122,8 @@ impl Client {
     }
 }
 
-/// Reads a call, runs it and replies. Cancels it if the sender closes the stream first.
+/// Reads a call from a stream, runs it and replies. Cancels the call if the sender closes the
+/// stream first.
 async fn serve_call(caller: &Caller, mut stream: Box<dyn LinkStream>) -> io::Result<()> {
     let request: ForwardedRequest =
         timeout(limits::FRAME_DEADLINE, messages::read(&mut stream)).await??;
@@ -121,6 +132,7 @@ async fn serve_call(caller: &Caller, mut stream: Box<dyn LinkStream>) -> io::Res
         result = request.serve(&handler) => result,
         _ = stream.read_u8() => return Ok(()),
     };
+
     let mut memory = caller.identity().peer().responses.permit();
     let encoded = result.and_then(|reply| {
         let bytes = Outcome(Ok(reply)).to_bytes()?;

@@ -1,6 +1,9 @@
-//! The messages on a stream between brokers: each is CBOR, after its length as a big-endian `u32`.
+//! The messages on a stream between brokers. Each is encoded as CBOR, after its length as a
+//! big-endian `u32`.
 //!
-//! The format is private to one release, since all brokers of a cluster are upgraded at once.
+//! A stream begins with a [`Header`], to which the receiver responds with a [`Receipt`]. A *shard*
+//! is a log with one owning broker. The format is private to one release, since all brokers of a
+//! cluster are upgraded at once.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,26 +17,28 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use crate::credential::Proof;
 use crate::links::{Origin, Traffic};
 
-/// The first message of a stream.
+/// The first message of a stream, which asks the receiver to accept a request.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Header {
-    /// The shard that the receiver must serve.
+    /// The shard that the receiver must own to accept the stream.
     pub(super) shard: ShardId,
+    /// The protocol of the client for which the stream is opened.
     pub(super) protocol: Protocol,
     pub(super) purpose: Purpose,
 }
 
-/// The content of the rest of a stream.
+/// The kind of request that follows the header of a stream.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Purpose {
+    /// The raw bytes of this client's connection or HTTP request.
     Tunnel(Origin),
+    /// One decoded request that runs with the rights of this client.
     Call(Client),
-    /// A request of another shard.
+    /// A request that one shard makes of another, for no client.
     Peer,
-    /// Nothing: the broker with this ID checks that the receiver responds. The shard does not matter.
-    Probe {
-        sender: u32,
-    },
+    /// No request follows: the broker with the ID `sender` only checks that the receiver responds.
+    /// The header's shard is ignored.
+    Probe { sender: u32 },
 }
 
 impl Purpose {
@@ -45,11 +50,12 @@ impl Purpose {
     }
 }
 
-/// The response to a [`Header`]. After an error, the request is not sent.
+/// The response to a [`Header`]: the receiver accepts the stream, or declines it with a fault.
+/// After a fault, the request is not sent.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Receipt(pub(super) Result<(), SentFault>);
 
-/// A [`Fault`] in a message.
+/// The serializable form of a [`Fault`], the error that a client gets.
 #[derive(Serialize, Deserialize)]
 pub(super) struct SentFault {
     code: u16,
@@ -97,7 +103,7 @@ pub(super) async fn write(
     write_bytes(stream, &message.to_bytes().map_err(io::Error::other)?).await
 }
 
-/// Writes an encoded message.
+/// Writes a message that is already encoded, after its length.
 pub(super) async fn write_bytes(
     stream: &mut (impl AsyncWrite + Unpin),
     bytes: &[u8],
@@ -111,7 +117,7 @@ pub(super) async fn read<M: Message>(stream: &mut (impl AsyncRead + Unpin)) -> i
     read_body(stream, length).await
 }
 
-/// Reads a message whose length has been read.
+/// Reads and decodes a message whose length prefix has already been read.
 pub(super) async fn read_body<M: Message>(
     stream: &mut (impl AsyncRead + Unpin),
     length: usize,
@@ -142,12 +148,15 @@ impl<'de, M: Message> Deserialize<'de> for Embedded<M> {
     }
 }
 
-/// The client that a call runs for.
+/// The client for which a forwarded request runs, so that the receiver can authenticate it again.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Client {
     pub(super) address: SocketAddr,
     pub(super) proof: Proof,
+    /// Whether the client may neither produce nor make administrative changes, whatever its token
+    /// allows.
     pub(super) is_read_only: bool,
-    /// Whether the call is for this shard's part of a spread resource.
+    /// Whether the request covers only the receiving shard's part of a topic or deployment that is
+    /// spread over several shards.
     pub(super) is_part: bool,
 }

@@ -1,11 +1,15 @@
-//! Carries the requests between shards, within this broker or over a link.
+//! Carries the requests that one shard makes of another, within this broker or over a link to
+//! another broker.
+//!
+//! A *shard* is a log with one owning broker, and has its own engine. These requests are the
+//! engines' own, such as replicating the catalog, and run for no client.
 
 use std::io;
 use std::sync::{Arc, Weak};
 
 use logmill_engine::{BrokerView, PeerRequest, PeerResponse, ShardLinks, TaskFuture};
 use logmill_model::ShardId;
-use logmill_wire::{ErrorCode, Fault, Message};
+use logmill_wire::{ErrorCode, Fault, Message, Protocol};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
@@ -17,7 +21,6 @@ use crate::links::LinkStream;
 use crate::service::Service;
 use crate::shard::Shard;
 use crate::{Result, limits};
-use logmill_wire::Protocol;
 
 #[derive(Serialize, Deserialize)]
 struct SentRequest(PeerRequest);
@@ -35,7 +38,8 @@ impl Message for SentResponse {
     const BYTES_MAX: usize = limits::RESPONSE_BYTES_MAX;
 }
 
-/// Weak, because the service owns the engines that hold it.
+/// The [`ShardLinks`] through which an engine reaches other shards. The reference is weak, because
+/// the service owns the engines that hold it.
 struct ServiceLinks(Weak<Service>);
 
 impl ShardLinks for ServiceLinks {
@@ -51,12 +55,15 @@ impl Service {
         Arc::new(ServiceLinks(Arc::downgrade(self)))
     }
 
+    /// Runs a request in a shard, whichever broker owns it. Fails as soon as the shard moves to
+    /// another owner.
     async fn call_peer(&self, shard: ShardId, request: PeerRequest) -> Result<PeerResponse> {
         let mut stream =
             match self.reach(&Resource::Shard(shard), Protocol::Quic, Purpose::Peer).await? {
                 Reached::Local(shard) => return run(&shard, request).await,
                 Reached::Remote(stream, _) => stream,
             };
+
         let exchange = async {
             messages::write(&mut stream, &SentRequest(request)).await?;
             messages::read(&mut stream).await
@@ -73,7 +80,9 @@ impl Service {
         }
     }
 
-    /// Waits until the shard of a resource has another remote owner than now. A link to a dead one fails much later.
+    /// Waits until the other broker that owns a resource's shard is no longer the one that owns it
+    /// now. This detects a dead owner much sooner than its link would fail. Never resolves on a
+    /// standalone broker.
     pub async fn owner_changes(&self, resource: Resource) {
         let shard = self.shard_for(&resource);
         if let Some(cluster) = &self.cluster {
@@ -90,13 +99,15 @@ impl Service {
     }
 }
 
+/// Runs a request in a local shard, and confirms that this broker still owned the shard.
 async fn run(shard: &Shard, request: PeerRequest) -> Result<PeerResponse> {
     let engine = &shard.engine;
     let response = shard.unless_stopping(Box::pin(engine.shards().serve(request))).await?;
     Ok(engine.confirm().await.and(response)?)
 }
 
-/// Reads a request, runs it and responds. Cancels it if the sender closes the stream first.
+/// Reads a request from another broker's stream, runs it and responds. Cancels the request if the
+/// sender closes the stream first.
 pub(super) async fn serve(shard: &Shard, mut stream: Box<dyn LinkStream>) -> io::Result<()> {
     let SentRequest(request) =
         timeout(limits::FRAME_DEADLINE, messages::read(&mut stream)).await??;
@@ -104,6 +115,7 @@ pub(super) async fn serve(shard: &Shard, mut stream: Box<dyn LinkStream>) -> io:
         response = run(shard, request) => response,
         _ = stream.read_u8() => return Ok(()),
     };
+
     let respond = async {
         messages::write(&mut stream, &SentResponse(response.map_err(Into::into))).await?;
         // The sender closes the stream once it has the response.

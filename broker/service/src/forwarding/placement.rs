@@ -1,4 +1,7 @@
 //! Decides which shard serves a request.
+//!
+//! A *shard* is a log with one owning broker, and a *local* shard is one that this broker owns. The
+//! *controller* shard commits the definitions of all topics and deployments.
 
 use logmill_engine::BrokerView;
 use logmill_model::internal::{ResourceName, shard_of_partition};
@@ -9,38 +12,37 @@ use crate::service::Service;
 /// The subject of a request, which determines the broker that serves it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Resource {
-    /// Any shard, preferably a local one.
+    /// The request can run in any shard, preferably a local one.
     Any,
-    /// The shard of a topic. Missing topics belong to the controller shard, which creates them.
+    /// The request needs a shard of this topic. A missing topic belongs to the controller shard,
+    /// which creates topics.
     Topic(TopicName),
-    /// The shard of one partition of a topic.
+    /// The request needs the shard of this partition of a topic.
     Partition(TopicName, u32),
-    /// The shard of a deployment. Missing ones belong to the controller shard.
+    /// The request needs a shard of this deployment. A missing deployment belongs to the controller
+    /// shard.
     Deployment(DeploymentName),
-    /// The shard that has the definitions, the groups and the queues of connections.
+    /// The request needs the controller shard, which has the definitions, the consumer groups and
+    /// the queues that are exclusive to a connection.
     Controller,
-    /// This shard.
+    /// The request needs this particular shard.
     Shard(ShardId),
-    /// A shard of the broker with this ID; any shard if that broker has none or is not alive.
+    /// The request needs a shard of the broker with this ID. If that broker has none or is not
+    /// alive, any shard will do.
     Broker(u32),
 }
 
 impl Service {
-    /// The shard to send a request to. If this broker's information is stale or missing, that shard's owner forwards
-    /// the request again.
+    /// Returns the shard to which a request for a resource must be sent. If this broker's
+    /// information is stale or missing, that shard's owner forwards the request again.
     pub fn shard_for(&self, resource: &Resource) -> ShardId {
         let local = self.local_shards();
-        let any = || {
-            let brokers = self.brokers().into_iter();
-            let owned = brokers.flat_map(|broker| {
-                broker.shards.into_iter().map(move |shard| (broker.is_suspect, shard))
-            });
-            owned.min().unwrap_or_default().1
-        };
         let (name, partition) = match resource {
             Resource::Shard(shard) => return *shard,
             Resource::Controller => return ShardId::CONTROLLER,
-            Resource::Any => return local.first().map_or_else(any, |shard| shard.id()),
+            Resource::Any => {
+                return local.first().map_or_else(|| self.any_owned_shard(), |shard| shard.id());
+            }
             Resource::Broker(id) => {
                 let brokers = self.brokers();
                 let broker = brokers.iter().find(|broker| broker.id == *id);
@@ -53,18 +55,31 @@ impl Service {
             }
             Resource::Deployment(name) => (ResourceName::Deployment(name.clone()), None),
         };
-        let Some(known) = local.first() else { return any() };
+
+        let Some(known) = local.first() else { return self.any_owned_shard() };
         let shards = known.engine.shards().with_definitions(|catalog| catalog.shards_of(&name));
-        let nearest = local
-            .iter()
-            .map(|shard| shard.id())
-            .find(|id| partition.is_none() && shards.contains(id));
-        nearest.unwrap_or_else(|| shard_of_partition(&shards, partition.unwrap_or(0)))
+        if partition.is_none()
+            && let Some(nearest) = local.iter().find(|shard| shards.contains(&shard.id()))
+        {
+            return nearest.id();
+        }
+        shard_of_partition(&shards, partition.unwrap_or(0))
+    }
+
+    /// The lowest shard that has an owner, preferring owners that are not suspected of having failed.
+    /// Shard 0 if none has an owner.
+    fn any_owned_shard(&self) -> ShardId {
+        let owned = self.brokers().into_iter().flat_map(|broker| {
+            broker.shards.into_iter().map(move |shard| (broker.is_suspect, shard))
+        });
+        let (_, shard) = owned.min().unwrap_or_default();
+        shard
     }
 }
 
-/// The other broker that owns a shard. While two do, the one that is neither failing nor leaving will
-/// serve it.
+/// Returns the other broker that owns a shard, if any. During a handoff or failover, two brokers
+/// may claim the shard. The one that is neither suspected of having failed nor leaving is chosen,
+/// since it will serve the shard.
 pub(super) fn remote_owner(shard: ShardId, brokers: &[BrokerView]) -> Option<&BrokerView> {
     let owners = brokers.iter().filter(|broker| !broker.is_self && broker.shards.contains(&shard));
     owners.min_by_key(|broker| (broker.is_suspect, broker.is_leaving))

@@ -1,9 +1,10 @@
-//! Probes the links between brokers, to find two faults that heartbeats in the store cannot show.
+//! Probes the links between brokers, to find two failures that the heartbeats in the cluster's
+//! object store cannot show.
 //!
-//! - A broker writes heartbeats, but is unreachable at its address. Each broker probes the two that
-//!   follow it in the order of IDs, so each is probed by two.
-//! - A broker is cut off from the store, and cannot see that others have taken its shards. The
-//!   response to its probe tells it so.
+//! - A broker writes heartbeats, but is unreachable at its address. Each broker probes the two
+//!   brokers that follow it in the order of IDs, so each is probed by two others.
+//! - A broker is cut off from the store, and cannot see that others have declared it dead and taken
+//!   its shards. The response to its probe tells it so.
 
 use std::time::Duration;
 
@@ -18,11 +19,12 @@ use crate::Result;
 use crate::links::Links;
 use crate::service::Service;
 
-/// The time for a peer to respond, including the handshake of a new link.
+/// How long a probed broker has to respond, including the handshake of a new link.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Service {
-    /// Probes two peers, and reports the findings to the cluster. Does nothing on a standalone broker.
+    /// Probes the next two brokers in the order of IDs, and reports the findings to the cluster.
+    /// Does nothing on a standalone broker.
     pub async fn probe_peers(&self) {
         let (Some(cluster), Some(links)) = (&self.cluster, self.forwarding.links.get()) else {
             return;
@@ -46,7 +48,8 @@ impl Service {
         }
     }
 
-    /// Fails if this broker can read the heartbeats, and considers the sender of a probe dead.
+    /// Responds to the probe of the broker with the ID `sender`. Fails if this broker can read the
+    /// heartbeats, and considers the sender dead.
     pub(super) fn accept_probe(&self, sender: u32) -> Result<()> {
         let sees_heartbeats = self.cluster.as_ref().is_some_and(|cluster| cluster.is_reachable());
         if sees_heartbeats && self.brokers().iter().all(|broker| broker.id != sender) {
@@ -56,7 +59,7 @@ impl Service {
     }
 }
 
-/// Returns the peer's response, or `None` if it is unreachable.
+/// Probes one broker, and returns its response, or `None` if it is unreachable.
 async fn probe(links: &dyn Links, sender: u32, peer: &BrokerView) -> Option<Receipt> {
     let purpose = Purpose::Probe { sender };
     let header = Header { shard: ShardId::CONTROLLER, protocol: Protocol::Quic, purpose };

@@ -23,8 +23,8 @@ use crate::handlers::queues::QueueStats;
 use crate::memory::MemoryPermit;
 use crate::{Result, limits};
 
-/// Smaller replies need no memory from the budget for responses, so that the result of a change is
-/// always delivered.
+/// The size up to which a reply needs no memory from the budget for responses, so that the result
+/// of a change is always delivered.
 const UNCHARGED_BYTES_MAX: usize = 64 * 1024;
 
 /// A [`ForwardedRequest`] whose result has the type `R`.
@@ -120,7 +120,8 @@ pub(crate) fn mismatch() -> Fault {
     Fault::new(ErrorCode::Internal, text)
 }
 
-/// Reserves the memory of a reply without waiting, which would hold it outside the budget.
+/// Reserves the memory for a reply of this size, or fails with overloaded. It does not wait, since
+/// the reply would meanwhile take memory outside the budget.
 pub(super) fn reserve_reply_memory(memory: &mut MemoryPermit, bytes: usize) -> Result<()> {
     if bytes <= UNCHARGED_BYTES_MAX || memory.try_grow(bytes, 0) {
         return Ok(());

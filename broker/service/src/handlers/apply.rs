@@ -1,4 +1,8 @@
-//! Requests with any number of changes. Each is authorized and audited like the operation with the same effect.
+//! Applies requests with any number of changes to the catalog of topics and deployments.
+//!
+//! Each change, or *command*, is authorized and audited like the single operation with the same
+//! effect. The *controller* shard commits the changes, and the other *shards*, each a log with one
+//! owning broker, then apply those that affect them.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
@@ -33,27 +37,25 @@ impl Handler for ops::CatalogApply {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response, Error> {
-        let shards = self.shards.map(|count| {
-            NonZeroU16::new(count)
-                .filter(|_| count <= SHARDS_MAX && self.mode == Mode::DryRun)
-                .ok_or_else(|| {
-                    Error::InvalidParameter(format!(
-                        "shards needs a dry run, and must be between 1 and {SHARDS_MAX}"
-                    ))
-                })
-        });
+        let mut shards = None;
+        if let Some(count) = self.shards {
+            if !(1..=SHARDS_MAX).contains(&count) || self.mode != Mode::DryRun {
+                return Err(Error::InvalidParameter(format!(
+                    "shards needs a dry run, and must be between 1 and {SHARDS_MAX}"
+                )));
+            }
+            shards = NonZeroU16::new(count);
+        }
+
         let commands = self.changes.into_iter().map(Command::Change).collect();
-        let applied = cx.apply(commands, self.mode, shards.transpose()?).await;
-        Ok(applied
-            .map_err(|error| Error::Fault(Box::new(error.into())))?
-            .into_iter()
-            .map(|outcome| outcome.report)
-            .collect())
+        let applied = cx.apply(commands, self.mode, shards).await;
+        let outcomes = applied.map_err(|error| Error::Fault(Box::new(error.into())))?;
+        Ok(outcomes.into_iter().map(|outcome| outcome.report).collect())
     }
 }
 
 impl Context {
-    /// Runs the change of an operation that has its own permission and audit entry.
+    /// Runs one command for an operation that is already authorized, and has its own audit entry.
     pub(super) async fn change(
         &self,
         command: impl Into<Command>,
@@ -64,14 +66,18 @@ impl Context {
         Ok(outcome.report)
     }
 
+    /// Adds to the response of a deploy where the deployment starts in the partitions of other
+    /// shards. A failure is only logged, since the deploy has succeeded.
     pub(super) async fn add_remote_lanes(&self, deployed: &mut Deployed) {
         if let Err(error) = self.engine().reports().add_replica_starts(deployed).await {
             tracing::warn!(%error, deployment = %deployed.name, "the response to a deploy lacks the lanes of a shard");
         }
     }
 
-    /// Authorizes, audits and runs commands in the controller shard, and waits for the shards that they affect. A fault
-    /// has the index of the rejected command. With `shards`, only checks them for a cluster of that size.
+    /// Authorizes, audits and runs commands in the controller shard, and waits until the shards
+    /// that they affect have applied them. A fault has the index of the rejected command.
+    ///
+    /// In a dry run, `shards` checks the commands as if the cluster had that many shards.
     pub(crate) fn apply(
         &self,
         commands: Vec<Command>,
@@ -95,10 +101,12 @@ impl Context {
                 let mut audit = cx.identity().audit(&cx.shard, name, permission.to_string());
                 audit.prepend_detail(&detail);
                 audits.push(audit);
-                subjects.extend(
-                    permission.subject().filter(|_| !is_dry_run && cx.service().is_clustered()),
-                );
+                if !is_dry_run && cx.service().is_clustered() {
+                    subjects.extend(permission.subject());
+                }
             }
+
+            // These are audited only if they are denied.
             if is_dry_run || is_renewal(&commands) {
                 let result = cx.execute(commands, mode, shards, &subjects).await;
                 if let Err(ChangeError::Failed(Fault {
@@ -111,6 +119,7 @@ impl Context {
                 }
                 return result;
             }
+
             for audit in &audits {
                 audit.begin().await?;
             }
@@ -125,6 +134,9 @@ impl Context {
         }))
     }
 
+    /// Runs authorized commands. Generates the secrets of new tokens first, and adds them to the
+    /// outcomes. Waits for the shards that are affected by a change of the topics and deployments
+    /// in `subjects`.
     async fn execute(
         &self,
         mut commands: Vec<Command>,
@@ -145,6 +157,7 @@ impl Context {
                 secrets.push((index as usize, Box::new(secret)));
             }
         }
+
         let affected = || {
             BTreeSet::from_iter(
                 subjects.iter().flat_map(|subject| self.affected_shards(Some(subject))),
@@ -167,6 +180,7 @@ impl Context {
                 ChangeError::Failed(fault)
             }
         })?;
+
         if !is_dry_run {
             if let Err(error) = self.wait_for_replicas(&before | &affected()).await {
                 let fault = Fault::from(error);
@@ -190,7 +204,8 @@ impl Context {
         Ok(outcomes)
     }
 
-    /// The operation that a command counts as, the right that it needs, and its parameters for the audit log.
+    /// Returns the name of the operation that a command counts as, the permission that it needs,
+    /// and its parameters for the audit log.
     pub(crate) fn describe<'a>(
         &self,
         command: &'a Command,
@@ -267,6 +282,8 @@ impl Context {
         }
     }
 
+    /// Like [`describe`](Self::describe), for a change of the native protocol. A change that
+    /// defines a resource counts as creating or altering it, depending on whether it exists.
     fn describe_change<'a>(&self, change: &'a Change) -> (&'static str, Permission<'a>, String) {
         let engine = self.engine();
         match change {
@@ -315,10 +332,8 @@ impl Context {
                 (name, Permission::Deployment(&webhook.name), webhook_detail(webhook))
             }
             Change::CronDefine(entry) => {
-                let name = engine
-                    .schedules()
-                    .topic_of_cron(&entry.name)
-                    .map_or("cron.create", |_| "cron.replace");
+                let exists = engine.schedules().topic_of_cron(&entry.name).is_some();
+                let name = if exists { "cron.replace" } else { "cron.create" };
                 (name, Permission::Topic(Right::Deploy, &entry.topic), cron_detail(entry))
             }
             Change::TokenDefine(token) => {
@@ -333,11 +348,12 @@ impl Context {
     }
 }
 
+/// The name, permission and audit parameters of a command that is the same as a single operation.
 fn like<O: Handler>(operation: &O) -> (&'static str, Permission<'_>, String) {
     (O::NAME, operation.permission(), operation.detail())
 }
 
-/// The parameters that are known only afterward.
+/// The parameters for a command's audit entry that are known only from its outcome.
 fn outcome_detail(outcome: &Outcome) -> String {
     let Outcome { report, ready, .. } = outcome;
     parameters([
@@ -346,8 +362,9 @@ fn outcome_detail(outcome: &Outcome) -> String {
     ])
 }
 
-/// Whether the commands only postpone the expiry of a topic. That is audited only if it is denied: applications
-/// renew an expiry with every write, which would push all other entries out of the audit log.
+/// Whether the commands only postpone the expiry of a topic. Such a renewal is audited only if it
+/// is denied: applications renew an expiry with every write, which would push all other entries out
+/// of the audit log.
 fn is_renewal(commands: &[Command]) -> bool {
     matches!(commands, [Command::SetTopicExpiry(expiry)] if expiry.is_renewal())
 }

@@ -1,4 +1,4 @@
-//! The broker itself: status, backups, tokens and the audit log.
+//! The operations on the broker itself: its status, its cluster, backups, tokens and the audit log.
 
 use logmill_engine::{Command, Error, NewToken, Principal, StateError, WaitReason};
 use logmill_model::{Rights, Secret, TokenName};
@@ -13,8 +13,9 @@ use crate::permission::Permission;
 use crate::scram::scram_verifiers;
 use crate::token::{hash_token, random_token};
 
-/// The lengths of AWS's access key IDs and secrets, which some programs check.
+/// The length of an AWS access key ID, which some programs check.
 const ACCESS_KEY_CHARS: usize = 20;
+/// The length of an AWS secret access key, which some programs check.
 const SECRET_KEY_CHARS: usize = 40;
 
 impl Handler for ops::Status {
@@ -32,6 +33,8 @@ impl Handler for ops::Status {
             status
         })
         .await?;
+
+        // A transactional ID may be another tenant's.
         for open in &mut status.open_transactions {
             let is_own =
                 cx.engine().transactions().allows_local_topics(cx.principal(), open.producer);
@@ -105,10 +108,12 @@ impl Handler for ops::AuditLs {
     }
 }
 
-/// Makes the secrets of a token, and the command that stores it.
+/// Generates the secrets of a new token. Returns the command that stores the token, and the
+/// response that shows the secrets to the client.
 ///
-/// Deriving its SCRAM verifiers takes milliseconds, and one `apply` may create thousands of tokens. So this work uses a blocking
-/// thread: on the async thread, which may be the only one, it would stall every connection.
+/// Deriving the token's SCRAM verifiers takes milliseconds, and one `apply` may create thousands of
+/// tokens. So this work uses a blocking thread: on the async thread, which may be the only one, it
+/// would stall every connection.
 pub(super) async fn new_token(request: ops::TokenCreate) -> Result<(Command, ops::CreatedToken)> {
     tokio::task::spawn_blocking(move || generate_token(request))
         .await
@@ -122,6 +127,7 @@ fn generate_token(request: ops::TokenCreate) -> Result<(Command, ops::CreatedTok
         random_token()
             .map_err(|_| Error::State(StateError::Panicked("no random numbers are available")))
     };
+
     let token = if name == TokenName::anonymous() { String::new() } else { random()? };
     let hash = (!token.is_empty()).then(|| hash_token(&token));
     let scram = hash.is_some().then(|| Box::new(scram_verifiers(name.as_str(), &token)));
@@ -132,6 +138,7 @@ fn generate_token(request: ops::TokenCreate) -> Result<(Command, ops::CreatedTok
     let access_key = key
         .clone()
         .map(|(id, secret)| logmill_engine::AccessKey { id, secret: Secret::new(secret) });
+
     let new = NewToken {
         name: name.clone(),
         hash,
@@ -223,7 +230,8 @@ fn check_token_name(name: &TokenName) -> Result<()> {
     Ok(())
 }
 
-/// Omits `topic` if it grants nothing: its default `*` would suggest an unrestricted token.
+/// Formats a request that sets a token's rights for the audit log. Omits `allow` and `topic` if
+/// they grant nothing, since the default topic pattern `*` would suggest an unrestricted token.
 fn token_parameters(mut request: Value, rights: &Rights) -> String {
     if rights.allow.is_empty() {
         request["allow"] = Value::Null;

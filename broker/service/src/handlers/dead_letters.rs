@@ -1,4 +1,5 @@
-//! Dead letters.
+//! The operations on dead letters: the records that a deployment has failed to process, and has
+//! moved to its dead-letter topic.
 
 use bytes::Bytes;
 use logmill_engine::RedriveOptions;
@@ -60,10 +61,11 @@ impl Handler for ops::DlqPurge {
     }
 }
 
-/// Replaces a dead letter with a copy that has another value, and returns the copy's offset.
+/// The operation that replaces a dead letter with a copy that has another value. It returns the
+/// copy's offset.
 #[derive(Debug, Clone)]
 pub struct DlqEdit {
-    /// The dead letter.
+    /// Identifies the dead letter to replace.
     pub edit: DeadLetterEdit,
     /// The new value.
     pub value: Bytes,

@@ -1,4 +1,8 @@
-//! Modules, queues, webhooks and bindings.
+//! The operations on deployments: modules, queues, webhooks and bindings.
+//!
+//! The *parameters* of an operation are listed in its audit entry, and must not include values that
+//! may be secret. A *lane* is the work of one deployment on one partition, and a *shard* is a log
+//! with one owning broker.
 
 use std::time::Duration;
 
@@ -19,7 +23,7 @@ use crate::handlers::confirmed_parameter;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
-/// Compiles and stores a module. It has no effect until it is deployed.
+/// The operation that compiles and stores a module. The module has no effect until it is deployed.
 #[derive(Debug, Clone)]
 pub struct ModuleUpload {
     /// The WebAssembly component.
@@ -50,6 +54,7 @@ impl Handler for ops::ModuleDeploy {
         let DeployRequest { world, digest, patch, paused, mode, .. } = &*self.0;
         let config =
             patch.config.is_some() || self.0.config_set.len() + self.0.config_unset.len() > 0;
+
         // The configuration, a subscription and a webhook's URL may hold credentials.
         let mut patch = DeploymentPatch { config: None, ..patch.clone() };
         let conditions = patch.conditions.take().as_ref().map_or(Value::Null, condition_parameters);
@@ -61,8 +66,10 @@ impl Handler for ops::ModuleDeploy {
         let secrets =
             patch.secrets.take().map(|all| Vec::from_iter(all.into_iter().map(|(name, _)| name)));
         let selection = patch.selection.take().as_ref().map_or(Value::Null, selection_parameters);
+
         let grants = json!({"allow_http": patch.allow_http.take(), "allow_private": patch.allow_private.take(), "secrets": secrets});
         let flags = json!({"paused": paused.then_some(true), "confirmed": confirmed_parameter(mode), "complete": self.0.complete.then_some(true)});
+
         // Long details are truncated, so the most sensitive parameters come first.
         let module = json!({"world": world, "digest": digest, "owner": self.0.owner});
         let config =
@@ -107,7 +114,8 @@ fn selection_parameters(selection: &RecordSelection) -> Value {
     json!({"filter": selection.filter, "where": selection.expression.is_some()})
 }
 
-/// Conditions are logged without their values, which are parts of the records that they select.
+/// The audit parameters of a binding's conditions. Their values are omitted, since they are parts
+/// of the records that the conditions select.
 pub(super) fn condition_parameters(conditions: &RecordConditions) -> Value {
     let RecordConditions {
         key,
@@ -178,14 +186,15 @@ impl Handler for ops::ModuleResume {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        // Each shard skips for its own lanes, once the controller has resumed them.
+        // Each shard skips the lost records of its own lanes, once the controller shard has resumed
+        // the deployment.
         if !self.skip_lost || cx.engine().require_controller().is_ok() {
             cx.change(Self { skip_lost: false, ..self.clone() }, Mode::Force).await?;
         }
-        match self.skip_lost {
-            true => cx.engine().cursors().skip_lost(&self.name).await.map(Some),
-            false => Ok(None),
+        if !self.skip_lost {
+            return Ok(None);
         }
+        cx.engine().cursors().skip_lost(&self.name).await.map(Some)
     }
 }
 
@@ -301,17 +310,18 @@ impl Handler for ops::ModuleLogs {
         if !lines.is_empty() || self.wait_ms == 0 || max == 0 {
             return Ok(lines);
         }
+
         let wait = Duration::from_millis(self.wait_ms.min(LOG_WAIT_MS_MAX));
-        let lines = cx
-            .shard
-            .unless_stopping(timeout(
-                wait,
-                cx.engine().reports().module_log(&self.name, self.after, max, true),
-            ))
-            .await;
+        let reports = cx.engine().reports();
+        let waiting = timeout(wait, reports.module_log(&self.name, self.after, max, true));
+        let waited = cx.shard.unless_stopping(waiting).await;
         // The deployment may have moved to other topics in the meantime.
         self.permission().check(cx.principal(), cx.engine())?;
-        lines.map_err(|_| StateError::ShuttingDown)?.unwrap_or(Ok(Vec::new()))
+        match waited {
+            Ok(Ok(lines)) => lines,
+            Ok(Err(_elapsed)) => Ok(Vec::new()),
+            Err(_stopping) => Err(StateError::ShuttingDown.into()),
+        }
     }
 }
 
@@ -331,7 +341,7 @@ impl Handler for ops::WebhookCreate {
     }
 }
 
-/// The URL is omitted, since it may hold credentials.
+/// The audit parameters of a new webhook. Its URL is omitted, since it may hold credentials.
 pub(super) fn webhook_detail(webhook: &CreateWebhook) -> String {
     let CreateWebhook { on, filter, expression, allow_private, .. } = webhook;
     let CreateWebhook { from, max_attempts, backoff, order, .. } = webhook;
@@ -389,7 +399,8 @@ impl Handler for ops::WebhookRotate {
     }
 }
 
-/// Headers are logged without their values, which may be credentials.
+/// The audit parameters for the headers that a webhook request sets or removes. Their values are
+/// omitted, since they may be credentials.
 fn header_parameters(headers: &[WebhookHeader]) -> Value {
     let names = |is_set: bool| {
         let changed = headers.iter().filter(|header| header.value.is_some() == is_set);
@@ -399,14 +410,13 @@ fn header_parameters(headers: &[WebhookHeader]) -> Value {
     json!({"headers": names(true), "removed_headers": names(false)})
 }
 
-/// Activates a version, and reports its lanes in all shards.
+/// Runs a change that activates a version of a deployment, waits until all its shards have applied
+/// it, and reports the deployment's lanes in all of them.
 async fn deploy(cx: &Context, change: Change) -> Result<Deployed> {
     let mut deployed =
         *cx.change(change, Mode::default()).await?.deployed.expect("it activates a version");
-    cx.wait_for_replicas(
-        cx.affected_shards(Some(&ResourceName::Deployment(deployed.name.clone()))),
-    )
-    .await?;
+    let name = ResourceName::Deployment(deployed.name.clone());
+    cx.wait_for_replicas(cx.affected_shards(Some(&name))).await?;
     cx.add_remote_lanes(&mut deployed).await;
     Ok(deployed)
 }

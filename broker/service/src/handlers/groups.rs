@@ -1,4 +1,4 @@
-//! Consumer groups.
+//! The operations on consumer groups.
 
 use std::collections::BTreeSet;
 
@@ -42,10 +42,8 @@ impl Handler for ops::GroupCommit {
             leader_epoch: None,
         };
         let offsets = self.offsets.into_iter().map(committed).collect();
-        cx.engine()
-            .groups()
-            .commit_offsets(&self.group, Committer::Member(self.member.as_deref()), offsets)
-            .await
+        let committer = Committer::Member(self.member.as_deref());
+        cx.engine().groups().commit_offsets(&self.group, committer, offsets).await
     }
 }
 
@@ -71,11 +69,12 @@ impl Handler for ops::GroupLs {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let mut groups = Vec::new();
-        for name in
-            cx.engine().groups().names().iter().filter(|name| cx.allows(Permission::Group(name)))
-        {
-            match cx.engine().groups().describe(name).await {
-                // It was deleted meanwhile.
+        for name in cx.engine().groups().names() {
+            if !cx.allows(Permission::Group(&name)) {
+                continue;
+            }
+            match cx.engine().groups().describe(&name).await {
+                // The group was deleted meanwhile.
                 Err(Error::UnknownGroup(_)) => {}
                 group => groups.push(group?),
             }
@@ -124,10 +123,11 @@ impl Handler for ops::GroupDelete {
     }
 }
 
-/// Deletes committed offsets, except in the topics that members subscribe to. Returns those topics.
+/// The operation that deletes a group's committed offsets, except in the topics that its members
+/// subscribe to. It returns those topics.
 #[derive(Debug, Clone)]
 pub struct GroupDeleteOffsets {
-    /// The group.
+    /// The group whose offsets are deleted.
     pub group: GroupName,
     /// The partitions whose offsets are deleted.
     pub partitions: Vec<TopicPartition>,

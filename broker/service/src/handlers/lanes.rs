@@ -1,4 +1,5 @@
-//! What one shard does for the coordinator of a spread deployment, beyond the control operations.
+//! The operations that one shard runs on its own partitions of a deployment, for the shard that
+//! coordinates a request across several. A *shard* is a log with one owning broker.
 
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use crate::context::Context;
 use crate::operation::Handler;
 use crate::permission::Permission;
 
+/// The operation that settles and leases records in one shard's partitions of a queue.
 #[derive(Debug, Clone)]
 pub(crate) struct PollPart(pub(crate) QueuePoll);
 operation!("queue.poll" PollPart -> Polled, Idempotent);
@@ -25,7 +27,8 @@ impl Handler for PollPart {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         if self.0.max > 0 {
-            // A reply to another broker that does not fit is dropped, and its leases with it.
+            // A reply to another broker is dropped if it does not fit in memory, and its leases
+            // with it.
             cx.shard
                 .unless_stopping(wait_for_response_memory(&cx.caller))
                 .await
@@ -35,6 +38,8 @@ impl Handler for PollPart {
     }
 }
 
+/// The operation that waits until a queue may have a record in one shard, but no longer than a poll
+/// may wait.
 #[derive(Debug, Clone)]
 pub(crate) struct Watch(pub(crate) DeploymentName);
 operation!("queue.poll" Watch -> (), Read);
@@ -56,6 +61,8 @@ impl Handler for Watch {
     }
 }
 
+/// The operation that checks whether one shard would accept a reset of a deployment's cursors. It
+/// changes nothing.
 #[derive(Debug, Clone)]
 pub(crate) struct CheckReset(pub(crate) ResetRequest);
 operation!("module.reset" CheckReset -> (), Read);
@@ -70,6 +77,9 @@ impl Handler for CheckReset {
     }
 }
 
+/// The operation that reads one shard's log of a module without waiting. Its second field is the
+/// lowest sequence number for the shard's future lines. It returns the lines, and a lower bound for
+/// the sequence numbers of later ones.
 #[derive(Debug, Clone)]
 pub(crate) struct LogPart(pub(crate) ops::ModuleLogs, pub(crate) u64);
 operation!("module.logs" LogPart -> (Vec<ModuleLogLine>, u64), Read);

@@ -1,4 +1,8 @@
-//! Workers of queues.
+//! The operations on queues and their workers.
+//!
+//! A queue *leases* records to workers, which then *settle* each lease with an *answer*, such as an
+//! ack. One *poll* can do both. *Delayed* records become available at a later time. A *shard* is a
+//! log with one owning broker, and the *controller* shard has all definitions and consumer groups.
 
 use logmill_engine::{Error, Polled, QueuedRecord, WaitReason};
 use logmill_model::{
@@ -17,7 +21,7 @@ use crate::context::Context;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
-/// Settles leases and leases new records, within the caller's quota.
+/// Runs a poll in this shard: settles its leases, and leases new records within the caller's quota.
 pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
     if poll.answers.is_empty() {
         cx.identity().meter().ready_to_read().await;
@@ -30,21 +34,21 @@ pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
     Ok(polled)
 }
 
-/// The name of a worker that gives none.
+/// The name for a worker that gives none: its protocol and address.
 pub(crate) fn default_worker(caller: &Caller) -> String {
     let peer = caller.identity().peer();
     format!("{}://{}", peer.protocol, peer.address)
 }
 
-/// Counts leased records, also against the caller's quota.
+/// Counts the records that a poll has leased, in the metrics and against the caller's quota.
 pub(crate) fn record_sent(caller: &Caller, polled: &Polled) {
     let bytes =
         polled.records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
     caller.identity().meter().record_sent(polled.records.len(), bytes);
 }
 
-/// Makes a poll with answers lease nothing while the caller's quota is used up. Delaying the
-/// acknowledgments would let their leases expire.
+/// Makes a poll that settles leases lease no new records while the caller's quota is used up.
+/// Delaying such a poll instead would let its leases expire.
 pub(crate) fn skip_leasing_over_quota(caller: &Caller, poll: &mut QueuePoll) {
     if !poll.answers.is_empty()
         && caller
@@ -57,7 +61,8 @@ pub(crate) fn skip_leasing_over_quota(caller: &Caller, poll: &mut QueuePoll) {
     }
 }
 
-/// Waits until leased records would fit into the memory for responses. It holds none of that.
+/// Waits until the largest response to a poll would fit into the memory for responses. Does not
+/// keep that memory.
 pub(crate) async fn wait_for_response_memory(caller: &Caller) {
     caller.identity().peer().responses.permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
 }
@@ -72,6 +77,8 @@ impl Handler for ops::QueuePoll {
     }
 }
 
+/// Converts the result of a poll to its response in the native protocol, with the records in one
+/// batch.
 pub(crate) fn to_reply(polled: Polled) -> Result<QueueReply> {
     let Polled { outcomes, topic, partition, until, records } = polled;
     let mut batch = BatchBuilder::default();
@@ -105,8 +112,9 @@ impl Handler for ops::QueueLs {
     }
 }
 
-/// Returns what the caller may see of a queue. A worker sees its progress, but not the settings and
-/// messages that may name other resources.
+/// Returns the description of a queue as far as the caller may see it, or `None` if the caller may
+/// not see it or the deployment is not a queue. A worker sees the queue's progress, but not the
+/// settings and messages that may name other resources.
 fn visible_queue(cx: &Context, mut queue: DeploymentDescription) -> Option<DeploymentDescription> {
     if queue.world != World::Queue {
         return None;
@@ -198,11 +206,11 @@ fn may_have_other_readers(cx: &Context, queue: &DeploymentName, topic: &TopicNam
     groups.names().iter().any(|group| groups.topics_of(group).contains(topic))
 }
 
-/// Skips all records that a queue has in one shard, including leased ones, and cancels the delayed ones.
-/// [`Queues::purge`](crate::Queues::purge) covers all shards.
+/// The operation that skips all records which a queue has in one shard, including leased ones, and
+/// cancels its delayed records. [`Queues::purge`](crate::Queues::purge) does this in all shards.
 #[derive(Debug, Clone)]
 pub struct QueuePurge {
-    /// The queue.
+    /// The queue to purge.
     pub name: DeploymentName,
 }
 operation!("queue.purge" QueuePurge -> (), Admin);
@@ -246,7 +254,8 @@ impl Handler for QueuePurge {
     }
 }
 
-/// Follows a [`QueuePurge`] in the controller shard, so that a purged message can be sent again.
+/// The operation that records the time of a [`QueuePurge`] in the controller shard, so that a
+/// purged message can be sent again without counting as a duplicate.
 #[derive(Debug, Clone)]
 pub(crate) struct QueueNotePurge(pub(crate) DeploymentName);
 operation!("queue.note-purge" QueueNotePurge -> (), Admin);
@@ -263,7 +272,9 @@ impl Handler for QueueNotePurge {
     }
 }
 
-/// A redrive by a consumer of the dead-letter topic, who could also resend the records.
+/// The operation by which a consumer of a dead-letter topic sends dead letters back to their queue.
+/// It needs only the right to produce to that queue, since the consumer could also resend the
+/// records.
 #[derive(Debug, Clone)]
 pub(crate) struct QueueRedrive(pub(crate) ops::DlqRedrive);
 operation!("dlq.redrive" QueueRedrive -> DeadLettersMarked, Admin);
@@ -282,15 +293,15 @@ impl Handler for QueueRedrive {
     }
 }
 
-/// The size of a queue.
+/// The number of records in a queue by state, and the time of its last change.
 #[derive(Debug, Clone, Copy, Default, serde::Serialize, serde::Deserialize)]
 pub struct QueueStats {
-    /// Records that are waiting for a worker.
+    /// The number of records that are waiting for a worker.
     pub available: u64,
-    /// Records that workers have leased.
+    /// The number of records that workers have leased.
     pub leased: u64,
-    /// Delayed records of its topics.
+    /// The number of records that become available only later.
     pub delayed: u64,
-    /// When its newest version was deployed.
+    /// When the queue's newest version was deployed.
     pub modified_ts: Timestamp,
 }

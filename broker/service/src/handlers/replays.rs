@@ -1,7 +1,11 @@
-//! Traces and replays. Their results reach beyond the requested topic, so they are redacted.
+//! The operations on traces and replays.
+//!
+//! A *trace* shows where a record came from and what it caused. A *replay* runs a module again on
+//! past records. The results of both reach beyond the requested topic or deployment, so whatever
+//! the client may not see is removed from them.
 
 use logmill_engine::HistoryError;
-use logmill_model::{HttpOutput, Right, TopicName};
+use logmill_model::{DeploymentName, HttpOutput, Right, TopicName};
 use logmill_wire::{ReplayBaseline, ReplayDescription, ReplayMode, TracedVerdict, ops};
 use serde_json::json;
 
@@ -24,27 +28,29 @@ impl Handler for ops::Trace {
         let search =
             cx.engine().traces().trace(&self.topic, self.partition, self.offset, shows, &quota);
         let mut trace = Box::pin(search).await?;
+
         let sees = |topic: &TopicName| cx.principal().sees(topic);
+        let is_granted = |deployment: &DeploymentName| cx.principal().is_granted(deployment);
         // The chain ends at a hidden link; skipping it would join records that are not adjacent.
-        let visible =
-            trace.sources.iter().take_while(|source| cx.principal().is_granted(&source.deployment));
+        let visible = trace.sources.iter().take_while(|source| is_granted(&source.deployment));
         let visible = visible.count();
         trace.sources.truncate(visible);
-        trace
-            .copies
-            .retain(|copy| sees(&copy.topic) && cx.principal().is_granted(&copy.deployment));
-        trace.attempts.retain(|attempt| cx.principal().is_granted(&attempt.deployment));
+        trace.copies.retain(|copy| sees(&copy.topic) && is_granted(&copy.deployment));
+        trace.attempts.retain(|attempt| is_granted(&attempt.deployment));
         // A dropped copy reveals its binding, and that the destination has the idempotency key.
         trace.attempts.retain(|attempt| {
             attempt.verdict != TracedVerdict::Duplicate
                 || attempt.outputs.iter().all(|output| output.topic.as_ref().is_none_or(sees))
         });
-        trace.waiting.retain(|waiting| cx.principal().is_granted(&waiting.deployment));
+        trace.waiting.retain(|waiting| is_granted(&waiting.deployment));
+
         for attempt in &mut trace.attempts {
             attempt.outputs.retain(|output| output.topic.as_ref().is_none_or(sees));
             // A URL may hold credentials.
             if !cx.allows(Permission::Deployment(&attempt.deployment)) {
-                attempt.outputs.iter_mut().for_each(|output| output.request = None);
+                for output in &mut attempt.outputs {
+                    output.request = None;
+                }
                 if let Some(call) = &mut attempt.call {
                     call.host = None;
                 }
@@ -94,6 +100,7 @@ impl Handler for ops::ReplayStart {
                 HistoryError::ReplayRejected("only a broker may set `part_of`".to_owned()).into()
             );
         }
+
         let is_versioned = self.0.version.is_some() || self.0.compare != ReplayBaseline::Recorded;
         let versioned = is_versioned.then(|| self.0.name.clone());
         cx.engine().start_replay(cx.principal(), self.0).await.map_err(|error| match versioned {
@@ -115,7 +122,7 @@ impl Handler for ops::ReplayStages {
     }
 }
 
-/// Adds the reason why a replay waits.
+/// Sets the `reason` of a running replay to why it is waiting, or to `None` if it is not.
 fn add_wait_reason(cx: &Context, replay: &mut ReplayDescription) {
     if replay.state.is_working() {
         let reason = cx.engine().replays().wait_reason(replay.replay);
@@ -133,7 +140,9 @@ impl Handler for ops::ReplayLs {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let mut replays = cx.engine().replays().list();
         replays.retain(|replay| cx.allows(Permission::Replay(replay.replay)));
-        replays.iter_mut().for_each(|replay| add_wait_reason(cx, replay));
+        for replay in &mut replays {
+            add_wait_reason(cx, replay);
+        }
         Ok(replays)
     }
 }

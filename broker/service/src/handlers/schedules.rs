@@ -1,4 +1,5 @@
-//! Delayed records and cron schedules.
+//! The operations on delayed records, which are appended to their topic at a later time, and on
+//! cron entries, which append a record on a recurring schedule.
 
 use logmill_model::{BatchBuilder, DeploymentName, Right};
 use logmill_wire::{CronEntry, Mode, ScheduleDescription, ScheduleRequest, ops};
@@ -19,7 +20,8 @@ impl Handler for ops::ScheduleCreate {
     }
 }
 
-/// Like [`ops::ScheduleCreate`], for a record that is addressed to a queue of a local shard.
+/// Like [`ops::ScheduleCreate`], for a record that is addressed to a queue of this broker. It fails
+/// if the queue has been deleted.
 #[derive(Clone)]
 pub(crate) struct QueueSchedule {
     pub(crate) request: Box<ScheduleRequest>,
@@ -99,7 +101,7 @@ impl Handler for ops::CronLs {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let mut crons = cx.engine().schedules().crons();
-        // An entry contains its record.
+        // An entry contains its record, so not every right on its topic allows seeing it.
         crons.retain(|cron| {
             [Right::Consume, Right::Deploy]
                 .into_iter()

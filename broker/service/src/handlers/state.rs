@@ -1,4 +1,4 @@
-//! Queries of module state.
+//! The operations that query the state which a module keeps for each key.
 
 use logmill_engine::StateError;
 use logmill_model::DeploymentName;
@@ -32,8 +32,8 @@ impl Handler for ops::StateWait {
     }
 }
 
-/// Runs a query unless the shard stops, and authorizes it again: the deployment may have moved to other
-/// topics in the meantime.
+/// Awaits a query of deployment `name`'s state unless the shard stops, and then authorizes the
+/// query again, since the deployment may have moved to other topics in the meantime.
 async fn query<T>(
     cx: &Context,
     name: &DeploymentName,

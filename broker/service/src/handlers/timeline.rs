@@ -1,4 +1,7 @@
-//! The timeline of a key. Each of its parts needs the right of the operation that shows it by itself.
+//! The operation that returns the timeline of a record key: its records, the attempts to process
+//! them, and its state.
+//!
+//! Each part of a timeline needs the same right as the operation that shows that part by itself.
 
 use logmill_engine::{StateError, TimelinePart};
 use logmill_model::Right;
@@ -43,7 +46,8 @@ fn is_allowed(cx: &Context, part: TimelinePart<'_>) -> bool {
     }
 }
 
-/// Counts the records of a page in the metrics. The scan has charged them to the token's quota.
+/// Counts the records of a timeline page as sent, in the metrics only. The scan that found them has
+/// already charged the token's quota.
 fn record_sent(cx: &Context, page: &TimelinePage) {
     let mut records = 0;
     let mut bytes = 0;

@@ -1,4 +1,4 @@
-//! Topics and producers.
+//! The operations on topics, and the registration of producers.
 
 use logmill_model::{Offset, Right, TopicLabels, TopicName};
 use logmill_wire::{Mode, ops};
@@ -10,7 +10,8 @@ use crate::handlers::confirmed_parameter;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
-/// Labels are logged without their values, which may be long.
+/// The names of a topic's labels for the audit log, or `None` if there are none. The values are
+/// omitted, since they may be long.
 pub(super) fn label_names(labels: &TopicLabels) -> Option<Vec<&String>> {
     (!labels.0.is_empty()).then(|| labels.0.keys().collect())
 }
@@ -137,14 +138,15 @@ impl Handler for ops::ProducerRegister {
     }
 }
 
-/// Deletes the oldest records of a partition, and returns its new start offset.
+/// The operation that deletes the oldest records of a partition. It returns the partition's new
+/// start offset.
 #[derive(Debug, Clone)]
 pub struct TopicTrim {
-    /// The topic.
+    /// The topic to trim.
     pub topic: TopicName,
-    /// The partition.
+    /// The partition to trim.
     pub partition: u32,
-    /// The first offset to keep; None deletes all records.
+    /// The first offset to keep, or `None` to delete all records.
     pub before: Option<Offset>,
 }
 operation!("topic.trim" TopicTrim -> Offset, Admin);
@@ -163,10 +165,10 @@ impl Handler for TopicTrim {
     }
 }
 
-/// Creates a missing topic for a producer.
+/// The operation that creates a missing topic with default settings, for a client that may only
+/// produce to it.
 #[derive(Debug, Clone)]
 pub(crate) struct TopicAutoCreate {
-    /// The topic.
     pub(crate) topic: TopicName,
 }
 operation!("topic.auto_create" TopicAutoCreate -> (), Admin);

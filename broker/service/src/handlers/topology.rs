@@ -1,4 +1,7 @@
-//! The operations by which a [`Topology`](crate::Topology) skips records.
+//! The operations by which a [`Topology`](crate::Topology) skips records of a queue.
+//!
+//! A queue's *ready* records are those that wait for a worker. An *exclusive* queue belongs to one
+//! connection.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,10 +13,12 @@ use crate::context::Context;
 use crate::operation::Handler;
 use crate::permission::Permission;
 
-/// The owner of a client's exclusive queues, once it has declared one.
+/// The connection that owns a client's exclusive queues. It is set when the client declares its
+/// first one.
 pub(crate) type LazyConnection = Arc<OnceLock<OwnerConnection>>;
 
-/// Skips the ready records of a queue, and returns their number. A consumer could also acknowledge them.
+/// The operation that skips the ready records of a queue, and returns their number. It needs only
+/// the right to consume, since a consumer could also acknowledge those records.
 #[derive(Clone)]
 pub(crate) struct QueueSkipReady {
     pub(crate) name: DeploymentName,
@@ -31,12 +36,14 @@ impl Handler for QueueSkipReady {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        // This fails if the queue is exclusive to another connection.
         cx.engine().queues().state(&self.name, self.connection.get())?;
         cx.engine().queues().skip_waiting(&self.name).await
     }
 }
 
-/// Moves a queue forward like a seek, but keeps its leases.
+/// The operation that skips the ready records of a queue before the offset `to`. Unlike a seek, it
+/// keeps the queue's leases.
 #[derive(Clone)]
 pub(crate) struct QueueAdvance {
     pub(crate) name: DeploymentName,

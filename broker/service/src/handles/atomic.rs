@@ -1,4 +1,8 @@
-//! Appends, discards and acknowledges records of one shard in a single commit.
+//! Appends, discards and acknowledges records in a single commit, as a Redis transaction needs.
+//!
+//! All changes must be in one *shard*, a log with one owning broker. *Discarding* a record marks it
+//! as deleted for the readers that opt in. An *unlimited lease* is a worker's hold on a record of a
+//! queue that lasts until it is acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +16,11 @@ use crate::Result;
 use crate::batches::Batches;
 use crate::context::Context;
 
-/// Changes that take effect together or not at all. Each needs the rights that it would need alone.
+/// A set of changes to topics and queues that take effect together or not at all. Each change needs
+/// the rights that it would need alone.
 #[derive(Default)]
 pub struct AtomicWrite {
-    /// The caller and the shard of the first change; None while there is no change.
+    /// The caller and the shard of the first change; `None` while there is no change.
     cx: Option<Context>,
     joint: JointCommit,
     discards: Vec<(PartitionId, Vec<Offset>)>,
@@ -24,17 +29,17 @@ pub struct AtomicWrite {
     ack_calls: Vec<(DeploymentName, usize)>,
 }
 
-/// The results of an [`AtomicWrite`], in the order of its calls.
+/// The results of a committed [`AtomicWrite`], in the order in which its changes were added.
 #[derive(Debug)]
 pub struct AtomicCounts {
-    /// For each discard, how many of its records were not discarded yet.
+    /// For each discard, how many of its records were not discarded before.
     pub discarded: Vec<u64>,
     /// For each acknowledgment, how many of its records were leased.
     pub acknowledged: Vec<u64>,
 }
 
 impl AtomicWrite {
-    /// Adds records. After the commit, the returned future has their positions.
+    /// Adds records to append. The returned future resolves to their positions after the commit.
     ///
     /// # Errors
     /// As [`TopicWriter::append`].
@@ -43,7 +48,7 @@ impl AtomicWrite {
         writer.write_in(&mut self.joint, batches).await
     }
 
-    /// Adds the discard of these records.
+    /// Adds the discard of the records at these offsets of a partition.
     ///
     /// # Errors
     /// As [`TopicWriter::authorize_discards`].
@@ -70,6 +75,7 @@ impl AtomicWrite {
         Ok(())
     }
 
+    /// Fails unless a change is in the same shard as the first one.
     fn require_same_shard(&mut self, cx: &Context) -> Result<()> {
         if self.cx.get_or_insert_with(|| cx.clone()).shard.id() != cx.shard.id() {
             return Err(Fault::bad_request("the changes span shards; make them separately"));
@@ -90,8 +96,8 @@ impl AtomicWrite {
         let topics = cx.engine().topics();
         let queues = cx.engine().queues();
 
-        // Each of these blocks its other users until the commit. All requests take them in this order, so
-        // they cannot deadlock.
+        // Discards and each queue block their other users until the commit. All requests add them
+        // in this order, so they cannot deadlock.
         let mut discarding = None;
         if !discards.is_empty() {
             let added = topics.discard_in(&mut joint, discards).await;

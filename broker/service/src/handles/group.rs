@@ -1,4 +1,6 @@
 //! Membership in a consumer group through Kafka's classic rebalance protocol.
+//!
+//! The *coordinator* of all groups is the broker that owns shard 0.
 
 use bytes::Bytes;
 use logmill_engine::{ClassicGroup, CommittedOffset, Committer, Error, Join, Joined, MemberError};
@@ -11,19 +13,20 @@ use crate::context::Context;
 use crate::handles::transaction::Transaction;
 use crate::permission::Permission;
 
-/// A group, for one request.
+/// A handle to one consumer group, for the duration of one request. [`Groups::open`] opens it.
 pub struct Group {
     cx: Context,
+    /// The request's name in the audit log.
     operation: &'static str,
     name: GroupName,
 }
 
-/// The error of a member's request.
+/// The error of a group member's request.
 #[derive(Debug)]
 pub enum GroupError {
-    /// A step of the rebalance protocol, such as having to rejoin.
+    /// An error of the rebalance protocol, such as that the member must rejoin.
     Member(MemberError),
-    /// Any other error.
+    /// An error outside the rebalance protocol, such as a denial.
     Fault(Fault),
 }
 
@@ -46,30 +49,25 @@ impl Groups<'_> {
     /// # Errors
     /// Forbidden; other shard if this broker is not the coordinator.
     pub fn open(self, operation: &'static str, name: GroupName) -> Result<Group> {
-        Ok(Group {
-            cx: Context::in_coordinator(self.caller)?
-                .open(operation, &Permission::Member(&name, Vec::new()))?,
-            operation,
-            name,
-        })
+        let permission = Permission::Member(&name, Vec::new());
+        let cx = Context::in_coordinator(self.caller)?.open(operation, &permission)?;
+        Ok(Group { cx, operation, name })
     }
 
-    /// Describes a group; None if it has no members, and nothing is stored for it.
+    /// Describes a group. Returns `None` if it has no members, and nothing is stored for it.
     ///
     /// # Errors
     /// As [`open`](Self::open).
     pub async fn describe(self, name: &GroupName) -> Result<Option<ClassicGroup>> {
         let cx = Context::in_coordinator(self.caller)?
             .open("group.describe", &Permission::Group(name))?;
-        let group = cx
-            .engine()
-            .groups()
-            .describe_classic(name)
-            .or_else(|| cx.engine().groups().is_stored(name).then(empty));
+        let groups = cx.engine().groups();
+        let group = groups.describe_classic(name).or_else(|| groups.is_stored(name).then(empty));
         cx.confirmed(Ok(group)).await
     }
 
-    /// The groups that this broker coordinates and the caller may describe.
+    /// Lists the groups that the caller may describe. The list is empty unless this broker is the
+    /// coordinator.
     ///
     /// # Errors
     /// Forbidden without any right to consume.
@@ -87,6 +85,7 @@ impl Groups<'_> {
     }
 }
 
+/// The description of a group that has no members.
 fn empty() -> ClassicGroup {
     ClassicGroup {
         state: GroupState::Empty,
@@ -97,7 +96,8 @@ fn empty() -> ClassicGroup {
 }
 
 impl Group {
-    /// Joins, and waits until the next generation has formed. What a member stores counts against the quota for consuming.
+    /// Joins the group, and waits until its next generation has formed. The bytes that the broker
+    /// stores for the member count against the token's quota for consuming.
     pub async fn join(&self, join: Join) -> Result<Joined, GroupError> {
         if let Some(throttle) = self.cx.identity().meter().throttle() {
             Box::pin(self.cx.interruptible(throttle.consume.ready()))
@@ -109,17 +109,17 @@ impl Group {
         Ok(joined)
     }
 
-    /// Returns a member's assignment. The leader passes those of all members.
+    /// Returns the assignment of `member` in a generation, once the leader has sent it. The leader
+    /// passes the `assignments` of all members, and the others pass none.
     pub async fn sync(
         &self,
         member: &str,
         generation: i32,
         assignments: Vec<(String, Bytes)>,
     ) -> Result<Bytes, GroupError> {
-        self.cx
-            .identity()
-            .meter()
-            .charge_read(assignments.iter().map(|(_, assignment)| assignment.len()).sum());
+        let bytes = assignments.iter().map(|(_, assignment)| assignment.len()).sum();
+        self.cx.identity().meter().charge_read(bytes);
+
         let assignment = self.cx.engine().groups().sync(
             self.cx.principal(),
             &self.name,
@@ -134,7 +134,8 @@ impl Group {
         self.confirmed(self.cx.engine().groups().heartbeat(&self.name, member, generation)).await
     }
 
-    /// Removes members, each by its ID, its instance ID or both. Returns a result for each.
+    /// Removes members from the group, each given by its member ID and its optional instance ID.
+    /// Returns a result for each member.
     pub async fn leave(
         &self,
         members: &[(&str, Option<&str>)],
@@ -152,23 +153,26 @@ impl Group {
     /// The partition count of a topic in any shard.
     ///
     /// # Errors
-    /// Forbidden unless the caller may commit offsets for it; unknown topic.
+    /// Forbidden unless the caller may consume the topic; unknown topic.
     pub fn partitions(&self, topic: &TopicName) -> Result<u32> {
         self.cx.caller.authorize("group.commit", &Permission::Topic(Right::Consume, topic))?;
         Ok(self.cx.engine().groups().partitions_for_groups(topic)?)
     }
 
-    /// Like [`partitions`](Self::partitions), for a topic in which it is about to commit offsets.
+    /// Like [`partitions`](Self::partitions), for a topic in which the group is about to commit
+    /// offsets.
     ///
     /// # Errors
-    /// As [`partitions`](Self::partitions); bad request if the topic is route-only.
+    /// As [`partitions`](Self::partitions); bad request if the topic only routes its records, and
+    /// stores none.
     pub fn committable_partitions(&self, topic: &TopicName) -> Result<u32> {
         let partitions = self.partitions(topic)?;
         self.cx.engine().groups().require_stored(topic)?;
         Ok(partitions)
     }
 
-    /// Commits offsets. A client that is not a member passes an empty ID and generation −1.
+    /// Commits offsets for the group. A client that is not a member passes an empty `member` ID and
+    /// generation −1.
     pub async fn commit(
         &self,
         member: &str,
@@ -176,19 +180,16 @@ impl Group {
         offsets: Vec<CommittedOffset>,
     ) -> Result<(), GroupError> {
         let commit = async {
-            self.cx
-                .principal()
-                .require(Right::Consume, offsets.iter().map(|offset| &offset.partition.topic))?;
-            self.cx
-                .engine()
-                .groups()
-                .commit_offsets(&self.name, Committer::Classic(member, generation), offsets)
-                .await
+            let topics = offsets.iter().map(|offset| &offset.partition.topic);
+            self.cx.principal().require(Right::Consume, topics)?;
+            let committer = Committer::Classic(member, generation);
+            self.cx.engine().groups().commit_offsets(&self.name, committer, offsets).await
         };
         self.confirmed(commit.await).await
     }
 
-    /// Adds offsets to a producer's transaction, which commits them with its records.
+    /// Adds offsets of the group to a producer's transaction, which commits them together with its
+    /// records.
     pub async fn commit_in(
         &self,
         transaction: &Transaction,
@@ -197,9 +198,8 @@ impl Group {
         offsets: Vec<CommittedOffset>,
     ) -> Result<(), GroupError> {
         let commit = async {
-            self.cx
-                .principal()
-                .require(Right::Consume, offsets.iter().map(|offset| &offset.partition.topic))?;
+            let topics = offsets.iter().map(|offset| &offset.partition.topic);
+            self.cx.principal().require(Right::Consume, topics)?;
             let transactions = self.cx.engine().transactions();
             transactions
                 .add_offsets(&transaction.id, producer, (&self.name, member, generation), offsets)
@@ -208,10 +208,11 @@ impl Group {
         self.confirmed(commit.await).await
     }
 
-    /// Adds the group to a producer's transaction.
+    /// Adds the group to a producer's transaction, so that the transaction can commit offsets for
+    /// it.
     ///
     /// # Errors
-    /// Those of a [`Transaction`].
+    /// The errors that all methods of [`Transaction`] have.
     pub async fn add_to(
         &self,
         transaction: &Transaction,
@@ -221,8 +222,9 @@ impl Group {
         self.cx.confirmed(transactions.add_group(&transaction.id, producer, &self.name).await).await
     }
 
-    /// The partitions whose offsets an open transaction may change, in the topics that the caller may consume.
-    /// Call it before [`offsets`](Self::offsets), which confirms that the result is not stale.
+    /// Lists the partitions whose committed offsets an open transaction may still change, in the
+    /// topics that the caller may consume. Call it before [`offsets`](Self::offsets), which
+    /// confirms for both that this broker is still the coordinator.
     ///
     /// # Errors
     /// Corrupt.
@@ -233,28 +235,24 @@ impl Group {
         Ok(pending)
     }
 
-    /// The committed offsets in the topics that the caller may consume.
+    /// The group's committed offsets in the topics that the caller may consume.
     pub async fn offsets(&self) -> Result<Vec<CommittedOffset>> {
-        let mut offsets = self
-            .cx
-            .confirmed(self.cx.engine().groups().committed_offsets(&self.name, None).await)
-            .await?;
+        let committed = self.cx.engine().groups().committed_offsets(&self.name, None).await;
+        let mut offsets = self.cx.confirmed(committed).await?;
         offsets
             .retain(|offset| self.cx.principal().allows(Right::Consume, &offset.partition.topic));
         Ok(offsets)
     }
 
+    /// Returns a result once it is certain that this broker was still the coordinator. Audits the
+    /// error if it is a denial.
     async fn confirmed<T>(&self, result: Result<T, Error>) -> Result<T, GroupError> {
         self.cx.engine().confirm().await.and(result).map_err(|error| match error {
             Error::Member(error) => GroupError::Member(error),
             error => {
                 let fault = error.into();
-                self.cx.identity().audit_denial(
-                    &self.cx.shard,
-                    self.operation,
-                    &Permission::Group(&self.name),
-                    &fault,
-                );
+                let resource = Permission::Group(&self.name);
+                self.cx.identity().audit_denial(&self.cx.shard, self.operation, &resource, &fault);
                 GroupError::Fault(fault)
             }
         })

@@ -1,4 +1,9 @@
-//! The topics of the whole cluster, for clients that route by metadata. Outside the controller shard, they may be a moment old.
+//! The definitions of the topics of the whole cluster, for clients that route their own requests,
+//! such as Kafka's.
+//!
+//! A *shard* is a log with one owning broker. The *controller* shard commits the definitions, and
+//! lookups read a local shard's replica of them, which may be a moment old. An *exchange* is a
+//! topic in the role of an AMQP exchange.
 
 use std::collections::BTreeMap;
 
@@ -19,15 +24,15 @@ use crate::permission::Permission;
 use crate::spread::Parts;
 use crate::{Result, metrics};
 
-/// A topic in any shard.
+/// A summary of a topic in any shard, which tells where its partitions are.
 #[derive(Debug, Clone, Copy)]
 pub struct TopicPlacement {
-    /// Unique among all topics.
+    /// The topic's ID, which is unique among the topics of all shards.
     pub id: u64,
     layout: logmill_model::internal::TopicLayout,
-    /// Its partition count.
+    /// The topic's partition count.
     pub partitions: u32,
-    /// Its policy.
+    /// The topic's policy, such as its retention.
     pub policy: TopicPolicy,
 }
 
@@ -67,12 +72,12 @@ impl Metadata<'_> {
         self.caller.identity().home().engine.recovered().cluster.to_string()
     }
 
-    /// The topics on which it has any right.
+    /// Lists the topics on which the caller has any right.
     pub fn topics(self) -> BTreeMap<TopicName, TopicPlacement> {
-        metrics::request("topic.ls", self.caller.identity().peer().protocol, "ok");
-        Context::in_any_shard(self.caller).engine().shards().with_definitions(|catalog| {
-            let topics =
-                catalog.topics().filter(|(name, _)| self.caller.identity().principal().sees(name));
+        let cx = Context::in_any_shard(self.caller);
+        metrics::request("topic.ls", cx.identity().peer().protocol, "ok");
+        cx.engine().shards().with_definitions(|catalog| {
+            let topics = catalog.topics().filter(|(name, _)| cx.principal().sees(name));
             topics.map(|(name, topic)| (name.clone(), TopicPlacement::new(topic))).collect()
         })
     }
@@ -82,55 +87,45 @@ impl Metadata<'_> {
     /// # Errors
     /// Forbidden, unknown topic.
     pub fn topic(self, topic: &TopicName) -> Result<TopicPlacement> {
-        Context::in_any_shard(self.caller).look_up(
-            "topic.describe",
-            &Permission::Describe(topic),
-            || {
-                self.place(topic)
-                    .ok_or_else(|| Error::Catalog(CatalogError::UnknownTopic(topic.clone())).into())
-            },
-        )
+        self.describe(topic, TopicPlacement::new)
     }
 
-    /// Looks up the settings of a topic.
+    /// Looks up the policy of a topic, and the settings that only Kafka clients use.
     ///
     /// # Errors
     /// As [`topic`](Self::topic).
     pub fn topic_settings(self, topic: &TopicName) -> Result<(TopicPolicy, KafkaSettings)> {
-        Context::in_any_shard(self.caller).look_up(
-            "topic.describe",
-            &Permission::Describe(topic),
-            || {
-                self.read_topic(topic, |record| (record.policy, record.kafka_settings.clone()))
-                    .ok_or_else(|| Error::Catalog(CatalogError::UnknownTopic(topic.clone())).into())
-            },
-        )
+        self.describe(topic, |record| (record.policy, record.kafka_settings.clone()))
     }
 
-    /// Looks up the settings of a topic as an exchange.
+    /// Looks up the exchange settings of a topic. Returns `None` if the topic has none.
     ///
     /// # Errors
     /// As [`topic`](Self::topic).
     pub fn topic_exchange(self, topic: &TopicName) -> Result<Option<Exchange>> {
-        Context::in_any_shard(self.caller).look_up(
-            "topic.describe",
-            &Permission::Describe(topic),
-            || {
-                self.read_topic(topic, |record| record.exchange.clone())
-                    .ok_or_else(|| Error::Catalog(CatalogError::UnknownTopic(topic.clone())).into())
-            },
-        )
+        self.describe(topic, |record| record.exchange.clone())
     }
 
-    /// Whether a topic with a plain name exists and belongs to no queue, and so acts as the exchange of
-    /// that name. `declared` is the topic that declaring the exchange creates, which has precedence;
-    /// pass None to disregard it.
+    /// Extracts a value from a topic's definition, if the caller has any right on the topic.
+    fn describe<T>(self, topic: &TopicName, read: impl Fn(&TopicRecord) -> T) -> Result<T> {
+        let missing = || Error::Catalog(CatalogError::UnknownTopic(topic.clone())).into();
+        let find = || self.read_topic(topic, read).ok_or_else(missing);
+        let cx = Context::in_any_shard(self.caller);
+        cx.look_up("topic.describe", &Permission::Describe(topic), find)
+    }
+
+    /// Whether `topic` acts as the AMQP exchange of the same name, which it does if it exists and
+    /// belongs to no queue.
+    ///
+    /// `declared` is the topic that declaring that exchange would create. If it exists, it takes
+    /// precedence and the result is `false`. Pass `None` to disregard it.
     ///
     /// This checks no right, so that a name resolves to the same topic for all clients.
     pub fn acts_as_exchange(self, topic: &TopicName, declared: Option<&TopicName>) -> bool {
         if declared.is_some_and(|name| self.place(name).is_some()) {
             return false;
         }
+
         let is_queue = |name: DeploymentName| {
             self.caller.local_shards().iter().any(|shard| {
                 let settings = shard.engine.queues().settings(&name);
@@ -157,8 +152,9 @@ impl Metadata<'_> {
         self.caller.identity().home().engine.options().default_partitions
     }
 
-    /// Looks up a topic, and asks the controller shard before it reports it missing. With `create`, a
-    /// producer creates a missing topic if the broker allows that.
+    /// Looks up a topic, and catches up with the controller shard before reporting it as missing.
+    /// With `create`, creates a missing topic if the broker creates topics on first use and the
+    /// caller may produce to it.
     ///
     /// # Errors
     /// As [`topic`](Self::topic); not owner if the controller shard does not respond by `deadline`.
@@ -172,11 +168,11 @@ impl Metadata<'_> {
             Err(fault) if fault.code == ErrorCode::UnknownTopic => {}
             found => return found,
         }
+
         let cx = Context::in_any_shard(self.caller);
         if create && self.creates_topics() && cx.allows(Permission::Topic(Right::Produce, topic)) {
-            Forwarder::new(self.caller)
-                .call_owner(ForwardedRequest::auto_create(topic.clone()))
-                .await?;
+            let call = ForwardedRequest::auto_create(topic.clone());
+            Forwarder::new(self.caller).call_owner(call).await?;
         }
         match timeout_at(deadline, cx.engine().shards().catch_up()).await {
             Ok(Ok(())) => self.topic(topic),
@@ -213,10 +209,13 @@ impl Metadata<'_> {
         Err(attempt.note_failure(error))
     }
 
+    /// Like [`topic`](Self::topic), but checks no right. Returns `None` for a missing topic.
     pub(super) fn place(self, topic: &TopicName) -> Option<TopicPlacement> {
         self.read_topic(topic, TopicPlacement::new)
     }
 
+    /// Extracts a value from a topic's definition without checking any right, and records the
+    /// lookup in the caller's attempt. Returns `None` for a missing topic.
     fn read_topic<T>(self, topic: &TopicName, read: impl Fn(&TopicRecord) -> T) -> Option<T> {
         Context::in_any_shard(self.caller).engine().shards().with_definitions(|catalog| {
             let record = catalog.topic(topic).map(AsRef::as_ref);

@@ -1,10 +1,15 @@
-//! Queues, for protocols that address them instead of topics.
+//! Handles to queues, for protocols that address queues instead of topics.
+//!
+//! A *queue* is a deployment that reads topics and *leases* their records to workers, which then
+//! *settle* each lease, for example with an ack. Records that fail for good go to its *dead-letter
+//! topic*. A *shard* is a log with one owning broker, a *spread* queue has partitions in several
+//! shards, and the *controller* shard has all definitions.
 
 use std::collections::BTreeMap;
 
 use logmill_engine::{CatalogError, Error, LeaseChange, LeaseTable, Polled, WaitReason};
 use logmill_model::internal::ResourceName;
-use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp};
+use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, ShardId, Timestamp};
 use logmill_wire::{
     DeadLettersMarked, Disposition, ErrorCode, Fault, LeaseId, Mode, QueuePoll,
     ScheduleDescription, ScheduleRequest, SettleOutcome, ops,
@@ -23,21 +28,23 @@ use crate::permission::Permission;
 use crate::spread::Parts;
 use crate::{Result, metrics};
 
-/// A queue.
+/// A client's handle to one queue. [`Queues::open`] opens it.
 #[derive(Clone)]
 pub struct Queue {
     cx: Context,
-    /// Its name.
+    /// The queue's name.
     pub name: DeploymentName,
-    /// Its settings when it was opened.
+    /// The queue's settings at the time that the handle was opened.
     pub settings: DeploymentSpec,
-    /// The name under which it leases records; None uses the caller's address.
+    /// The worker name under which this handle leases records. `None` uses the client's protocol
+    /// and address.
     pub worker: Option<String>,
-    /// Whether it leases and settles [key runs](QueuePoll::key_runs).
+    /// Whether this handle leases and settles [key runs](QueuePoll::key_runs): several consecutive
+    /// records of one key at once.
     pub key_runs: bool,
-    /// See [`QueuePoll::resumes_expired`].
+    /// The value of [`QueuePoll::resumes_expired`] with which this handle settles leases.
     pub resumes_expired: bool,
-    /// See [`QueuePoll::retries_last`].
+    /// The value of [`QueuePoll::retries_last`] with which this handle settles leases.
     pub retries_last: bool,
 }
 
@@ -55,7 +62,7 @@ impl Caller {
 }
 
 impl Queues<'_> {
-    /// Opens a queue on which it has this right, or any right for None.
+    /// Opens a queue on which the caller has `right`, or any right for `None`.
     ///
     /// # Errors
     /// Forbidden, unknown deployment, other shard.
@@ -106,24 +113,23 @@ impl Queues<'_> {
         }
     }
 
-    /// Makes the later messages of a purged queue no duplicates of the earlier ones.
+    /// Records in the catalog that a queue was just purged, so that messages which are sent from
+    /// now on do not count as duplicates of the purged ones.
     ///
     /// # Errors
     /// Forbidden; not owner or unknown, if the controller shard is unavailable.
     pub async fn forget_deduplication_ids(self, name: DeploymentName) -> Result<()> {
-        Forwarder::new(self.caller)
-            .call_shard(logmill_model::ShardId::CONTROLLER, &ForwardedRequest::note_purge(name))
-            .await
+        let call = ForwardedRequest::note_purge(name);
+        Forwarder::new(self.caller).call_shard(ShardId::CONTROLLER, &call).await
     }
 
-    /// The queues of all shards on which it has any right, with their settings.
+    /// Lists the queues of all shards on which the caller has any right, with their settings.
     ///
     /// # Errors
     /// Not owner or unknown, if the controller shard is unavailable.
     pub async fn list(self) -> Result<BTreeMap<DeploymentName, DeploymentSpec>> {
-        let queues = Forwarder::new(self.caller)
-            .call_shard(logmill_model::ShardId::CONTROLLER, &ForwardedRequest::queues())
-            .await?;
+        let call = ForwardedRequest::queues();
+        let queues = Forwarder::new(self.caller).call_shard(ShardId::CONTROLLER, &call).await?;
         Ok(queues.into_iter().collect())
     }
 
@@ -140,7 +146,8 @@ impl Queues<'_> {
     }
 }
 
-/// A deployment of another kind counts as a missing queue. Only a caller that may see it learns its kind.
+/// Converts an error from opening a queue. A deployment of another kind is reported as a missing
+/// queue, and only a caller that may see that deployment learns its kind.
 fn open_fault(cx: &Context, error: Error) -> Fault {
     match error {
         Error::Catalog(CatalogError::NotAQueue { name, .. }) if cx.redactor().hides(&name) => {
@@ -153,13 +160,16 @@ fn open_fault(cx: &Context, error: Error) -> Fault {
     }
 }
 
+/// Returns a right that the caller has on a queue and that lets it see the queue, or `None` if it
+/// has no such right.
 pub(super) fn any_right(cx: &Context, name: &DeploymentName) -> Option<Right> {
     Right::DESCRIBING.into_iter().find(|right| cx.allows(Permission::LocalQueue(*right, name)))
 }
 
 impl Queue {
-    /// A queue that reads its dead-letter topic: `preferred` if that does, and otherwise one on which the caller
-    /// has a right.
+    /// Finds a queue that reads this queue's dead-letter topic. That is `preferred` if it reads the
+    /// topic. Otherwise it is a queue on which the caller has a right, preferably the one with the
+    /// topic's name.
     pub fn dead_letter_queue(&self, preferred: Option<&DeploymentName>) -> Option<DeploymentName> {
         let dlq = self.settings.dlq()?;
         let queues = self.cx.engine().queues().readers_of(dlq).into_iter();
@@ -168,39 +178,44 @@ impl Queue {
             .min_by_key(|name| (Some(name) != preferred, name.as_str() != dlq.as_str()))
     }
 
-    /// Durably schedules a record for one of its topics.
+    /// Durably schedules a delayed record for one of the queue's topics.
     ///
     /// # Errors
-    /// As [`ops::ScheduleCreate`]; unknown deployment once the queue is deleted, so that the record cannot reach
-    /// a later queue of its name. That is not checked for a topic that is spread over shards.
+    /// As [`ops::ScheduleCreate`]; unknown deployment once the queue is deleted, so that the record
+    /// cannot reach a later queue of the same name. That is not checked for a topic that is spread
+    /// over shards.
     pub async fn schedule(&self, request: ScheduleRequest) -> Result<ScheduleDescription> {
         let caller = &self.cx.caller;
         let topics = self.cx.engine().topics();
         let is_local = topics.record(&request.topic).is_ok_and(|topic| topic.is_local());
         let request = Box::new(request);
-        match is_local {
-            true => caller.call(QueueSchedule { request, queue: self.name.clone() }).await,
-            false => caller.call(ops::ScheduleCreate(request)).await,
+        if is_local {
+            caller.call(QueueSchedule { request, queue: self.name.clone() }).await
+        } else {
+            caller.call(ops::ScheduleCreate(request)).await
         }
     }
 
-    /// Its default lease duration, in milliseconds.
+    /// The queue's default lease duration, in milliseconds.
     #[must_use]
     pub fn lease_ms(&self) -> u64 {
         self.settings.queue().expect("only queues can be opened").lease_ms
     }
 
-    /// Leases up to `max` records, and waits up to `wait_ms` for the first.
+    /// Leases up to `max` records for `lease_ms`, or for the queue's default duration. Waits up to
+    /// `wait_ms` for the first record.
     ///
     /// # Errors
-    /// Forbidden without the right to consume; unauthenticated or shutting down, also while it waits.
+    /// Forbidden without the right to consume; unauthenticated or shutting down, also during the
+    /// wait.
     pub async fn receive(&self, max: u32, wait_ms: u64, lease_ms: Option<u64>) -> Result<Polled> {
         // Leases nothing while the response would not fit. A long poll holds no memory.
         wait_for_response_memory(&self.cx.caller).await;
         self.receive_reserved(max, wait_ms, lease_ms).await
     }
 
-    /// Like [`receive`](Self::receive), for a caller that holds the memory for its response. It must not wait for more.
+    /// Like [`receive`](Self::receive), for a caller that already holds the memory for its
+    /// response, and so must not wait for more memory.
     ///
     /// # Errors
     /// As [`receive`](Self::receive).
@@ -219,10 +234,12 @@ impl Queue {
             key_runs: self.key_runs,
             ..QueuePoll::new(self.name.clone())
         };
+
         if let Some(parts) = self.parts() {
             return cx.interruptible(Box::pin(parts.poll(request))).await?;
         }
-        cx.confirmed(cx.interruptible(Box::pin(poll(&cx, request))).await?).await
+        let polled = cx.interruptible(Box::pin(poll(&cx, request))).await?;
+        cx.confirmed(polled).await
     }
 
     /// Settles or extends leases, and returns the outcome of each.
@@ -239,28 +256,31 @@ impl Queue {
             retries_last: self.retries_last,
             ..QueuePoll::new(self.name.clone())
         };
+
         if let Some(parts) = self.parts() {
             return Ok(Box::pin(parts.poll(request)).await?.outcomes);
         }
         Ok(cx.confirmed(poll(&cx, request).await).await?.outcomes)
     }
 
-    /// Waits until a record may be available in this shard, and leases nothing. So it may be canceled.
+    /// Waits until the queue may have a record to lease in this handle's shard. Leases nothing, so
+    /// the future can safely be canceled.
     ///
     /// # Errors
     /// As [`receive`](Self::receive); unknown deployment.
     pub async fn wait_for_records(&self) -> Result<()> {
         let cx = self.consumer()?;
         let queues = cx.engine().queues();
-        cx.interruptible(queues.wait_for_records(&self.name))
-            .await?
-            .map_err(|error| cx.fault(error))
+        let waited = cx.interruptible(queues.wait_for_records(&self.name)).await?;
+        waited.map_err(|error| cx.fault(error))
     }
 
-    /// Its [unlimited leases](logmill_model::QueueSpec::unlimited_leases).
+    /// Returns the queue's current [unlimited leases](logmill_model::QueueSpec::unlimited_leases),
+    /// which last until they are settled.
     ///
     /// # Errors
-    /// Forbidden without the right to consume; bad request unless it has such leases, and reads one partition.
+    /// Forbidden without the right to consume; bad request unless the queue has such leases, and
+    /// reads one partition.
     pub async fn lease_table(&self) -> Result<LeaseTable> {
         let cx = self.consumer()?;
         cx.confirmed(cx.engine().queues().lease_table(cx.principal(), &self.name)).await
@@ -274,15 +294,16 @@ impl Queue {
         let cx = self.consumer()?;
         let format = |reason: &WaitReason| cx.redactor().format_wait_reason(reason);
         let queues = cx.engine().queues();
-        cx.confirmed_write(queues.change_leases(cx.principal(), &self.name, change, &format).await)
-            .await
+        let changed = queues.change_leases(cx.principal(), &self.name, change, &format).await;
+        cx.confirmed_write(changed).await
     }
 
-    /// Sends dead letters that this queue has delivered back to the deployment that they came from.
+    /// Sends dead letters that this queue has delivered back to the deployment `name` that they
+    /// came from. They are at these `offsets` in a `partition` of its dead-letter topic.
     ///
     /// # Errors
-    /// Forbidden without the right to produce to that deployment's topics; bad request if it has another
-    /// dead-letter topic by now.
+    /// Forbidden without the right to produce to that deployment's topics; bad request if the
+    /// deployment has another dead-letter topic by now.
     pub async fn redrive(
         &self,
         name: DeploymentName,
@@ -296,6 +317,7 @@ impl Queue {
                 self.name
             )));
         }
+
         let parts = Parts::for_dead_letters(&self.cx.caller, &name);
         let redrive = ops::DlqRedrive {
             name,
@@ -313,7 +335,7 @@ impl Queue {
         }
     }
 
-    /// Counts its records.
+    /// Counts the queue's available, leased and delayed records in all shards.
     ///
     /// # Errors
     /// Unknown deployment.
@@ -324,7 +346,7 @@ impl Queue {
         }
     }
 
-    /// Counts its records in this shard.
+    /// Counts the queue's available, leased and delayed records in this handle's shard only.
     pub(crate) async fn local_stats(&self) -> Result<QueueStats> {
         let engine = self.cx.engine();
         let lanes = self.cx.confirmed(engine.reports().describe(&self.name)).await?.lanes;
@@ -332,38 +354,34 @@ impl Queue {
         let lag: u64 = lanes.iter().map(|lane| lane.lag).sum();
         let delayed = engine.queues().count_delayed(&self.name).await?;
         let scheduled = engine.schedules().list(0, |topic| self.settings.on.contains(topic)).total;
+        let versions = engine.reports().versions(&self.name)?;
         Ok(QueueStats {
             available: lag.saturating_sub(leased).saturating_sub(delayed),
             leased,
             delayed: delayed + scheduled,
-            modified_ts: engine
-                .reports()
-                .versions(&self.name)?
-                .first()
-                .map(|version| version.created_ts)
-                .unwrap_or_default(),
+            modified_ts: versions.first().map(|version| version.created_ts).unwrap_or_default(),
         })
     }
 
-    /// Whether it issued a lease, which may have expired. Only the shard of a lease can tell, so one of
-    /// another shard passes. If it is forged, settling it changes nothing.
+    /// Whether the queue issued a lease, which may have expired since. Only the lease's own shard
+    /// can tell, so this is always true for a lease of another shard. If such a lease is forged,
+    /// settling it changes nothing.
     pub fn has_issued(&self, lease: &LeaseId) -> bool {
         let shard = self.parts().map(|parts| parts.shard_of(lease.lane.source.index));
         shard.is_some_and(|shard| shard != self.cx.shard.id())
             || self.cx.engine().queues().has_issued(&self.name, lease)
     }
 
-    /// The ID of a topic in its shard, for deriving message IDs; 0 if it no longer exists.
+    /// The ID of a topic in the queue's shard, for deriving message IDs. Returns 0 if the topic
+    /// does not exist.
     pub fn topic_id(&self, topic: &str) -> u64 {
-        topic
-            .parse()
-            .ok()
-            .and_then(|topic| self.cx.engine().topics().id(&topic).ok())
-            .unwrap_or_default()
+        let Ok(topic) = topic.parse() else { return 0 };
+        self.cx.engine().topics().id(&topic).unwrap_or_default()
     }
 
-    /// When it was last purged or replaced. Its deduplication IDs end with this time, since its topic may still
-    /// remember the earlier ones.
+    /// When the queue was last purged, or an earlier queue of its name was deleted; `None` if
+    /// neither happened. Gateways append this time to deduplication IDs, since the queue's topic
+    /// may still remember the IDs of earlier messages.
     #[must_use]
     pub fn emptied_ts(&self) -> Option<Timestamp> {
         let topic = self.settings.on.first();
@@ -372,10 +390,13 @@ impl Queue {
         topic.and_then(|topic| topic.queue_purged_ts).max(replaced_ts)
     }
 
+    /// The shards of the queue, if it is spread over several.
     fn parts(&self) -> Option<Parts> {
         Parts::if_spread(&self.cx.caller, &ResourceName::Deployment(self.name.clone()))
     }
 
+    /// Checks that the caller may still consume from the queue, and returns the context in which to
+    /// do so.
     pub(super) fn consumer(&self) -> Result<Context> {
         self.cx.clone().open("queue.poll", &Permission::Queue(Right::Consume, &self.name))
     }

@@ -1,4 +1,8 @@
-//! Reads records.
+//! Reads the records of a topic.
+//!
+//! A *shard* is a log with one owning broker. A result is *stale* if this broker had lost the shard
+//! to another when it computed it. Most methods rule that out by confirming ownership before they
+//! return.
 
 use logmill_engine::{ActiveProducer, Chunk, Extent, Isolation, PartitionChunk, Subscribe};
 use logmill_model::internal::ResourceName;
@@ -14,7 +18,8 @@ use crate::caller::Caller;
 use crate::context::Context;
 use crate::permission::Permission;
 
-/// Reads one topic. Report the records that reach the client with [`Meter::record_sent`](crate::Meter::record_sent).
+/// A client's handle for reading one topic. [`Caller::reader`] opens it. Report the records that
+/// reach the client with [`Meter::record_sent`](crate::Meter::record_sent).
 pub struct TopicReader {
     pub(super) cx: Context,
     pub(super) topic: TopicName,
@@ -23,11 +28,13 @@ pub struct TopicReader {
 /// How a topic's records are presented to Kafka consumers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FetchFormat {
-    /// Whether the timestamp of a record is its append time.
+    /// Whether the timestamp of a record is the time at which the broker appended it, rather than
+    /// its producer's.
     pub uses_append_time: bool,
-    /// The codec of batches. None: `producer`.
+    /// The codec with which batches are compressed for consumers. `None` is Kafka's setting
+    /// `producer`.
     pub compression: Option<KafkaCodec>,
-    /// Whether the topic stores no records.
+    /// Whether the topic only routes its records to other topics, and stores none.
     pub is_route_only: bool,
 }
 
@@ -50,13 +57,15 @@ impl TopicReader {
         &self.cx.caller
     }
 
-    /// Moves to the local shard of a partition, so that a [wait](Self::wait) ends when that shard stops.
+    /// Binds the reader to the local shard of a partition, so that a [wait](Self::wait) ends when
+    /// that shard stops.
     #[must_use]
     pub fn for_partition(self, partition: u32) -> Self {
         Self { cx: self.cx.for_partition(&self.topic, partition), topic: self.topic }
     }
 
-    /// The topic's partition count. Creates the topic if the broker does that on demand.
+    /// Returns the topic's partition count. Creates a missing topic if the broker creates topics on
+    /// demand.
     ///
     /// # Errors
     /// Unknown topic, other shard.
@@ -78,7 +87,8 @@ impl TopicReader {
         })
     }
 
-    /// The offset of a position.
+    /// Resolves a start position, such as the earliest record or a time, to an offset in a
+    /// partition.
     ///
     /// # Errors
     /// Unknown topic or partition, other shard, offset out of range.
@@ -87,16 +97,15 @@ impl TopicReader {
         cx.confirmed(cx.engine().topics().offset_of(&self.topic, partition, position).await).await
     }
 
-    /// The offset up to which a partition can be read now. It may be stale.
+    /// The offset up to which a partition can be read now with this isolation. The result may be
+    /// stale.
     ///
     /// # Errors
     /// Unknown topic or partition, other shard.
     pub fn end(&self, partition: u32, isolation: Isolation) -> Result<Offset> {
         let cx = self.cx.for_partition(&self.topic, partition);
-        cx.engine()
-            .topics()
-            .readable_end(&self.topic, partition, isolation)
-            .map_err(|error| cx.fault(error))
+        let end = cx.engine().topics().readable_end(&self.topic, partition, isolation);
+        end.map_err(|error| cx.fault(error))
     }
 
     /// Like [`end`](Self::end), but never stale.
@@ -108,7 +117,9 @@ impl TopicReader {
         cx.confirmed(cx.engine().topics().readable_end(&self.topic, partition, isolation)).await
     }
 
-    /// The readable and the discarded offsets of a partition. Other reads also return the discarded records.
+    /// Returns the range of a partition's readable offsets, and which of them are discarded: marked
+    /// as deleted for readers that opt in. The other methods also return discarded records, so the
+    /// caller must skip them.
     ///
     /// # Errors
     /// As [`end`](Self::end); corrupt.
@@ -141,7 +152,8 @@ impl TopicReader {
         self.read_isolated(partition, from, bytes_max, Isolation::Committed).await
     }
 
-    /// Like [`read`](Self::read), with a choice of isolation.
+    /// Like [`read`](Self::read), but `isolation` chooses whether to return the records of open and
+    /// aborted transactions.
     ///
     /// # Errors
     /// As [`read`](Self::read).
@@ -153,13 +165,12 @@ impl TopicReader {
         isolation: Isolation,
     ) -> Result<PartitionChunk> {
         let cx = self.cx.for_partition(&self.topic, partition);
-        let chunk = cx
-            .engine()
-            .topics()
-            .read_partition(&self.topic, partition, from, bytes_max, isolation)
-            .await;
+        let topics = cx.engine().topics();
+        let chunk = topics.read_partition(&self.topic, partition, from, bytes_max, isolation).await;
+
         cx.identity().verify()?;
-        // The name may have become that of a timers topic since the reader was opened.
+        // Since the reader was opened, the name may have passed to the topic of a module's timers,
+        // which needs other rights.
         cx.engine().topics().authorize_read(cx.principal(), [&self.topic])?;
         cx.confirmed(chunk).await
     }
@@ -170,14 +181,16 @@ impl TopicReader {
     /// # Errors
     /// Unknown topic or partition, other shard, invalid expression or cursor; unauthenticated.
     pub async fn search(&self, search: &Search) -> Result<SearchPage> {
-        let caller = self.caller();
-        self.wait(caller.identity().meter().ready_to_read()).await?;
-        // A batch as it is stored, and decompressed.
-        let mut memory = caller.identity().peer().responses.permit();
+        let identity = self.cx.identity();
+        self.wait(identity.meter().ready_to_read()).await?;
+        // The search holds one batch as it is stored, and decompressed.
+        let mut memory = identity.peer().responses.permit();
         memory.grow_for_read(2 * SHARED_BATCH_BYTES_MAX).await;
-        let quota = caller.identity().meter().scan_quota();
+
+        let quota = identity.meter().scan_quota();
         let page = self.cx.engine().topics().search(&self.topic, search, &quota).await;
-        self.cx.identity().verify()?;
+
+        identity.verify()?;
         self.cx.engine().topics().authorize_read(self.cx.principal(), [&self.topic])?;
         self.cx.confirmed(page).await
     }
@@ -191,7 +204,8 @@ impl TopicReader {
         cx.engine().topics().watch_end(&self.topic, partition).map_err(|error| cx.fault(error))
     }
 
-    /// Awaits a long poll.
+    /// Awaits `work`, such as a long poll, unless the reader's shard stops or the token becomes
+    /// invalid first.
     ///
     /// # Errors
     /// Shutting down or unauthenticated, as soon as that applies.
@@ -199,10 +213,15 @@ impl TopicReader {
         self.cx.interruptible(work).await
     }
 
-    /// Follows a partition. `resumes` is the ID of the topic that the client has read so far.
+    /// Subscribes to a partition, starting at `from`.
+    ///
+    /// With `filter`, only matching records are returned. With `corrected`, the subscription reads
+    /// the partition with the corrections of repairs applied. A client that resumes an earlier
+    /// subscription passes that one's [`topic_id`](Subscription::topic_id) as `resumes`.
     ///
     /// # Errors
-    /// As [`offset`](Self::offset); topic replaced; forbidden; those of the filter.
+    /// As [`offset`](Self::offset); topic replaced if the topic no longer has the ID `resumes`;
+    /// forbidden; the errors of an invalid filter.
     pub async fn subscribe(
         self,
         partition: u32,
@@ -215,14 +234,11 @@ impl TopicReader {
             && let Err(error) = self.cx.principal().authorize_filter(name)
         {
             let fault = Fault::from(error);
-            self.cx.identity().audit_denial(
-                &self.cx.shard,
-                "fetch",
-                &Permission::Deployment(name),
-                &fault,
-            );
+            let resource = Permission::Deployment(name);
+            self.cx.identity().audit_denial(&self.cx.shard, "fetch", &resource, &fault);
             return Err(fault);
         }
+
         self.partitions().await?;
         let Self { cx, topic } = self.for_partition(partition);
         let topic_id = cx.engine().topics().id(&topic)?;
@@ -232,6 +248,7 @@ impl TopicReader {
             );
             return Err(Fault::new(ErrorCode::TopicReplaced, text));
         }
+
         let subscribe = Subscribe { topic: topic.clone(), partition, from, filter, corrected };
         let inner = cx.engine().topics().subscribe(subscribe).await?;
         cx.engine().topics().authorize_read(cx.principal(), [&topic])?;
@@ -239,11 +256,11 @@ impl TopicReader {
     }
 }
 
-/// Follows one partition.
+/// A subscription that follows one partition. [`TopicReader::subscribe`] creates it.
 pub struct Subscription {
     cx: Context,
     inner: logmill_engine::Subscription,
-    /// Distinguishes the topic from earlier ones with its name.
+    /// The topic's ID, which distinguishes it from earlier topics of the same name.
     pub topic_id: u64,
 }
 
@@ -258,17 +275,19 @@ impl Subscription {
         self.inner.end()
     }
 
-    /// What a client needs to resume a corrected subscription; `None` for any other.
+    /// The snapshot of corrections that a client needs to resume this subscription, or `None`
+    /// unless it reads with corrections applied.
     pub fn snapshot(&self) -> Option<CorrectedSnapshot> {
         self.inner.snapshot()
     }
 
-    /// Returns to the position before the last chunk.
+    /// Moves back to the position before the last call of [`next`](Self::next), so that its batches
+    /// are read again.
     pub fn rewind(&mut self) {
         self.inner.rewind();
     }
 
-    /// Waits for the next batches, about `bytes_max` bytes.
+    /// Waits for the next batches, and returns about `bytes_max` bytes of them.
     ///
     /// # Errors
     /// As [`TopicReader::read`]; filter failed.

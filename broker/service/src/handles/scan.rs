@@ -1,4 +1,4 @@
-//! Reads records of a partition until a response is full.
+//! Reads the records of a partition one by one, until a response is full.
 
 use logmill_model::{Offset, Record, RecordBatch, Timestamp};
 use logmill_wire::Fault;
@@ -7,22 +7,26 @@ use crate::handles::reader::TopicReader;
 use crate::limits::{CHUNK_BYTES_MIN, HTTP_RESPONSE_BYTES_MAX};
 use crate::memory::MemoryPermit;
 
-/// The progress of a response.
+/// The progress of filling one response with the records of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Scan {
     /// The offset after the last scanned record.
     pub next: Offset,
-    /// The first existing offset.
+    /// The partition's first existing offset, as of the last read.
     pub start: Offset,
-    /// The durable end, or the first offset of the oldest open transaction.
+    /// The end of the partition's readable records, as of the last read: its durable end, or the
+    /// first offset of its oldest open transaction.
     pub end: Offset,
+    /// The number of records in the response so far.
     pub records: usize,
+    /// The most records that the response may have.
     pub records_max: usize,
-    /// The size of the response.
+    /// The size of the response so far, in bytes.
     pub bytes: usize,
 }
 
 impl Scan {
+    /// Starts a response with at most `records_max` records, from the offset `next` on.
     pub fn new(next: Offset, records_max: usize) -> Self {
         Self { next, records_max, ..Self::default() }
     }
@@ -31,11 +35,12 @@ impl Scan {
         self.records >= self.records_max || self.bytes >= HTTP_RESPONSE_BYTES_MAX
     }
 
-    /// Passes records to `take` until there are no more or the response is full. `take` returns a record's
-    /// size in the response.
+    /// Passes records to `take` until the partition has no more or the response is full. `take`
+    /// gets a record's offset, append time and content, and returns its size in the response.
+    /// `memory` grows to cover the response and the batch being read.
     ///
     /// # Errors
-    /// Those of [`TopicReader::read`] and of `take`.
+    /// The errors of [`TopicReader::read`] and of `take`.
     pub async fn read(
         &mut self,
         reader: &TopicReader,

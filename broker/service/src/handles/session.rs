@@ -1,4 +1,8 @@
 //! Sessions on queues, for protocols whose leases last as long as a connection.
+//!
+//! A *lease* is a consumer's hold on a record of a queue, which ends when the consumer *settles*
+//! it, for example with an ack. A session's *credit* is the most records that it may hold
+//! unsettled. A *key run* is a lease of several consecutive records with the same key.
 
 use logmill_engine::{
     Credit, OwnerConnection, Polled, RetryPosition, Session, SessionRole, WaitReason,
@@ -11,8 +15,9 @@ use crate::Result;
 use crate::context::Context;
 use crate::handlers::queues::{default_worker, record_sent, wait_for_response_memory};
 
-/// A consumer of a queue, whose leases have no timeout. Dropping it closes it: each unsettled record
-/// then has a failed attempt, and is redelivered at once. Drop it when its connection ends.
+/// One consumer of a queue, whose leases have no timeout. Dropping the session closes it: each
+/// unsettled record then counts a failed attempt, and is redelivered at once. Drop it when the
+/// client's connection ends.
 pub struct QueueSession {
     cx: Context,
     queue: Queue,
@@ -20,12 +25,13 @@ pub struct QueueSession {
 }
 
 impl Queue {
-    /// Opens a session. While an exclusive one is open, no other worker receives records. A queue that has a
-    /// connection requires that `connection`.
+    /// Opens a session on the queue. While a session with the exclusive role is open, no other
+    /// worker receives records. If the queue is exclusive to a connection, `connection` must be
+    /// that one.
     ///
     /// # Errors
-    /// Forbidden without the right to consume; unknown deployment; bad request if the queue is spread
-    /// over shards or leases key runs; queue locked; consumer conflict.
+    /// Forbidden without the right to consume; unknown deployment; bad request if the queue is
+    /// spread over shards or this handle leases key runs; queue locked; consumer conflict.
     pub async fn open_session(
         &self,
         role: SessionRole,
@@ -35,6 +41,7 @@ impl Queue {
         if self.key_runs {
             return Err(Fault::bad_request("a session cannot lease key runs".to_owned()));
         }
+
         let worker = self.worker.clone().unwrap_or_else(|| default_worker(&cx.caller));
         let opened = cx.engine().queues().open_session(&self.name, worker, role, connection).await;
         let session = cx.confirmed(opened).await?;
@@ -43,20 +50,22 @@ impl Queue {
 }
 
 impl QueueSession {
-    /// Leases records, as far as `credit` exceeds the unsettled ones. Waits up to `wait_ms`, at most 30 s,
-    /// for credit and for a record. It may be canceled, for example to change the credit.
+    /// Leases as many records as `credit` allows beyond the unsettled ones. Waits up to `wait_ms`,
+    /// at most 30 s, for free credit and for a record. The future may be canceled, for example to
+    /// change the credit.
     ///
     /// # Errors
-    /// Unknown deployment once the queue is deleted; forbidden; unauthenticated or shutting down, also
-    /// while it waits.
+    /// Unknown deployment once the queue is deleted; forbidden; unauthenticated or shutting down,
+    /// also during the wait.
     pub async fn receive(&self, credit: Credit, wait_ms: u64) -> Result<Polled> {
         let cx = self.queue.consumer()?;
         wait_for_response_memory(&cx.caller).await;
         cx.identity().meter().ready_to_read().await;
+
         let receive = Box::pin(self.session.receive(cx.principal(), credit, wait_ms));
         match cx.interruptible(receive).await? {
-            // The commit of the lease has confirmed ownership. A cancellation during a further wait
-            // would strand the records.
+            // Committing the leases has confirmed that this broker owns the shard. Waiting for
+            // another confirmation would strand the records if the future were canceled meanwhile.
             Ok(polled) if !polled.records.is_empty() => {
                 record_sent(&cx.caller, &polled);
                 Ok(polled)
@@ -85,8 +94,9 @@ impl QueueSession {
         Box::pin(self.receive(Credit { records }, 0)).await
     }
 
-    /// Sets its credit until the next [receive](Self::receive). Records that arrive while it has free credit do
-    /// not expire, so a consumer that stops receiving must withdraw its credit.
+    /// Sets the session's credit until the next [`receive`](Self::receive). Records that arrive
+    /// while the session has free credit do not expire, so a consumer that stops receiving must
+    /// withdraw its credit.
     pub fn set_credit(&self, credit: Credit) {
         self.session.set_credit(credit);
     }
@@ -96,18 +106,19 @@ impl QueueSession {
         self.session.announce_settlements(leases);
     }
 
-    /// The number of its leases that use credit.
+    /// The number of the session's leases that use up credit.
     #[must_use]
     pub fn unsettled_count(&self) -> usize {
         self.session.unsettled_count()
     }
 
-    /// Sets where its later [retries](Disposition::Retry) go; initially to the front.
+    /// Sets where in the queue the session's later [retries](Disposition::Retry) go. Initially they
+    /// go to the front.
     pub fn set_retry_position(&self, position: RetryPosition) {
         self.session.set_retry_position(position);
     }
 
-    /// The name of its queue.
+    /// The name of the session's queue.
     #[must_use]
     pub fn queue_name(&self) -> &DeploymentName {
         &self.queue.name
@@ -118,7 +129,7 @@ impl QueueSession {
         self.session.make_passive();
     }
 
-    /// Waits until its queue is deleted.
+    /// Waits until the session's queue is deleted.
     ///
     /// # Errors
     /// Unauthenticated or shutting down, if the token is revoked or the shard stops first.

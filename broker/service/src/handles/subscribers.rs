@@ -1,4 +1,9 @@
-//! The credentials of the HTTP subscribers of fan-out topics, and the links in the messages that they get.
+//! The credentials of the HTTP subscribers of fan-out topics, as SNS has them.
+//!
+//! Such a subscriber is a *binding*, which copies a topic's records to a destination topic, and a
+//! *webhook*, which sends those to the subscriber's URL. The broker presents the subscriber's own
+//! credentials in each delivery. The subscriber authenticates with the links in its messages, to
+//! confirm or end its subscription.
 
 use std::sync::Arc;
 
@@ -13,7 +18,8 @@ use crate::peer::Peer;
 use crate::shard::Shard;
 
 impl Shard {
-    /// Encrypts the `authorization` header of a subscriber, for its webhook and URL.
+    /// Encrypts the value of a subscriber's `authorization` header, so that it can be used only by
+    /// this webhook and for this URL.
     ///
     /// # Errors
     /// If the URL or the value is invalid, or the broker has no secrets key.
@@ -40,9 +46,11 @@ impl Shard {
 }
 
 impl Peer {
-    /// Authenticates a link that was sent to the subscriber of a binding. `verify` compares the link's secret
-    /// with the binding. The caller may only deploy on the binding's two topics and produce to its destination, in
-    /// this shard.
+    /// Authenticates a request by a link that was sent to the subscriber of a binding. `verify`
+    /// compares the link's secret with the binding's.
+    ///
+    /// The returned caller may only deploy on the binding's two topics and produce to its
+    /// destination, and only in `shard`.
     ///
     /// # Errors
     /// Unauthenticated, also if the binding does not exist.
@@ -57,6 +65,7 @@ impl Peer {
             self.authentication_failed(shard);
             return Err(Fault::new(ErrorCode::Unauthenticated, "the link is not valid"));
         };
+
         let mut rights =
             Rights::new([Right::Deploy, Right::Produce], destination.as_str().parse()?);
         rights.grants.push(Grant::on_topics(Right::Deploy, source.as_str().parse()?));

@@ -1,4 +1,7 @@
 //! Finds records by their timestamps, which need not be in order.
+//!
+//! A lookup scans the partition in *steps*, and records what it learns in the partition's time
+//! index, so that later lookups can skip those ranges.
 
 use logmill_engine::PartitionChunk;
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
@@ -9,31 +12,33 @@ use tokio::time::{Instant, timeout_at};
 
 use super::reader::TopicReader;
 use crate::Result;
+use crate::time_index::TimeIndexKey;
 
-/// The size of each read.
+/// The size of each read from the log during a scan.
 const READ_BYTES: usize = 1024 * 1024;
-/// A step of a scan ends after this many uncompressed bytes.
+/// The uncompressed size after which a step of a scan ends.
 const STEP_BYTES: usize = 4 * 1024 * 1024;
 
-/// The record that a lookup finds.
+/// The record that a lookup by time searches for.
 #[derive(Debug, Clone, Copy)]
 pub enum TimeTarget {
-    /// The first one with this timestamp or a later one.
+    /// The first record with this timestamp or a later one.
     AtLeast(Timestamp),
-    /// The first one with the highest timestamp.
+    /// The first record with the partition's highest timestamp.
     Highest,
 }
 
 /// A request for the offset of a timestamp.
 #[derive(Debug, Clone, Copy)]
 pub struct TimeLookup {
-    /// The partition.
+    /// The partition to search.
     pub partition: u32,
     /// The record to find.
     pub target: TimeTarget,
-    /// Whether the timestamp of a record is its append time instead of its create time.
+    /// Whether the timestamp of a record is the time at which the broker appended it, rather than
+    /// its producer's.
     pub uses_append_time: bool,
-    /// When to stop scanning.
+    /// The deadline after which the lookup stops scanning, and fails.
     pub until: Instant,
 }
 
@@ -41,17 +46,22 @@ pub struct TimeLookup {
 struct Scanned {
     /// The offset after the scanned records.
     next: Offset,
+    /// The highest timestamp of the scanned records, or `None` if there were none.
     highest: Option<Timestamp>,
+    /// The offset and timestamp of the first record that matches.
     found: Option<(Offset, Timestamp)>,
+    /// The uncompressed size of the scanned batches.
     bytes: usize,
 }
 
 impl TopicReader {
-    /// The offset and timestamp of a record. Scans only what the partition's index cannot exclude. All
-    /// scanned bytes count against the token's quota.
+    /// Returns the offset and timestamp of the record that a lookup searches for, or `None` if
+    /// there is none. Scans only the ranges that the partition's index cannot exclude. All scanned
+    /// bytes count against the token's quota.
     ///
     /// # Errors
-    /// As [`read`](Self::read). Unavailable if the time is up; another call continues the scan.
+    /// As [`read`](Self::read). Unavailable if the lookup's deadline passes; another call then
+    /// continues the scan.
     pub async fn find_time(&self, lookup: TimeLookup) -> Result<Option<(Offset, Timestamp)>> {
         let TimeLookup { partition, target, uses_append_time, until } = lookup;
         let mut start = self.offset(partition, StartPosition::Earliest).await?;
@@ -63,13 +73,16 @@ impl TopicReader {
             }
             _ => start,
         };
+
         let cx = self.cx.for_partition(&self.topic, partition);
-        let id = cx.engine().topics().id(&self.topic).map_err(|error| cx.fault(error))?;
-        let index = cx.shard.time_indexes.get((id, partition, uses_append_time));
-        let caller = self.caller();
+        let topic_id = cx.engine().topics().id(&self.topic).map_err(|error| cx.fault(error))?;
+        let key = TimeIndexKey { topic_id, partition, uses_append_time };
+        let index = cx.shard.time_indexes.get(key);
+        let identity = cx.identity();
         loop {
             let next = {
                 let mut index = index.lock();
+                // Retention has removed the records before the start.
                 index.set(Offset(0)..start, None);
                 let range = start.max(skipped)..end;
                 let time = match target {
@@ -79,16 +92,16 @@ impl TopicReader {
                 time.and_then(|time| Some((index.first(range, time)?, time)))
             };
             let Some((from, time)) = next else { return Ok(None) };
-            let is_ready = self
-                .wait(timeout_at(until, caller.identity().meter().ready_to_read()))
-                .await?
-                .is_ok();
+
+            let quota = timeout_at(until, identity.meter().ready_to_read());
+            let is_ready = self.wait(quota).await?.is_ok();
             if !is_ready || Instant::now() >= until {
                 let text = "the timestamps of the partition are still being indexed; try again";
                 return Err(Fault::new(ErrorCode::Unavailable, text));
             }
-            // A batch as it is stored, and decompressed.
-            let mut memory = caller.identity().peer().responses.permit();
+
+            // The scan holds one batch as it is stored, and decompressed.
+            let mut memory = identity.peer().responses.permit();
             memory.grow_for_read(2 * SHARED_BATCH_BYTES_MAX).await;
             let chunk = match self.read(partition, from, READ_BYTES).await {
                 Err(fault) if fault.code == ErrorCode::OffsetOutOfRange => {
@@ -100,12 +113,14 @@ impl TopicReader {
             };
             let largest = chunk.batches.iter().map(|stored| stored.batch.records_bytes()).max();
             memory.grow(2 * largest.unwrap_or(0), 0).await;
+
             let scanned = spawn_blocking(move || {
                 let _memory = memory;
                 scan(&chunk, from, end, time, uses_append_time)
             });
             let scanned = scanned.await.map_err(|_| Fault::shutting_down())??;
-            caller.identity().meter().charge_read(scanned.bytes);
+
+            identity.meter().charge_read(scanned.bytes);
             index.lock().set(from..scanned.next, scanned.highest);
             if scanned.found.is_some() {
                 return Ok(scanned.found);
@@ -118,7 +133,8 @@ impl TopicReader {
     }
 }
 
-/// Scans the records in `from..end` for the first with at least this timestamp.
+/// Scans the records of a chunk within `from..end` for the first one with a timestamp of at least
+/// `time`.
 fn scan(
     chunk: &PartitionChunk,
     from: Offset,

@@ -1,4 +1,13 @@
-//! Queues, topics and bindings, for protocols whose clients declare those themselves.
+//! Declares, finds and removes queues, topics and bindings, for protocols whose clients manage
+//! those themselves, such as AMQP and SNS.
+//!
+//! A *binding* copies the matching records of its *source* topic to a *destination* topic. An
+//! *exchange* is a topic in the role of an AMQP exchange. A *private* queue has a name that the
+//! broker generated for one token, and an *exclusive* queue belongs to one connection. A queue's
+//! *ready* records are those that wait for a worker. A *deployment* is a named handler of records,
+//! such as a queue, a binding or a webhook.
+//!
+//! All of this runs in shard 0, the *controller*: the log that commits the definitions.
 
 use std::sync::Arc;
 
@@ -24,14 +33,16 @@ use crate::permission::Permission;
 use crate::token::random_token;
 use crate::{Result, metrics, unless_missing};
 
+/// How often a declaration is tried while other clients keep creating and deleting the same name.
 const DECLARE_TRIES_MAX: usize = 16;
 
-/// A connection's view of the queues, topics and bindings in shard 0.
+/// One connection's handle to the queues, topics and bindings in shard 0.
 ///
-/// Finding or redeclaring a resource needs any right on it, and creating or removing one needs `deploy`. A
-/// binding needs no right on its own name, but `deploy` on its destination and [`Permission::Bind`] on its
-/// source. Only changes are audited.  The connection's
-/// exclusive queues are deleted when the last clone is dropped.
+/// Finding or redeclaring a resource needs any right on it, and creating or removing one needs
+/// `deploy`. A binding needs no right on its own name, but `deploy` on its destination and
+/// [`Permission::Bind`] on its source. Only changes are audited.
+///
+/// The connection's exclusive queues are deleted when the last clone of this handle is dropped.
 #[derive(Clone)]
 pub struct Topology {
     cx: Context,
@@ -39,7 +50,7 @@ pub struct Topology {
 }
 
 impl Caller {
-    /// Opens the topology for one connection.
+    /// Opens the handle with which one connection manages queues, topics and bindings.
     ///
     /// # Errors
     /// Not owner, if this broker does not serve shard 0.
@@ -52,7 +63,8 @@ impl Caller {
     }
 }
 
-/// The clients of these protocols cannot follow a redirect.
+/// Turns a redirect to another shard into a bad request, since the clients of these protocols
+/// cannot follow one.
 fn reject_redirect(fault: Fault) -> Fault {
     match fault.code {
         ErrorCode::OtherShard => Fault::bad_request(
@@ -63,7 +75,8 @@ fn reject_redirect(fault: Fault) -> Fault {
 }
 
 impl Topology {
-    /// A new name for a queue that is private to the caller's token, and needs no grant.
+    /// Generates a name for a queue that is private to the caller's token. The token needs no grant
+    /// to use that name.
     ///
     /// # Errors
     /// Internal, if the system's random number generator fails.
@@ -71,10 +84,11 @@ impl Topology {
         Ok(kind.name(&random_token()?, self.cx.principal().token_name()))
     }
 
-    /// Describes a queue, and restarts its idle time.
+    /// Describes a queue, and resets the idle time after which it may expire.
     ///
     /// # Errors
-    /// Forbidden, unknown deployment, queue locked; bad request if it is no queue, or is spread over shards.
+    /// Forbidden, unknown deployment, queue locked; bad request if the deployment is not a queue,
+    /// or is spread over shards.
     pub async fn queue(&self, name: &DeploymentName) -> Result<QueueState> {
         self.queue_for(name, Right::Consume).await
     }
@@ -97,24 +111,28 @@ impl Topology {
             };
             return self.find("queue.open", &Permission::AnyTopic(Right::Produce), find).await;
         }
+
         let right = granted.unwrap_or(needed);
         let find = || self.cx.engine().queues().state(name, self.connection.get());
         self.find("queue.open", &Permission::LocalQueue(right, name), find).await
     }
 
-    /// Creates a queue with its topic in one commit, or returns the existing one unchanged.
+    /// Creates a queue with its topic in one commit, or returns the existing queue of that name
+    /// unchanged.
     ///
     /// # Errors
-    /// As [`queue`](Self::queue); deployment rejected or bad request for invalid settings; quota exceeded.
+    /// As [`queue`](Self::queue); deployment rejected or bad request for invalid settings; quota
+    /// exceeded.
     pub async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<QueueState> {
         let declaration = Box::new(declaration);
         let name = &declaration.name;
         let mut found = self.queue_for(name, Right::Deploy).await;
-        // Another client may create it first, and delete it before it is described.
+        // Another client may create the queue first, and delete it again before it is described.
         for _ in 0..DECLARE_TRIES_MAX {
             if !found.as_ref().is_err_and(|fault| fault.code == ErrorCode::UnknownDeployment) {
                 break;
             }
+
             if declaration.is_exclusive && self.connection().is_none() {
                 let new = self.cx.engine().queues().new_owner_connection()?;
                 self.connection.get_or_init(|| new);
@@ -124,21 +142,21 @@ impl Topology {
                 self.change(Command::DeclareQueue(declaration.clone(), self.connection())).await?;
             found = self.queue_for(name, Right::Deploy).await;
             if let Some(created) = declared.queue {
-                // It may have expired already.
-                let current = found.ok().filter(|state| state.id == created.id);
-                return Ok(
-                    current.map_or(*created, |state| QueueState { is_created: true, ..state })
-                );
+                return Ok(match found {
+                    Ok(state) if state.id == created.id => QueueState { is_created: true, ..state },
+                    // The new queue may have expired already.
+                    _ => *created,
+                });
             }
         }
         found
     }
 
-    /// Deletes a queue with its topic and the bindings to that in one commit. Returns the number of its
-    /// ready records.
+    /// Deletes a queue, its topic and the bindings to that topic in one commit. Returns the number
+    /// of ready records that the queue had.
     ///
     /// # Errors
-    /// As [`queue`](Self::queue); bad request if a condition does not hold.
+    /// As [`queue`](Self::queue); bad request if a condition in `only` does not hold.
     pub async fn remove_queue(&self, name: DeploymentName, only: RemoveIf) -> Result<u64> {
         self.delete_if_ended(&name).await?;
         Ok(self.change(Command::RemoveQueue(name, only, self.connection())).await?.ready)
@@ -149,11 +167,8 @@ impl Topology {
     /// # Errors
     /// As [`queue`](Self::queue); forbidden without the right to consume.
     pub async fn purge_queue(&self, name: DeploymentName) -> Result<u64> {
-        self.cx
-            .caller
-            .call(QueueSkipReady { name, connection: Arc::clone(&self.connection) })
-            .await
-            .map_err(reject_redirect)
+        let skip = QueueSkipReady { name, connection: Arc::clone(&self.connection) };
+        self.cx.caller.call(skip).await.map_err(reject_redirect)
     }
 
     /// Skips the ready records before an offset, in a queue on one partition. Leased records stay.
@@ -164,7 +179,7 @@ impl Topology {
         self.cx.caller.call(QueueAdvance { name, to }).await.map(drop).map_err(reject_redirect)
     }
 
-    /// Opens a session on a queue, which may be an exclusive one of this connection.
+    /// Opens a consumer's session on a queue, which may be an exclusive queue of this connection.
     ///
     /// # Errors
     /// As [`queue`](Self::queue); forbidden without the right to consume; consumer conflict.
@@ -178,7 +193,7 @@ impl Topology {
         Box::pin(queue.open_session(role, self.connection.get())).await
     }
 
-    /// The policy and labels of a topic.
+    /// Looks up the definition of a topic.
     ///
     /// # Errors
     /// Forbidden, unknown topic.
@@ -204,20 +219,22 @@ impl Topology {
         self.find("topic.open", &Permission::Find(needed, name), find).await
     }
 
-    /// Whether the topic `existing` already [acts as the exchange](crate::Metadata::acts_as_exchange) for which the
-    /// caller would create the topic `new`. The caller needs no right on `existing`, so the result is `false`
-    /// unless it may create `new`.
+    /// Whether creating the topic `new` for an exchange would hide the topic `existing`, which
+    /// already [acts as that exchange](crate::Metadata::acts_as_exchange). The caller needs no
+    /// right on `existing`, so the result is `false` unless it may create `new`.
     #[must_use]
     pub fn would_hide(&self, new: &TopicName, existing: &TopicName) -> bool {
         self.cx.principal().require(Right::Deploy, [new]).is_ok()
             && self.cx.caller.metadata().acts_as_exchange(existing, None)
     }
 
-    /// Checks that shard 0 can determine whether a topic exists. [`Metadata::topic`](crate::Metadata::topic) also reports an unknown
-    /// topic if it cannot, so call this before discarding records for a missing one.
+    /// Checks that shard 0 can determine whether a topic exists.
+    /// [`Metadata::topic`](crate::Metadata::topic) also reports an unknown topic if the shard
+    /// cannot, so call this before dropping the records for a missing topic.
     ///
     /// # Errors
-    /// Shutting down, once this broker stops serving the shard; corrupt, if its catalog is.
+    /// Shutting down, once this broker stops serving the shard; corrupt, if the shard's catalog is
+    /// corrupt.
     pub fn require_known_existence(&self, name: &TopicName) -> Result<()> {
         if self.cx.shard.is_stopping() {
             return Err(Fault::shutting_down());
@@ -228,16 +245,19 @@ impl Topology {
         }
     }
 
-    /// Waits until it is certain that this broker still owned shard 0 during the earlier lookups. Call this
-    /// before acknowledging records that were discarded, since no commit proves that for them.
+    /// Waits until it is certain that this broker still owned shard 0 during the earlier lookups.
+    /// Call this before acknowledging records that were dropped because of a lookup, since no
+    /// commit proves ownership for them.
     ///
     /// # Errors
-    /// Shutting down, if another broker owns the shard now; unknown, if the store does not respond.
+    /// Shutting down, if another broker owns the shard now; unknown, if the cluster's store does
+    /// not respond.
     pub async fn confirm_ownership(&self) -> Result<()> {
         self.cx.confirmed(Ok(())).await
     }
 
-    /// The topics with this prefix on which the caller has a right, by name.
+    /// Lists the topics whose names start with `prefix` and on which the caller has a right, sorted
+    /// by name.
     ///
     /// # Errors
     /// Unauthenticated, shutting down.
@@ -257,13 +277,14 @@ impl Topology {
     pub async fn declare_topic(&self, request: TopicCreate) -> Result<Option<Arc<TopicRecord>>> {
         let new = Box::new(request);
         let name = &new.topic;
-        // Another client may create it first, and delete it before it is described.
+        // Another client may create the topic first, and delete it again before it is described.
         for _ in 0..DECLARE_TRIES_MAX {
-            let found = unless_missing(self.topic_for(name, None).await)?;
-            if found.is_some()
-                || !self.change(Command::DeclareTopic(new.clone())).await?.report.exists
-            {
-                return Ok(found);
+            if let Some(existing) = unless_missing(self.topic_for(name, None).await)? {
+                return Ok(Some(existing));
+            }
+            let declared = self.change(Command::DeclareTopic(new.clone())).await?;
+            if !declared.report.exists {
+                return Ok(None);
             }
         }
         self.topic(name).await.map(Some)
@@ -279,7 +300,12 @@ impl Topology {
         self.change(Command::RemoveTopic { topic, if_unused }).await.map(drop)
     }
 
-    /// Lets the `alternate` of an exchange also lead to the topic that its creator had no right on, if the caller may do that.
+    /// Lifts the restriction on an exchange's `alternate`, the exchange that gets its unrouted
+    /// records.
+    ///
+    /// An alternate's name can stand for two topics, and is restricted to one if the exchange's
+    /// creator had no right on the other. This does nothing if there is no restriction, or the
+    /// caller lacks the rights to lift it.
     ///
     /// # Errors
     /// Unknown topic.
@@ -294,24 +320,29 @@ impl Topology {
         Ok(())
     }
 
-    /// Creates a binding while its `ends` are as the caller has found them, or leaves the existing one unchanged.
-    /// Returns whether it is new. Creating the [declared](BindingEnds::declared) topics needs no further right, so
-    /// list only topics that the protocol predefines, with no settings from the client.
+    /// Creates a binding, provided that its `ends` are still as the caller has found them, or
+    /// leaves an existing binding unchanged. Returns whether the binding is new.
+    ///
+    /// Creating the [declared](BindingEnds::declared) topics needs no further right, so list only
+    /// topics that the protocol predefines, with no settings from the client.
     ///
     /// # Errors
-    /// Forbidden, unknown topic, queue locked, quota exceeded; deployment rejected for invalid conditions, or
-    /// if its topics are the same; unknown deployment if the queue was deleted.
+    /// Forbidden, unknown topic, queue locked, quota exceeded; deployment rejected for invalid
+    /// conditions, or if source and destination are the same; unknown deployment if the destination
+    /// queue was deleted.
     pub async fn bind_between(&self, binding: Binding, ends: BindingEnds) -> Result<bool> {
         let binding = Box::new(binding);
         let ends = Box::new(ends);
         let to = Permission::Find(Some(Right::Deploy), &binding.destination);
         self.cx.caller.authorize("binding.open", &to)?;
+
         let from =
             Permission::Find(Some(Principal::right_to_bind(&binding.source)), &binding.source);
         let find = || self.cx.engine().reports().is_bound(&binding, self.connection.get());
         if self.find("binding.open", &from, find).await? {
             return Ok(false);
         }
+
         Ok(!self.change(Command::Bind(binding, ends, self.connection())).await?.report.exists)
     }
 
@@ -324,7 +355,8 @@ impl Topology {
         Ok(self.change(Command::Unbind(name, self.connection())).await?.report.exists)
     }
 
-    /// A binding, if it exists and the caller has a right on both of its topics.
+    /// Looks up a binding. Returns `None` unless it exists and the caller has a right on both of
+    /// its topics.
     ///
     /// # Errors
     /// Unauthenticated, shutting down.
@@ -337,7 +369,8 @@ impl Topology {
         self.find("binding.open", &Permission::Authenticated, find).await
     }
 
-    /// The bindings from a topic, or all, on both of whose topics the caller has a right, by name.
+    /// Lists the bindings from `source`, or from all topics for `None`, sorted by name. Omits a
+    /// binding unless the caller has a right on both of its topics.
     ///
     /// # Errors
     /// Unauthenticated, shutting down.
@@ -350,8 +383,10 @@ impl Topology {
         self.find("binding.ls", &Permission::Authenticated, find).await
     }
 
-    /// Makes the change of an [attempt](Caller::retry_on_conflict) depend on a topic's subscriptions for these
-    /// endpoints. Call it before listing them. A whole list is no precondition, since unrelated requests would conflict.
+    /// Makes the change of the caller's [attempt](Caller::retry_on_conflict) fail with a conflict
+    /// if the topic's subscriptions for these endpoints change meanwhile. Call it before listing
+    /// the subscriptions. The whole list is not made a precondition, since unrelated requests would
+    /// then conflict.
     pub fn observe_subscriptions(&self, topic: &TopicName, endpoints: Endpoints) {
         let shards = self.cx.engine().shards();
         self.cx.caller.attempt().observe(|| {
@@ -359,7 +394,8 @@ impl Topology {
         });
     }
 
-    /// Whether [`bindings`](Self::bindings) omits one from this topic that is `relevant`. Only the administrator of
+    /// Whether `source` has a binding that satisfies `relevant`, and that
+    /// [`bindings`](Self::bindings) hides from the caller. Only a caller with the admin right on
     /// the topic may learn that.
     ///
     /// # Errors
@@ -376,8 +412,9 @@ impl Topology {
         self.find("binding.ls", &Permission::Topic(Right::Admin, source), find).await
     }
 
-    /// The settings of a deployment without its secrets, if it exists and the caller may describe it. This is a
-    /// part of another lookup, so it is not counted, and audits no denial.
+    /// Returns the settings of a deployment without its secrets, or `None` unless it exists and the
+    /// caller may manage it. This is meant as a part of another lookup, so it is not counted in the
+    /// metrics, and audits no denial.
     ///
     /// # Errors
     /// As [`confirm_ownership`](Self::confirm_ownership).
@@ -387,12 +424,14 @@ impl Topology {
     ) -> Result<Option<DeploymentSpec>> {
         self.cx.observe_deployment(name);
         let found = self.cx.engine().reports().displayed_settings(name);
-        let visible = found.filter(|_| self.cx.allows(Permission::Deployment(name)));
+        let is_visible = found.is_some() && self.cx.allows(Permission::Deployment(name));
+        let visible = if is_visible { found } else { None };
         self.cx.confirmed(Ok(visible)).await
     }
 
-    /// The queues and webhooks that read a topic, or all, with their settings but without secrets, by name. It has
-    /// the queues on which the caller has a right, and the webhooks that it manages.
+    /// Lists the queues and webhooks that read `source`, or any topic for `None`, sorted by name,
+    /// with their settings but without secrets. Includes only the queues on which the caller has a
+    /// right, and the webhooks that it may manage.
     ///
     /// # Errors
     /// Unauthenticated, shutting down.
@@ -408,7 +447,8 @@ impl Topology {
         self.find("queue.ls", &Permission::Authenticated, find).await
     }
 
-    /// One of the [subscribers](Self::subscribers).
+    /// Returns the settings of one queue or webhook without its secrets, or `None` unless
+    /// [`subscribers`](Self::subscribers) would list it.
     ///
     /// # Errors
     /// Unauthenticated, shutting down.
@@ -436,8 +476,9 @@ impl Topology {
         }
     }
 
-    /// The encrypted credentials for a subscriber's webhook and URL: the `stored` ones or, if those cannot be
-    /// decrypted, the ones that the webhook was given since. None if neither can be decrypted.
+    /// Returns encrypted credentials for a subscriber's webhook and URL that the broker can still
+    /// decrypt: the `stored` ones, or else the ones that the webhook was given since. Returns
+    /// `None` if neither can be decrypted.
     #[must_use]
     pub fn readable_credentials(
         &self,
@@ -452,7 +493,8 @@ impl Topology {
         self.cx.principal().sees(&binding.source) && self.cx.principal().sees(&binding.destination)
     }
 
-    /// Authorizes a lookup, confirms ownership, and counts the result.
+    /// Runs the lookup `find` if the caller has a permission, confirms that this broker still owns
+    /// the shard, and counts the result in the metrics as `operation`.
     async fn find<T>(
         &self,
         operation: &'static str,
@@ -464,11 +506,12 @@ impl Topology {
         self.cx.identity().count(operation, found)
     }
 
-    /// Makes several changes in one commit. Each needs the right of the method with the same effect.
+    /// Makes several changes in one commit, and returns the outcome of each. Each command needs the
+    /// same right as the method with the same effect.
     ///
     /// # Errors
-    /// Those of the first command that is rejected; none is applied then. Overloaded if a lookup of this
-    /// [attempt](Caller::retry_on_conflict) is outdated.
+    /// The error of the first command that is rejected, in which case none is applied. Overloaded
+    /// if a lookup of the caller's [attempt](Caller::retry_on_conflict) is outdated.
     pub async fn apply(&self, commands: Vec<Command>, mode: Mode) -> Result<Vec<Outcome>> {
         let attempt = self.cx.caller.attempt();
         let applied = self.apply_if_current(commands, mode, attempt.observed()).await;
@@ -503,11 +546,8 @@ impl Topology {
                     Ok(()) => ChangeError::Conflict,
                     Err(fault) => ChangeError::Failed(fault),
                 };
-                metrics::request(
-                    operation,
-                    self.cx.identity().peer().protocol,
-                    error.code().name(),
-                );
+                let protocol = self.cx.identity().peer().protocol;
+                metrics::request(operation, protocol, error.code().name());
                 return Err(error);
             }
         };
@@ -519,7 +559,8 @@ impl Topology {
         Ok(self.apply(vec![command], Mode::default()).await?.swap_remove(0))
     }
 
-    /// The ID by which commands name this connection, once it has had an exclusive queue.
+    /// The ID by which commands name this connection as the owner of exclusive queues. `None` until
+    /// the connection declares its first exclusive queue.
     #[must_use]
     pub fn connection(&self) -> Option<u64> {
         self.connection.get().map(OwnerConnection::id)
@@ -535,13 +576,10 @@ impl Topology {
         deleted.map_err(|error| self.cx.fault(error))
     }
 
-    /// Completes the end of a queue that already counts as missing.
+    /// Deletes a queue whose lifetime has ended, without waiting for the broker to do so. Such a
+    /// queue already counts as missing, but still occupies its name.
     async fn delete_if_ended(&self, name: &DeploymentName) -> Result<()> {
-        self.cx
-            .engine()
-            .executor()
-            .delete_if_ended(name)
-            .await
-            .map_err(|error| self.cx.fault(error))
+        let deleted = self.cx.engine().executor().delete_if_ended(name).await;
+        deleted.map_err(|error| self.cx.fault(error))
     }
 }

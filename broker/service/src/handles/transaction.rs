@@ -1,4 +1,7 @@
-//! The transactions of a Kafka producer.
+//! The transactions of Kafka producers.
+//!
+//! A producer registers a *transactional ID*, which *fences* the ID's previous producer. The
+//! *coordinator* of all transactions is the broker that owns shard 0.
 
 use logmill_engine::{TransactionRecord, TransactionResult};
 use logmill_model::{ProducerIdentity, Right, TopicName, TransactionalId};
@@ -9,10 +12,11 @@ use crate::caller::Caller;
 use crate::context::Context;
 use crate::permission::Permission;
 
-/// A transactional ID, for one request.
+/// A handle to one transactional ID, for the duration of one request. [`Transactions::open`] opens
+/// it.
 ///
-/// Its methods fail with *fenced* or *unknown producer* unless the producer holds the ID, and with
-/// *overloaded* while its previous transaction is being completed.
+/// The methods that take a producer fail with *fenced* or *unknown producer* unless that producer
+/// holds the ID, and with *overloaded* while the ID's previous transaction is being completed.
 pub struct Transaction {
     cx: Context,
     pub(super) id: TransactionalId,
@@ -37,15 +41,16 @@ impl Transactions<'_> {
     /// # Errors
     /// Forbidden; other shard if this broker is not the coordinator.
     pub fn open(self, operation: &'static str, id: TransactionalId) -> Result<Transaction> {
-        Ok(Transaction {
-            cx: Context::in_coordinator(self.caller)?
-                .open(operation, &Permission::Transaction(&id))?,
-            id,
-        })
+        let permission = Permission::Transaction(&id);
+        let cx = Context::in_coordinator(self.caller)?.open(operation, &permission)?;
+        Ok(Transaction { cx, id })
     }
 
-    /// Calls `describe` with each transactional ID that the caller may use, its record, and the milliseconds
-    /// since its last transaction began. There are none unless this broker is the coordinator.
+    /// Lists the transactional IDs that the caller may use. The list is empty unless this broker is
+    /// the coordinator.
+    ///
+    /// `describe` gets each ID, its stored state, and the milliseconds since its last transaction
+    /// began. It returns the ID's entry in the list, or `None` to omit it.
     ///
     /// # Errors
     /// Unauthenticated, corrupt.
@@ -61,12 +66,15 @@ impl Transactions<'_> {
         let sees_unused =
             principal.is_administrator() || principal.allows_everywhere(Right::Produce);
         let now = transactions.now();
+
         let listed = transactions.ids().map(|ids| {
             let allowed = ids.iter().filter(|id| cx.allows(Permission::Transaction(id)));
             let described = allowed.filter_map(|id| {
-                let record = transactions
-                    .get(id)
-                    .filter(|record| sees_unused || record.required_rights().next().is_some())?;
+                let record = transactions.get(id)?;
+                let is_unused = record.required_rights().next().is_none();
+                if is_unused && !sees_unused {
+                    return None;
+                }
                 describe(id, &record, record.started_ts.ms_until(now))
             });
             described.collect::<Vec<T>>()
@@ -76,7 +84,7 @@ impl Transactions<'_> {
 }
 
 impl Transaction {
-    /// The state of the ID, if it is registered.
+    /// The stored state of the transactional ID, or `None` if it is not registered.
     ///
     /// # Errors
     /// Shutting down, corrupt.
@@ -84,11 +92,12 @@ impl Transaction {
         self.cx.confirmed(self.cx.engine().transactions().describe(&self.id)).await
     }
 
-    /// Makes the caller the producer of the ID, and fences the previous one. A producer that needs a new
-    /// epoch passes its `own` identity.
+    /// Makes the caller the producer of the transactional ID, and fences the previous producer.
+    /// `timeout_ms` limits how long each of its transactions may stay open. A producer that already
+    /// holds the ID and needs a new epoch passes its `own` identity.
     ///
     /// # Errors
-    /// Bad request for the timeout; quota exceeded.
+    /// Bad request for an invalid timeout; quota exceeded.
     pub async fn register(
         &self,
         timeout_ms: i32,
@@ -109,36 +118,29 @@ impl Transaction {
         Ok(self.cx.engine().groups().partitions_for_groups(topic)?)
     }
 
-    /// Adds partitions to the transaction, which begins if none is open.
+    /// Adds partitions to the producer's open transaction, or begins a transaction with them.
     ///
     /// # Errors
-    /// As [`partitions`](Self::partitions); unavailable if the shard of a partition has not joined.
+    /// As [`partitions`](Self::partitions); unavailable if the shard of a partition has not joined
+    /// the transaction.
     pub async fn add(
         &self,
         producer: ProducerIdentity,
         partitions: &[TopicPartition],
     ) -> Result<()> {
-        self.cx
-            .principal()
-            .require(Right::Produce, partitions.iter().map(|partition| &partition.topic))?;
-        self.cx
-            .confirmed(
-                self.cx
-                    .engine()
-                    .transactions()
-                    .add_partitions(&self.id, producer, partitions)
-                    .await,
-            )
-            .await
+        let topics = partitions.iter().map(|partition| &partition.topic);
+        self.cx.principal().require(Right::Produce, topics)?;
+        let transactions = self.cx.engine().transactions();
+        let added = transactions.add_partitions(&self.id, producer, partitions).await;
+        self.cx.confirmed(added).await
     }
 
-    /// Commits or aborts the transaction. Repeating that succeeds.
+    /// Commits or aborts the producer's open transaction. Repeating the same request succeeds.
     ///
     /// # Errors
-    /// Transaction state, if none is open.
+    /// Transaction state, if no transaction is open.
     pub async fn end(&self, producer: ProducerIdentity, result: TransactionResult) -> Result<()> {
-        self.cx
-            .confirmed(self.cx.engine().transactions().end(&self.id, producer, result).await)
-            .await
+        let ended = self.cx.engine().transactions().end(&self.id, producer, result).await;
+        self.cx.confirmed(ended).await
     }
 }

@@ -22,8 +22,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use logmill_engine::{
-    Ack, Discard, Error, Isolation, JointCommit, Produce, ProduceRequest, Producing, RoomPermit,
-    StateError, TransactionError,
+    Ack, Discard, Error, Isolation, JointCommit, PartitionChunk, Produce, ProduceRequest,
+    Producing, RoomPermit, StateError, TransactionError,
 };
 use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::{
@@ -42,7 +42,7 @@ use crate::forwarding::requests::ForwardedRequest;
 use crate::permission::Permission;
 use crate::{Result, limits, metrics};
 
-/// Produces to one topic.
+/// A client's handle for producing to one topic. [`Caller::writer`] opens it.
 #[derive(Clone)]
 pub struct TopicWriter {
     pub(super) cx: Context,
@@ -51,10 +51,12 @@ pub struct TopicWriter {
     queue: Option<DeploymentName>,
 }
 
-/// A future that resolves when submitted records are durable. Their order in the log is already fixed.
+/// A future that resolves when written records are durable. Their order in the log is already
+/// fixed.
 pub type Storing = BoxFuture<'static, Result<Stored>>;
 
-/// The order that [`TopicWriter::write`] preserves, beyond that of the records of one partition.
+/// The ordering that [`TopicWriter::write`] guarantees, in addition to keeping the records of each
+/// partition in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteOrder {
     /// Routers and bindings handle the records batch by batch. Records for one other shard are sent
@@ -81,11 +83,12 @@ enum WriteRoute<'a> {
 
 /// The way in which a local shard commits a request.
 enum Proposal<'a> {
-    /// Straight to its partitions, which are all in that shard.
+    /// The records go straight to their partitions, which are all in the committing shard.
     Direct,
-    /// Like `Direct`, but as a part of a commit that has other changes too, and is proposed later.
+    /// Like `Direct`, but the records become a part of a commit that has other changes too, and is
+    /// proposed later.
     Joint(&'a mut JointCommit),
-    /// To the forwarding queues, for the partitions that are in other shards.
+    /// The records for partitions of other shards go to the forwarding queues.
     Forwarded {
         /// The shards that have the partitions.
         shards: BTreeSet<ShardId>,
@@ -112,8 +115,11 @@ struct Acknowledged {
 }
 
 impl Caller {
-    /// Opens a topic for producing. Over AMQP, which never creates a topic for a message, the unguessable name
-    /// of a private queue allows any producer to reply to it.
+    /// Opens a topic for producing.
+    ///
+    /// Over AMQP, any client that may produce somewhere can open the topic of a private queue, to
+    /// reply to it. That is safe because the name is unguessable, and AMQP never creates a topic
+    /// for a message.
     ///
     /// # Errors
     /// Unauthenticated, forbidden. A missing topic is reported when the handle is used.
@@ -172,7 +178,8 @@ impl PendingWrite {
         Ok(Acknowledged { acks, has_arrived })
     }
 
-    /// Logs why a transaction cannot have a batch, because librdkafka does not show the error's text.
+    /// Logs why a batch could not be added to its transaction, because librdkafka does not show the
+    /// error's text. The log messages are rate limited.
     fn log_rejected_transaction(&self, error: &Error) {
         let Some(reason @ (TransactionError::Unsupported(_) | TransactionError::TooLarge)) =
             error.transaction_error()
@@ -190,43 +197,42 @@ impl PendingWrite {
 }
 
 impl TopicWriter {
-    /// Addresses the records to a queue that reads the topic. Once that queue is deleted, they are rejected with
-    /// unknown deployment, so that they cannot reach a later queue of its name.
+    /// Addresses all records of this writer to a queue that reads the topic. Once that queue is
+    /// deleted, writes fail with unknown deployment, so that the records cannot reach a later queue
+    /// of the same name.
     #[must_use]
     pub fn for_queue(self, queue: DeploymentName) -> Self {
         Self { queue: Some(queue), ..self }
     }
 
-    /// The topic's partition count. Creates the topic if the broker does that on demand.
+    /// Returns the topic's partition count. Creates a missing topic if the broker creates topics on
+    /// demand.
     ///
     /// # Errors
-    /// Unknown topic, other shard; unknown partition if the topic lacks the `required` one.
+    /// Unknown topic, other shard; unknown partition if the topic has no partition with the index
+    /// `required`.
     pub async fn partitions(&self, required: Option<u32>) -> Result<u32> {
-        let partitions = self
-            .cx
-            .engine()
-            .topics()
-            .partition_count(&self.topic)
-            .await
-            .map_err(|error| self.cx.fault(error))?;
-        match required.filter(|partition| *partition >= partitions) {
-            Some(partition) => Err(StateError::UnknownPartition {
-                topic: self.topic.clone(),
-                partition,
-                partitions,
-            }
-            .into()),
-            None => Ok(partitions),
+        let counted = self.cx.engine().topics().partition_count(&self.topic).await;
+        let partitions = counted.map_err(|error| self.cx.fault(error))?;
+        if let Some(partition) = required
+            && partition >= partitions
+        {
+            let topic = self.topic.clone();
+            return Err(StateError::UnknownPartition { topic, partition, partitions }.into());
         }
+        Ok(partitions)
     }
 
-    /// The topic's definition, if a local shard has it.
+    /// The topic's definition, or `None` if the writer's own shard does not have it.
     pub fn record(&self) -> Option<Arc<TopicRecord>> {
         self.cx.engine().topics().record(&self.topic).ok()
     }
 
-    /// The topic, if it is that of a queue in a local shard, and has no binding or router now. It cannot become
-    /// route-only while the queue exists, so [direct](Batches::set_direct) records reach no other topic.
+    /// Returns the topic's name if records written now can reach no other topic: the topic belongs
+    /// to a queue in a local shard, and has no binding or router.
+    ///
+    /// Such a topic cannot stop storing its records while the queue exists, so records that are
+    /// marked as [direct](Batches::set_direct) reach no other topic later either.
     #[must_use]
     pub fn sole_destination(&self) -> Option<TopicName> {
         let has_queue = self.queue.is_some() || PrivateName::parse(self.topic.as_str()).is_some();
@@ -235,17 +241,20 @@ impl TopicWriter {
         is_sole.then(|| self.topic.clone())
     }
 
-    /// Validates a batch in the native format.
+    /// Validates a client's batch in the native format against its checksum `crc`.
     ///
     /// # Errors
-    /// Checksum, malformed batch, record too large, reserved header.
+    /// The checksum is wrong, the batch is malformed, or a record is too large or has a reserved
+    /// header.
     pub async fn validate(&self, batch: Bytes, crc: u32) -> Result<RecordBatch> {
         self.cx.service().validator.check(batch, crc).await
     }
 
-    /// Appends batches that the client has assigned to partitions of one local shard, in one commit.
-    /// When this returns, their order in the log is fixed. The returned future resolves when they
-    /// are durable, with an ack for each batch.
+    /// Appends batches that the client has assigned to partitions of one local shard, in one
+    /// commit. When this returns, their order in the log is fixed. The returned future resolves
+    /// when they are durable, with an ack for each batch.
+    ///
+    /// The request's `queue` is replaced by [the writer's](Self::for_queue).
     ///
     /// # Errors
     /// From either step: the topic is missing or full, a router or binding rejects a record, or a
@@ -273,11 +282,8 @@ impl TopicWriter {
         self.cx.identity().verify().ok()?;
         let cx = self.cx.for_partition(&self.topic, batches.first()?.partition);
         let bytes = batches.iter().map(|produce| produce.batch.bytes().len()).sum();
-        let is_throttled = cx
-            .identity()
-            .meter()
-            .throttle()
-            .is_some_and(|throttle| !throttle.produce.allows(bytes));
+        let throttle = cx.identity().meter().throttle();
+        let is_throttled = throttle.is_some_and(|throttle| !throttle.produce.allows(bytes));
         if is_throttled || self.queue.is_some() {
             return None;
         }
@@ -336,8 +342,8 @@ impl TopicWriter {
         Ok(stored.into_positions().expect("these routes pass no forwarding queue"))
     }
 
-    /// Adds records for partitions of the writer's own shard to a joint commit, in
-    /// [strict order](WriteOrder::Strict).
+    /// Adds records for partitions of the writer's own shard to a joint commit, which combines
+    /// several changes atomically. The records keep [strict order](WriteOrder::Strict).
     pub(super) async fn write_in(
         &self,
         joint: &mut JointCommit,
@@ -347,6 +353,7 @@ impl TopicWriter {
         self.write_via(WriteRoute::Local(Proposal::Joint(joint)), batches).await
     }
 
+    /// Decides which shard commits a request, and whether its records pass the forwarding queues.
     fn choose_route(&self, request: &ProduceRequest, order: WriteOrder) -> WriteRoute<'static> {
         let shards: BTreeSet<_> =
             request.batches.iter().map(|produce| self.shard_of(produce.partition)).collect();
@@ -396,7 +403,8 @@ impl TopicWriter {
         Ok(storing)
     }
 
-    /// Waits for the token's quota, and charges it. Returns when the request counts as received.
+    /// Waits for the token's quota, and charges it. Returns the time at which the request counts as
+    /// received, from which its latency is measured.
     async fn admit(&self, request: &ProduceRequest) -> Result<Instant> {
         self.cx.ready_to_write().await?;
         self.charge(&request.batches);
@@ -439,6 +447,8 @@ impl TopicWriter {
         Ok(PendingWrite { cx, topic: topic.clone(), commit, received })
     }
 
+    /// The shard that has a partition of the topic. For an unknown topic or partition, this is the
+    /// writer's own shard, which then reports the error.
     fn shard_of(&self, partition: u32) -> ShardId {
         let Self { cx, topic, .. } = self;
         let remote = match self.record() {
@@ -471,8 +481,9 @@ impl TopicWriter {
         })
     }
 
-    /// Serves [`send_to_owner`](Self::send_to_owner). The sender has admitted the request, and counts
-    /// its acks.
+    /// Appends a request that another shard has sent with [`send_to_owner`](Self::send_to_owner),
+    /// and returns the positions of its records in the order of the batches. The sender has
+    /// admitted the request, and counts its acks.
     pub(crate) async fn publish_here(&self, sent: SentBatches) -> Result<Vec<Published>> {
         let request = ProduceRequest::try_from(sent)?;
         let layout = BatchLayout::new(&request, Vec::new());
@@ -485,19 +496,15 @@ impl TopicWriter {
     /// up in the forwarding queues.
     fn check_forwarding(&self, shards: &BTreeSet<ShardId>) -> Result<()> {
         let Self { cx, topic, .. } = self;
-        match cx.engine().shards().forwarding_failure(topic, shards) {
-            Some((shard, code, reason)) => Err(forwarding_fault(
-                topic,
-                shard,
-                code,
-                &reason,
-                cx.principal().is_administrator(),
-            )),
-            None => Ok(()),
-        }
+        let Some((shard, code, reason)) = cx.engine().shards().forwarding_failure(topic, shards)
+        else {
+            return Ok(());
+        };
+        Err(forwarding_fault(topic, shard, code, &reason, cx.principal().is_administrator()))
     }
 
-    /// Fails unless the partitions of other shards have room for the batches.
+    /// Checks that the partitions in other shards have room for the batches. Hold the permit until
+    /// the batches are proposed.
     async fn reserve_room(&self, batches: &[Produce]) -> Result<RoomPermit> {
         let Self { cx, topic, .. } = self;
         let partitions: Vec<_> = batches.iter().map(|produce| produce.partition).collect();
@@ -517,11 +524,13 @@ impl TopicWriter {
         })
     }
 
-    /// Durably [discards](logmill_model::TopicPolicy::allow_discards) records. Returns for each selection how many of
-    /// its records were not discarded yet.
+    /// Durably [discards](logmill_model::TopicPolicy::allow_discards) records, which hides them
+    /// from the readers that opt in. Returns for each selection in `discards` how many of its
+    /// records were not discarded before.
     ///
     /// # Errors
-    /// As [`authorize_discards`](Self::authorize_discards); overloaded if `delivery_memory` has no room for more gaps.
+    /// As [`authorize_discards`](Self::authorize_discards); overloaded if the budget
+    /// `delivery_memory` has no room to track more discarded ranges.
     pub async fn discard(
         &self,
         partition: PartitionId,
@@ -532,21 +541,22 @@ impl TopicWriter {
         cx.confirmed_write(cx.engine().topics().discard(topic, partition, discards).await).await
     }
 
-    /// Checks that the caller may discard any record of a partition. That takes the record from its consumers, as an
-    /// acknowledgment does, so it also needs the right to consume.
+    /// Checks that the caller may discard any record of a partition. Discarding takes a record away
+    /// from its consumers, as an acknowledgment does, so it also needs the right to consume.
     ///
     /// # Errors
-    /// Forbidden; unknown topic, also if the partition belongs to an earlier topic of its name; bad request unless
-    /// the topic allows discards.
+    /// Forbidden; unknown topic, also if the partition belongs to an earlier topic of the same
+    /// name; bad request unless the topic allows discards.
     pub fn authorize_discards(&self, partition: PartitionId) -> Result<()> {
         let Self { cx, topic, .. } = self;
         cx.caller.authorize("produce", &Permission::Topic(Right::Consume, topic))?;
         cx.engine().topics().require_discards(topic, partition).map_err(|error| cx.fault(error))
     }
 
-    /// Like [`discard`](Self::discard), for a producer that bounds the length of its topic. Without the right to
-    /// consume, it may select only the [oldest](Discard::Oldest) records, and spares all from the first that a queue
-    /// has not acknowledged.
+    /// Like [`discard`](Self::discard), for a producer that caps the length of its topic.
+    ///
+    /// A caller without the right to consume may select only the [oldest](Discard::Oldest) records.
+    /// The first record that a queue has not acknowledged, and all later ones, are then kept.
     ///
     /// # Errors
     /// As [`discard`](Self::discard).
@@ -570,15 +580,18 @@ impl TopicWriter {
         cx.confirmed_write(topics.discard(topic, partition, discards).await).await
     }
 
-    /// A reader with which to find the positions of records. The caller may lack the right to consume, so reveal only
-    /// identifiers and counts to a client.
+    /// A reader of the topic, with which a producer's gateway can find the positions of records.
+    /// The caller may lack the right to consume, so reveal only identifiers and counts to the
+    /// client.
     #[must_use]
     pub fn position_reader(&self) -> TopicReader {
         TopicReader { cx: self.cx.clone(), topic: self.topic.clone() }
     }
 
-    /// The original record of a duplicate; None if `record` is not a duplicate, or retention has removed the
-    /// original. The caller may lack the right to consume, so reveal only the original's identifiers to a
+    /// Reads the stored original of a record that was dropped as a duplicate. Returns `None` if
+    /// `record` is not a duplicate, or retention has removed the original.
+    ///
+    /// The caller may lack the right to consume, so reveal only the original's identifiers to the
     /// client.
     ///
     /// # Errors
@@ -589,28 +602,20 @@ impl TopicWriter {
         if shard == self.cx.shard.id() {
             return self.read_here(partition, offset).await;
         }
-        Forwarder::new(&self.cx.caller)
-            .call_shard(shard, &ForwardedRequest::original(self.topic.clone(), partition, offset))
-            .await
+        let call = ForwardedRequest::original(self.topic.clone(), partition, offset);
+        Forwarder::new(&self.cx.caller).call_shard(shard, &call).await
     }
 
-    /// The record at a position in this shard; None if retention has removed it.
+    /// Reads the record at a position in the writer's own shard. Returns `None` if retention has
+    /// removed the record, or the partition is in another shard.
     pub(crate) async fn read_here(&self, partition: u32, offset: Offset) -> Result<Option<Record>> {
-        let topics = self.cx.engine().topics();
-        let chunk = match topics
-            .read_partition(&self.topic, partition, offset, 1, Isolation::Committed)
-            .await
-        {
-            Err(Error::State(
-                StateError::OffsetOutOfRange { .. } | StateError::OtherShard { .. },
-            )) => return Ok(None),
-            chunk => chunk?,
-        };
+        let Some(chunk) = self.read_batch_at(partition, offset).await? else { return Ok(None) };
         let Some(stored) = chunk.batches.first() else { return Ok(None) };
         Ok(stored.record_at(offset).map_err(Error::from)?)
     }
 
-    /// When a published record or its original was appended; None if retention has removed it.
+    /// Returns when a written record was appended or, for a duplicate, when its original was.
+    /// Returns `None` if retention has removed the original, or it is in another shard.
     ///
     /// # Errors
     /// Unknown topic, corrupt.
@@ -618,17 +623,26 @@ impl TopicWriter {
         if record.append_ts.is_some() {
             return Ok(record.append_ts);
         }
-        match self
-            .cx
-            .engine()
-            .topics()
-            .read_partition(&self.topic, record.partition, record.offset, 1, Isolation::Committed)
-            .await
-        {
+        let Some(chunk) = self.read_batch_at(record.partition, record.offset).await? else {
+            return Ok(None);
+        };
+        Ok(chunk.batches.first().map(|stored| stored.envelope.append_ts))
+    }
+
+    /// Reads the first committed batch at or after an offset. Returns `None` if the offset is out of
+    /// range, or the partition is in another shard.
+    async fn read_batch_at(
+        &self,
+        partition: u32,
+        offset: Offset,
+    ) -> Result<Option<PartitionChunk>> {
+        let topics = self.cx.engine().topics();
+        match topics.read_partition(&self.topic, partition, offset, 1, Isolation::Committed).await {
+            Ok(chunk) => Ok(Some(chunk)),
             Err(Error::State(
                 StateError::OffsetOutOfRange { .. } | StateError::OtherShard { .. },
             )) => Ok(None),
-            chunk => Ok(chunk?.batches.first().map(|stored| stored.envelope.append_ts)),
+            Err(error) => Err(error.into()),
         }
     }
 }
@@ -638,8 +652,9 @@ fn already_stored(stored: Stored) -> Storing {
     Box::pin(std::future::ready(Ok(stored)))
 }
 
-/// The fault for records that a shard does not accept. The reason is the text of that shard's fault, which may
-/// name the topics and deployments of other tenants.
+/// Returns the fault for records that another shard does not accept. `reason` is the text of that
+/// shard's fault. It may name the topics and deployments of other tenants, so it is included only if
+/// `shows_reason` is set.
 fn forwarding_fault(
     topic: &TopicName,
     shard: ShardId,

@@ -2,22 +2,23 @@
 //! this table. The engine, the server and the cluster record their metrics by name, and tests check
 //! them against it.
 
-/// The labels whose values the broker chooses. A series with any other label needs a token.
+/// The labels whose values the broker chooses, and which so reveal no name of a resource. A series
+/// with any other label is shown only to a client with a token.
 pub const PUBLIC_LABELS: [&str; 8] =
     ["budget", "code", "kind", "le", "op", "protocol", "reason", "result"];
 
 /// The definition of a metric.
 #[derive(Debug)]
 pub struct Metric {
-    /// The name in Prometheus, without the suffixes of a histogram's series.
+    /// The metric's name in Prometheus, without the suffixes of a histogram's series.
     pub name: &'static str,
-    /// The type in Prometheus.
+    /// The metric's type in Prometheus.
     pub kind: Kind,
-    /// The unit of its values, such as `bytes`; `state` if they are codes.
+    /// The unit of the metric's values, such as `bytes`, or `state` if they are codes.
     pub unit: &'static str,
-    /// The labels of its series, without the `le` of a histogram.
+    /// The labels of the metric's series, without the `le` of a histogram.
     pub labels: &'static [Label],
-    /// The description: one line of plain text.
+    /// The metric's description: one line of plain text.
     pub help: &'static str,
 }
 
@@ -33,7 +34,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The name in Prometheus's text format.
+    /// The type's name in Prometheus's text format.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -47,11 +48,11 @@ impl Kind {
 /// A label of a metric.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Label {
-    /// The name in Prometheus.
+    /// The label's name in Prometheus.
     pub name: &'static str,
-    /// Whether some series of the metric lack it.
+    /// Whether some series of the metric lack this label.
     pub is_optional: bool,
-    /// A description of its values, in Markdown.
+    /// A description of the label's values, in Markdown.
     pub values: &'static str,
 }
 

@@ -23,8 +23,11 @@ use super::{REGISTRY, render, without_names};
 use crate::caller::Caller;
 use crate::service::Service;
 
-/// Updates and renders all metrics in the Prometheus text format. Series with names need a `caller`
-/// that may monitor the broker. It responds even if the disk or the store does not.
+/// Updates and renders all metrics in the Prometheus text format. It responds even if the disk or
+/// the cluster's store does not.
+///
+/// `service` is `None` while the broker is starting. Series that name a resource are included only
+/// with a `caller`, which must already be authorized to monitor the broker.
 ///
 /// # Errors
 /// Shutting down.
@@ -63,7 +66,8 @@ pub fn charted(service: &Service) -> String {
     format!("{JOURNAL_BYTES} {bytes}\n") + &REGISTRY.series.render(|name| charted.contains(&name))
 }
 
-/// Returns each local topic with the sum of its end offsets, from which the console derives its rate.
+/// Returns each topic of this broker with the sum of its partitions' end offsets, from which the
+/// console derives the topic's rate.
 pub fn topic_ends(service: &Service) -> Vec<(TopicName, u64)> {
     let mut ends =
         Vec::from_iter(service.engines().iter().flat_map(|engine| engine.topics().ends()));
@@ -72,17 +76,20 @@ pub fn topic_ends(service: &Service) -> Vec<(TopicName, u64)> {
     topics.map(|parts| (parts[0].0.clone(), parts.iter().map(|(_, end)| end).sum())).collect()
 }
 
-/// Copies the logs' own counters, for all engines together, before the metrics are read.
+/// Copies the statistics of the cluster and of all local engines into the registry, before the
+/// metrics are rendered.
 fn poll(service: &Service) {
     let health = service.cluster.as_ref().map(|cluster| cluster.health()).unwrap_or_default();
     gauge!(LIVE_BROKERS).set(service.brokers().len() as f64);
     gauge!(DEAD_BROKERS).set(health.dead.len() as f64);
     gauge!(UNOWNED_SHARDS).set(health.unowned.len() as f64);
+
     let engines = service.engines();
     let queues: Vec<_> = engines.iter().flat_map(|engine| engine.shards().queues()).collect();
     gauge!(FORWARDING_LAG).set(queues.iter().map(|queue| queue.lag).sum::<u64>() as f64);
     gauge!(FORWARDING_FAILURES)
         .set(queues.iter().filter(|queue| queue.reason.is_some()).count() as f64);
+
     let transactions = || engines.iter().map(Engine::transactions);
     let ages =
         transactions().filter_map(|shard| shard.oldest_open().first().map(|open| open.age_ms));
@@ -91,6 +98,7 @@ fn poll(service: &Service) {
         .set(transactions().map(Transactions::aborted_ranges).max().unwrap_or(0) as f64);
     gauge!(TRANSACTIONAL_ID_BYTES)
         .set(transactions().map(Transactions::id_bytes).sum::<usize>() as f64);
+
     let stats: Vec<_> = engines.iter().map(Engine::log_stats).collect();
     let cleaners: Vec<_> = engines.iter().map(|engine| *engine.watch_cleaner().borrow()).collect();
     counter!(SYNCS).absolute(stats.iter().map(|log| log.syncs).sum());
@@ -110,11 +118,12 @@ fn poll(service: &Service) {
         .set(engines.iter().map(|engine| engine.dead_letters().count_open()).sum::<u64>() as f64);
     gauge!(CLEANER_BACKLOG)
         .set(cleaners.iter().map(|cleaner| cleaner.backlog_bytes).sum::<u64>() as f64);
+
     if let Some(engine) = engines.first() {
         poll_budgets(&engine.options().budgets);
     }
     for engine in engines {
-        // Unknown for a cluster's object store.
+        // The free space of a cluster's object store is unknown.
         if let Some(free) = engine.disk_free_bytes() {
             gauge!(DISK_FREE_BYTES).set(free as f64);
         }

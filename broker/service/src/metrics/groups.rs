@@ -1,4 +1,5 @@
-//! The lag of consumer groups.
+//! Measures and renders the lag of consumer groups, which are all stored in shard 0, the
+//! controller.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,13 +11,13 @@ use super::catalog::{GROUP_LAG, Metric};
 use super::{catalog, series};
 use crate::shard::Shard;
 
-/// The lag of each group in each of its topics, in records. It bypasses the registry, which would
-/// keep the series of deleted groups forever.
+/// The lag of each consumer group in each of its topics, in records. It is rendered without the
+/// registry of metrics, which would keep the series of deleted groups forever.
 #[derive(Default)]
 pub(super) struct GroupLags(BTreeMap<(GroupName, TopicName), u64>);
 
 impl GroupLags {
-    /// The result is empty unless this broker has the controller shard.
+    /// Measures the lag of all groups. The result is empty unless the controller is among `shards`.
     pub(super) async fn measure(shards: &[Arc<Shard>], lookup: Lookup) -> Self {
         let mut lags = Self::default();
         let Some(coordinator) = shards.iter().find(|shard| shard.id() == ShardId::CONTROLLER)
@@ -35,7 +36,8 @@ impl GroupLags {
         lags
     }
 
-    /// Renders the groups that the caller may use, in Prometheus's text format.
+    /// Renders the lag of the groups on whose names the principal has the right to consume, in
+    /// Prometheus's text format.
     pub(super) fn render(&self, principal: &Principal) -> String {
         let Metric { name: metric, kind, help, .. } =
             catalog::find(GROUP_LAG).expect("the catalog defines the name");

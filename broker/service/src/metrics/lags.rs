@@ -1,8 +1,9 @@
-//! Measures the lag of deployments and groups for a scrape.
+//! Measures the lag of deployments and consumer groups for a *scrape*, a request for all metrics.
 //!
-//! The age of a backlog may need a read from the disk or the store, which can hang. Such reads
-//! therefore run in one background task that all scrapes share. A scrape uses its result only if it
-//! comes at once, and otherwise counts from memory. Unknown ages then keep their last values.
+//! The age of a backlog may need a read from the disk or the cluster's store, which can hang. Such
+//! reads therefore run in one background task that all scrapes share. A scrape uses that task's
+//! result only if it comes quickly, and otherwise measures from memory. Ages that are unknown then
+//! keep their last values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,22 +22,24 @@ use super::catalog::{
 use super::groups::GroupLags;
 use crate::shard::Shard;
 
-/// How long after its start a measurement is still worth waiting for.
+/// How long after the start of a background measurement a scrape still waits for it.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// The latest measurement that may read from storage.
+/// Measures lag for scrapes. It remembers the latest background measurement, so that concurrent
+/// scrapes share it.
 #[derive(Default)]
 pub(crate) struct LagMeter(Mutex<Option<Measurement>>);
 
 #[derive(Clone)]
 struct Measurement {
     started: Instant,
-    /// Gets its value, and is closed, when the measurement ends.
+    /// The channel that gets the lag of the groups, and is closed, when the measurement ends.
     result: watch::Receiver<Arc<GroupLags>>,
 }
 
 impl LagMeter {
-    /// Sets the gauges of deployments, and returns the lag of groups.
+    /// Sets the lag gauges of the deployments in these shards, and returns the lag of the consumer
+    /// groups.
     pub(super) async fn update(&self, shards: Vec<Arc<Shard>>) -> Arc<GroupLags> {
         let Measurement { started, mut result } = self.join_or_start(&shards);
         match timeout_at(started + GRACE, result.changed()).await {
@@ -64,7 +67,9 @@ impl LagMeter {
     }
 }
 
-/// Sets the gauges of deployments, and returns the lag of groups. It omits shards that stop meanwhile.
+/// Sets the lag gauges of the deployments in these shards, and returns the lag of the consumer
+/// groups. `lookup` decides whether it may read from storage. Shards that stop meanwhile are
+/// omitted.
 async fn measure(shards: &[Arc<Shard>], lookup: Lookup) -> GroupLags {
     let mut lags = BTreeMap::<DeploymentName, Lag>::new();
     for shard in shards {

@@ -19,29 +19,33 @@ use parking_lot::RwLock;
 
 use super::{SECONDS_BUCKETS, catalog};
 
-/// A recorder whose help texts are those of the [`catalog`].
+/// The recorder that stores the current value of every series. It takes its help texts from the
+/// [`catalog`].
 #[derive(Default)]
 pub(super) struct Series {
     counters: Table<AtomicU64>,
-    /// The bits of an `f64`.
+    /// The gauges, each as the bits of an `f64`.
     gauges: Table<AtomicU64>,
     histograms: Table<Buckets>,
 }
 
+/// The series of one type of metric, by name and labels.
 #[derive(Default)]
 struct Table<T>(RwLock<HashMap<Key, Arc<T>>>);
 
+/// The state of one histogram series.
 #[derive(Default)]
 struct Buckets {
-    /// Not cumulative. The last has no bound.
+    /// The number of samples in each bucket, which is not cumulative. The last bucket has no upper
+    /// bound.
     counts: [AtomicU64; SECONDS_BUCKETS.len() + 1],
-    /// The bits of an `f64`.
+    /// The sum of all samples, as the bits of an `f64`.
     sum: AtomicU64,
 }
 
 impl Series {
-    /// Removes the series of the deployments that do not exist. A gauge stays until it is zero, because its owner
-    /// may still subtract from it.
+    /// Removes the series of deployments that no longer exist. A gauge stays until it is zero,
+    /// because its owner may still subtract from it.
     pub(super) fn retain_deployments(&self, exists: impl Fn(&str) -> bool) {
         let is_kept = |key: &Key| {
             key.labels().all(|label| label.key() != "deployment" || exists(label.value()))
@@ -51,7 +55,7 @@ impl Series {
         self.histograms.0.write().retain(|key, _| is_kept(key));
     }
 
-    /// Renders the metrics with the chosen names.
+    /// Renders the metrics whose names `is_chosen` accepts, in Prometheus's text format.
     pub(super) fn render(&self, is_chosen: impl Fn(&str) -> bool) -> String {
         let mut text = String::new();
         let counter = |text: &mut String, key: &Key, count: &AtomicU64| {
@@ -115,6 +119,8 @@ fn histogram(text: &mut String, key: &Key, buckets: &Buckets) -> fmt::Result {
     sample(text, key, "_count", None, count)
 }
 
+/// Writes one line of the text format. `suffix` is appended to the metric's name, and `bound` is
+/// the `le` label of a histogram's bucket.
 fn sample(
     text: &mut String,
     key: &Key,

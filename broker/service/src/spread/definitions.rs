@@ -1,4 +1,6 @@
-//! Changes and describes spread topics and deployments.
+//! Changes and describes topics and deployments that are spread over several shards, by merging the
+//! responses of those shards. A *shard* is a log with one owning broker, and the *controller* shard
+//! commits all definitions.
 
 use logmill_model::{ShardId, TopicName};
 use logmill_wire::{
@@ -27,7 +29,8 @@ impl Parts {
     ) -> Result<TopicDescription> {
         let first =
             self.send(ShardId::CONTROLLER, change).await?.try_into().map_err(|()| mismatch())?;
-        // The change is done, so an error would mislead. Only the offsets of other shards are missing then.
+        // The change is done, so an error would mislead. If describing fails, the response only
+        // lacks the offsets of the other shards.
         Ok(self.describe_topic(topic).await.unwrap_or(first))
     }
 
@@ -42,6 +45,7 @@ impl Parts {
         merged.ok_or_else(mismatch)
     }
 
+    /// Lists a deployment's versions, with the records that each has processed in all shards.
     pub(super) async fn versions(
         &self,
         list: ops::ModuleVersions,
@@ -58,6 +62,8 @@ impl Parts {
         Ok(versions)
     }
 
+    /// Resumes a deployment past the records that its lanes have lost, and returns the lanes of all
+    /// shards that skipped any.
     pub(super) async fn skip_lost(
         &self,
         resume: ops::ModuleResume,

@@ -1,4 +1,8 @@
-//! Replays of spread deployments. Each shard runs the part for its own lanes.
+//! Coordinates the replays of deployments that are spread over several shards.
+//!
+//! A *replay* runs a module again on past records, and a *repair* is a replay whose result is
+//! applied once it is *confirmed*. Each *shard*, a log with one owning broker, runs the *part* of
+//! the replay for its own partitions. The *controller* is shard 0.
 
 use futures_util::future::join_all;
 use logmill_model::ShardId;
@@ -15,7 +19,8 @@ use crate::operation::after_change;
 use crate::permission::Permission;
 
 impl Parts {
-    /// The parts of a replay, if it is spread and a shard that the caller reaches has one of them.
+    /// Finds the parts of a replay. Returns `None` unless it is spread, and one of the caller's
+    /// local shards has a part.
     pub(super) fn for_replay(caller: &Caller, id: ReplayId) -> Option<Self> {
         let mut all =
             caller.local_shards().into_iter().map(|shard| shard.engine.replays().shards_of(id));
@@ -23,8 +28,8 @@ impl Parts {
         Some(Self { caller: caller.clone().for_part(), shards })
     }
 
-    /// Runs an operation on all shards, and returns the responses of those that have a part which it applies
-    /// to. Fails if none has.
+    /// Runs an operation in all shards, and returns the responses of the shards whose part it
+    /// applies to. Ignores the rejections of the others, unless all shards reject it.
     async fn existing<O: Control>(&self, operation: O) -> Result<Vec<O::Response>> {
         let calls = self.shards.iter().map(|shard| self.one(*shard, operation.clone()));
         let mut responses = Vec::new();
@@ -46,20 +51,24 @@ impl Parts {
         }
     }
 
-    /// Starts the controller shard's part, which allocates the ID and creates the shadow topics, and then the others.
+    /// Starts a replay in the controller shard, which allocates its ID and creates the topics for
+    /// its outputs, and then in the other shards. If one of those fails, cancels the replay.
     pub(super) async fn start_replay(&self, request: ReplayRequest) -> Result<ReplayDescription> {
         if request.part_of.is_some() || !request.downstream.is_empty() {
             let fault = rejected("only a broker may set `part_of` or `downstream`".to_owned());
             return Err(self.reject("replay.start", &Permission::Deployment(&request.name), fault));
         }
+
         let first = self.one(ShardId::CONTROLLER, ops::ReplayStart(request.clone())).await;
         let mut merged = first.map_err(|fault| {
             let context =
                 "the replay may run in shard 0 only; if `logmill replay ls` lists it, cancel it";
             if fault.no_side_effects { fault } else { after_change(fault, context) }
         })?;
+
         let replay = merged.replay;
-        // The active version may change meanwhile. A repair can use no other, and is canceled below then.
+        // The active version may change meanwhile, so the other parts get that of the first. A
+        // repair can use only the active version, and is canceled below if that has changed.
         let is_pinned = request.deploy.is_none() && request.mode != ReplayMode::Repair;
         let version = is_pinned.then_some(merged.version);
         let downstream = merged.downstream.clone();
@@ -69,14 +78,17 @@ impl Parts {
             part_of: Some(replay),
             ..request
         });
+
         let others = &self.shards[1..];
         let results = join_all(others.iter().map(|shard| self.one(*shard, part.clone()))).await;
         for (shard, result) in others.iter().zip(results) {
-            // A shard that lags has based a candidate on an earlier version.
-            let result = result.and_then(|started| {
-                let lags = || rejected("it has other versions than shard 0; try again".to_owned());
-                (started.version == merged.version).then_some(started).ok_or_else(lags)
-            });
+            let result = match result {
+                // A shard that lags has based a candidate on an earlier version.
+                Ok(started) if started.version != merged.version => {
+                    Err(rejected("it has other versions than shard 0; try again".to_owned()))
+                }
+                result => result,
+            };
             match result {
                 Ok(started) => merged.merge(started),
                 Err(fault) => {
@@ -100,6 +112,7 @@ impl Parts {
         merge_replays(self.existing(show).await?)
     }
 
+    /// Changes the state of a replay in all shards, for example to cancel it.
     pub(super) async fn set_replay(&self, set: ops::ReplaySet) -> Result<ReplayDescription> {
         let replay = set.replay;
         let is_repair = self.caller.local_shards().iter().any(|shard| {
@@ -109,6 +122,7 @@ impl Parts {
         if is_repair && set.state.has_ended() {
             return self.cancel_repair(set).await;
         }
+
         match self.show_replay(ops::ReplayShow { replay, examples: false }).await {
             Ok(ReplayDescription { state, .. }) if state.has_ended() => {
                 return Err(rejected(format!("replay {replay} is already {state}")));
@@ -117,12 +131,13 @@ impl Parts {
             // An unavailable shard must not keep the others from stopping.
             _ => {}
         }
+
         let parts = self.existing(set).await;
         merge_replays(parts.map_err(|fault| after_change(fault, "perhaps done in some shards"))?)
     }
 
-    /// Cancels a repair, or the rest of one that has failed in a shard. All shards must be available,
-    /// since any of them may have been confirmed.
+    /// Cancels a repair, or the rest of a repair that has failed in one shard. All shards must be
+    /// available, since the repair may have been confirmed in any of them.
     async fn cancel_repair(&self, cancel: ops::ReplaySet) -> Result<ReplayDescription> {
         let replay = cancel.replay;
         let parts = self.existing(ops::ReplayShow { replay, examples: false }).await?;
@@ -136,14 +151,15 @@ impl Parts {
                 "repair {replay} is confirmed, and cannot be canceled; `logmill replay confirm {replay}` completes it"
             )));
         }
-        // As a confirmation does, it goes to the controller shard first.
+        // The cancellation goes to the controller shard first, as a confirmation does.
         let mut shards = self.shards.clone();
         shards.retain(|shard| !merged.missing_shards.contains(shard));
         merge_replays(Self { caller: self.caller.clone(), shards }.all(cancel).await?)
     }
 
-    /// Confirms the controller shard's part, which creates the topics for the corrections, and then the others.
-    /// Parts that are confirmed or done stay as they are, so an interrupted confirmation can be repeated.
+    /// Confirms a repair in the controller shard, which creates the topics for the corrections, and
+    /// then in the others. Parts that are already confirmed or done stay as they are, so an
+    /// interrupted confirmation can be repeated.
     pub(super) async fn confirm_repair(
         &self,
         confirm: ops::ReplayConfirm,
@@ -155,13 +171,19 @@ impl Parts {
     }
 }
 
+/// Merges the descriptions of a replay's parts. If a repair has failed or was canceled after some
+/// shards applied it, says so in the reason.
 fn merge_replays(parts: Vec<ReplayDescription>) -> Result<ReplayDescription> {
     let count = parts.len();
     let done = parts.iter().filter(|part| part.state.has_finished());
     let applied = done.filter(|part| part.choices.is_some()).count();
+
     let mut parts = parts.into_iter();
     let mut merged = parts.next().ok_or_else(mismatch)?;
-    parts.for_each(|part| merged.merge(part));
+    for part in parts {
+        merged.merge(part);
+    }
+
     if applied > 0 && matches!(merged.state, ReplayState::Failed | ReplayState::Canceled) {
         let cause = merged.reason.take().map(|reason| format!("{reason}; ")).unwrap_or_default();
         merged.reason = Some(format!(

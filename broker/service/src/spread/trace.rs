@@ -1,4 +1,9 @@
 //! Lists the decisions of a spread deployment, and searches a spread topic.
+//!
+//! A *spread* resource has a part in each of several *shards*, each a log with one owning broker. A
+//! deployment's *decisions* record the outcome of each attempt at a record. A search returns its
+//! newest matches first, and its *cursor* has, for each partition, the offset before which the next
+//! page continues.
 
 use std::cmp::Reverse;
 
@@ -13,11 +18,14 @@ use crate::caller::Caller;
 use crate::forwarding::requests::ForwardedRequest;
 use crate::operation::Work;
 
-/// The low bits of a position among decisions are an offset; the others select the shard.
+/// The number of low bits that hold an offset, in the position between two pages of decisions. The
+/// higher bits hold the index of the shard.
 const OFFSET_BITS: u32 = 47;
 
 impl Parts {
-    /// Searches all shards of a topic, if it is spread.
+    /// Returns the future that searches a topic in all of its shards, or `None` if the topic is
+    /// unknown, is entirely in the shard that authenticated the caller, or the caller already works
+    /// on one part.
     pub(crate) fn search(
         caller: &Caller,
         topic: &TopicName,
@@ -26,11 +34,15 @@ impl Parts {
         if caller.is_part() {
             return None;
         }
-        let parts = Self::find(caller, &ResourceName::Topic(topic.clone()))
-            .filter(|parts| parts.shards != [caller.identity().home().id()])?;
-        let shards = search
-            .partition
-            .map_or_else(|| parts.shards.clone(), |only| vec![parts.shard_of(only)]);
+        let parts = Self::find(caller, &ResourceName::Topic(topic.clone()))?;
+        if parts.shards == [caller.identity().home().id()] {
+            return None;
+        }
+
+        let shards = match search.partition {
+            Some(only) => vec![parts.shard_of(only)],
+            None => parts.shards.clone(),
+        };
         let call = ForwardedRequest::search(topic.clone(), search.clone());
         Some(Box::pin(async move {
             let mut calls = Vec::new();
@@ -41,18 +53,22 @@ impl Parts {
         }))
     }
 
-    /// A page of the decisions of one shard after another.
+    /// Returns the next page of a deployment's decisions. The pages cover one shard after the
+    /// other.
     pub(super) async fn decisions(&self, mut query: DecisionQuery) -> Result<DecisionsPage> {
         if let Some(shard) = query.shard {
-            // Another one authorizes a query for a shard without a part, and returns no decisions.
+            // If the requested shard has no part, another shard authorizes the query, and returns
+            // no decisions.
             let shard = if self.shards.contains(&shard) { shard } else { self.shards[0] };
             return self.one(shard, ops::TraceOf(query)).await;
         }
+
         let first = query.next.map_or(0, |next| next.0 >> OFFSET_BITS);
         if first >= self.shards.len() as u64 {
             return Err(Fault::bad_request("`next` is not from a page of this deployment"));
         }
         query.next = query.next.map(|next| Offset(next.0 - (first << OFFSET_BITS)));
+
         for (number, shard) in (0..).zip(&self.shards) {
             if number < first {
                 continue;
@@ -70,7 +86,8 @@ impl Parts {
     }
 }
 
-/// Merges the pages of all shards. The cursor of each has zeros for the partitions of the others.
+/// Merges the search pages of all shards into one. The cursor of each shard's page has zeros for
+/// the partitions of the other shards.
 fn merge_pages(pages: Vec<SearchPage>) -> SearchPage {
     let mut all = SearchPage::default();
     let mut cursor = Vec::<Offset>::new();
@@ -78,6 +95,7 @@ fn merge_pages(pages: Vec<SearchPage>) -> SearchPage {
         cursor.resize(cursor.len().max(partition + 1), Offset::ZERO);
         cursor[partition] = cursor[partition].max(offset);
     };
+
     let is_merged = pages.len() > 1;
     // Matches before this time are left to later pages, since a shard may have newer ones.
     let mut known_since = None::<Timestamp>;
@@ -99,6 +117,7 @@ fn merge_pages(pages: Vec<SearchPage>) -> SearchPage {
         all.is_limited |= page.is_limited;
         all.is_unordered |= page.is_unordered;
     }
+
     all.matches.sort_by_key(|found| Reverse((found.append_ts, found.partition, found.offset)));
     let kept = all.matches.partition_point(|found| Some(found.append_ts) >= known_since);
     for found in all.matches.drain(kept..) {

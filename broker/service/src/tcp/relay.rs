@@ -1,7 +1,11 @@
-//! Serves a connection on the owner of the controller shard, whichever broker has accepted it.
+//! Serves a TCP connection on the broker that owns the controller shard, whichever broker has
+//! accepted it.
 //!
-//! The client's bytes reach the owner as they are. Only the owner can authenticate them, so it sends frames: the bytes
-//! for the client, and the account that the relaying broker charges for the connection.
+//! The *controller* shard is the log that has all definitions, and its broker is called the *owner*
+//! here. Any other broker *relays* the connection through a *tunnel*, a stream between the two
+//! brokers. The client's bytes reach the owner unchanged. Only the owner can authenticate the
+//! client, so it sends back frames of two kinds: the bytes for the client, and the account to which
+//! the relaying broker charges the connection.
 //!
 //! | Bytes | Field |
 //! |--:|---|
@@ -19,15 +23,20 @@ use super::{AdmissionError, TcpClient, Visitor};
 use crate::admission::Account;
 use crate::{LinkStream, Resource, Route, Service, Shard, Tunnel, limits};
 
+/// The kind of a frame that has bytes for the client.
 const BYTES: u8 = 0;
+/// The kind of a frame that has the account as which the client has authenticated.
 const ACCOUNT: u8 = 1;
+/// The most bytes for the client in one frame.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// Runs `serve` if this broker owns the controller shard, and otherwise relays the connection to the owner until that
-/// changes. `serve` must [admit](Visitor::admit) the client before it responds to its credentials.
+/// Runs `serve` if this broker owns the controller shard. Otherwise relays the connection to the
+/// owner, and closes it when the owner changes. `serve` must [admit](Visitor::admit) the client
+/// before it responds to the client's credentials.
 ///
 /// # Errors
-/// Those of `serve`; if there is no owner, or a relayed client is not admitted.
+/// The errors of `serve`; an [`AdmissionError`] if there is no owner, or a relayed client is not
+/// admitted.
 pub async fn serve_at_controller<F, E>(
     client: TcpClient,
     protocol: Protocol,
@@ -43,12 +52,14 @@ where
         visitor.step(located).await?.map_err(|fault| AdmissionError::NoOwner(fault.text))?;
     match route {
         Route::Local(shard) if origin.hops == 0 => serve(client, shard).await,
+        // Another broker relays this connection, and expects frames.
         Route::Local(shard) => {
             let visitor = visitor.clone();
             let (inner, outer) = tokio::io::duplex(CHUNK_BYTES);
             let tunnel = client.stream;
             let served = serve(TcpClient { stream: Box::new(inner), ..client }, shard);
-            tokio::join!(served, Box::pin(send_frames(outer, tunnel, &visitor))).0
+            let (result, ()) = tokio::join!(served, Box::pin(send_frames(outer, tunnel, &visitor)));
+            result
         }
         Route::Remote(Tunnel { stream: owner, in_flight, .. }) if origin.hops == 0 => {
             // A connection may last for hours, so a shutdown does not wait for it.
@@ -60,7 +71,8 @@ where
     }
 }
 
-/// Copies the client's bytes, and then waits forever: the responses decide when the connection ends.
+/// Copies the client's bytes toward the server. Never returns, since the responses decide when the
+/// connection ends.
 async fn copy_requests(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
     // The receiver sees the end of the stream either way, and finishes what it has received.
     let _ = tokio::io::copy(&mut from, &mut to).await;
@@ -68,7 +80,9 @@ async fn copy_requests(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite
     std::future::pending().await
 }
 
-/// Connects the owner's side of a connection to its tunnel.
+/// Runs on the owner, between the protocol's `server` and the `tunnel` from the relaying broker.
+/// Passes the client's bytes to the server, and wraps the server's bytes in frames, preceded by the
+/// client's account whenever that has changed.
 async fn send_frames(server: impl LinkStream, tunnel: Box<dyn LinkStream>, visitor: &Visitor) {
     let (mut from_server, to_server) = split(server);
     let (from_tunnel, mut to_tunnel) = split(tunnel);
@@ -83,7 +97,9 @@ async fn send_frames(server: impl LinkStream, tunnel: Box<dyn LinkStream>, visit
                 frames.extend(length.to_be_bytes());
                 frames.extend(bytes);
             };
-            if let Some(account) = visitor.account().filter(|now| sent.as_ref() != Some(now)) {
+            if let Some(account) = visitor.account()
+                && sent.as_ref() != Some(&account)
+            {
                 put(ACCOUNT, sent.insert(account).encode().as_bytes());
             }
             put(BYTES, &chunk[..length]);
@@ -98,6 +114,8 @@ async fn send_frames(server: impl LinkStream, tunnel: Box<dyn LinkStream>, visit
     }
 }
 
+/// Runs on the relaying broker. Passes the client's bytes to the owner, and unpacks the owner's
+/// frames, until either side closes, the owner changes or this broker shuts down.
 async fn relay(
     service: &Service,
     client: Box<dyn LinkStream>,
@@ -124,6 +142,7 @@ async fn relay(
             }
         }
     };
+
     let result = tokio::select! {
         () = copy_requests(from_client, to_owner) => Ok(()),
         result = responses => result,
@@ -135,6 +154,7 @@ async fn relay(
     result
 }
 
+/// Reads one frame from the owner, and returns its kind and its content.
 async fn read_frame(owner: &mut (impl AsyncRead + Unpin)) -> io::Result<(u8, Vec<u8>)> {
     let kind = owner.read_u8().await?;
     let mut bytes = vec![0; owner.read_u16().await?.into()];
