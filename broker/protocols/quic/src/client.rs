@@ -7,20 +7,22 @@ use tokio::sync::Semaphore;
 use crate::limits;
 use crate::read_ahead::Unsent;
 
-/// An authenticated connection.
+/// The state that the streams of one authenticated connection share.
 pub(crate) struct Client {
     pub(crate) caller: Caller,
     connection: Connection,
-    /// The permit for a slow request, held until the client has received its response.
+    /// The single permit for a slow request, which is held until the client has received the
+    /// response.
     pub(crate) slow_request: Semaphore,
-    /// Permits for requests with a large response, held likewise.
+    /// The permits for requests with a large response, which are held until the client has received
+    /// the response.
     pub(crate) large_responses: Semaphore,
-    /// Data that the client's subscriptions have read but not yet sent.
+    /// The budget for data that the client's subscriptions have read but not yet sent.
     pub(crate) unsent: Unsent,
 }
 
 impl Client {
-    /// `window` is the connection's flow-control window in bytes.
+    /// Creates the state of a connection whose flow-control window is `window` bytes.
     pub(crate) fn new(caller: Caller, connection: Connection, window: u32) -> Self {
         Self {
             caller,
@@ -31,7 +33,8 @@ impl Client {
         }
     }
 
-    /// Awaits work that only matters to the client; None if it disconnects first.
+    /// Awaits work whose result only matters to the client. Cancels it and returns `None` if the
+    /// client disconnects first.
     pub(crate) async fn while_connected<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             done = work => Some(done),

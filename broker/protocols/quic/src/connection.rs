@@ -1,4 +1,8 @@
-//! Serves one client connection.
+//! Serves one QUIC connection, from its handshake to its close.
+//!
+//! After the TLS handshake, a client authenticates with a *hello* on its first stream. Until then
+//! it holds a *handshake slot*, from which a newer connection can *displace* it. A *link* is a
+//! connection from another broker of the cluster.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,8 +22,9 @@ use crate::transport::WindowBudget;
 use crate::{handlers, limits, link};
 use logmill_service::admission::Handshake;
 
-/// Performs the handshake, then serves the client until it disconnects or the broker stops.
-/// `link` has the settings for a connection that claims to be from another broker.
+/// Performs the handshake, and then serves the connection until it closes or the broker stops.
+/// `link` has the QUIC settings for a connection that claims to be from another broker, and is
+/// `None` for a client.
 pub(crate) async fn serve(
     service: Arc<Service>,
     windows: Arc<WindowBudget>,
@@ -44,11 +49,12 @@ pub(crate) async fn serve(
 /// The authenticated other end of a connection.
 enum Accepted {
     Client(Box<Authenticated>),
-    /// Another broker of the cluster. It takes no slot; the requests that it forwards do.
+    /// Another broker of the cluster. Its link takes no connection slot.
     Broker,
 }
 
-/// Performs the handshake and receives the hello; None if there is no client to serve.
+/// Performs the handshake, and authenticates the client or broker. Returns `None` if that fails, or
+/// the client was redirected to another broker.
 async fn accept_client(
     service: &Arc<Service>,
     incoming: Incoming,
@@ -66,15 +72,20 @@ async fn accept_client(
         metrics::connection_refused("handshake");
         return None;
     };
+
     slot.set_silent(true);
     if is_link {
         let authenticated = tokio::select! {
             done = timeout_at(deadline, link::authenticate(&connection, service)) => done.ok()?,
             () = &mut displaced => return None,
         };
-        authenticated.inspect_err(|fault| reject(&connection, fault)).ok()?;
+        if let Err(fault) = authenticated {
+            reject(&connection, &fault);
+            return None;
+        }
         return Some((connection, Accepted::Broker));
     }
+
     let hello_result = tokio::select! {
         hello = timeout_at(deadline, hello::receive(&connection, service)) => hello,
         () = &mut displaced => {
@@ -111,7 +122,8 @@ async fn accept_client(
     Some((connection, Accepted::Client(Box::new(client))))
 }
 
-/// Gives a client that is not served a moment to receive the response, while it has its handshake slot.
+/// Gives a client that is not served a moment to receive the response, unless it is displaced from
+/// its handshake slot first.
 async fn linger(received: impl Future, displaced: impl Future<Output = ()>) {
     tokio::select! {
         _ = timeout(limits::GOODBYE_DEADLINE, received) => {}
@@ -150,12 +162,15 @@ fn close(connection: &Connection, fault: &Fault) {
     connection.close(VarInt::from_u32(fault.code.number().into()), fault.text.as_bytes());
 }
 
+/// Welcomes an authenticated client, and serves its streams until it disconnects, its token is
+/// revoked or its shard stops. Then gives the last responses time to arrive.
 async fn serve_client(connection: &Connection, windows: &WindowBudget, client: Authenticated) {
     let Authenticated { client: name, caller, permit: _permit, mut writer } = client;
     let shard = caller.identity().home();
     let _open = metrics::Open::connection();
     let (window, _memory) = windows.widen(connection);
     debug!(client = name, "client connected");
+
     let welcomed = writer.reply(&hello::welcome(&caller)).await;
     let mut streams = JoinSet::new();
     if welcomed.is_ok() {
@@ -165,6 +180,7 @@ async fn serve_client(connection: &Connection, windows: &WindowBudget, client: A
             fault = caller.identity().revoked() => close(connection, &fault),
         }
     }
+
     let last_responses = async { while streams.join_next().await.is_some() {} };
     let wait = limits::LAST_RESPONSES_WAIT + connection.rtt() * limits::LAST_RESPONSES_ROUND_TRIPS;
     tokio::select! {
@@ -177,7 +193,7 @@ async fn serve_client(connection: &Connection, windows: &WindowBudget, client: A
     debug!(client = name, "client disconnected");
 }
 
-/// Accepts streams until the client disconnects or the broker stops.
+/// Accepts streams and spawns a task for each, until the client disconnects or its shard stops.
 async fn serve_streams(
     caller: &Caller,
     connection: &Connection,
@@ -209,7 +225,7 @@ async fn serve_streams(
     }
 }
 
-/// Reads the kind of a stream and calls its handler.
+/// Reads the opening frame of a stream, and passes the stream to the handler for its kind.
 async fn serve_stream(client: Arc<Client>, send: SendStream, recv: RecvStream) {
     let mut reader = FrameReader::new(recv, logmill_wire::Accepts::OPENINGS);
     let writer = FrameWriter::new(send);
@@ -223,6 +239,7 @@ async fn serve_stream(client: Arc<Client>, send: SendStream, recv: RecvStream) {
     if bytes.len() >= limits::LARGE_REQUEST_BYTES {
         memory.grow(bytes.len() * limits::DECODED_BYTES_PER_BYTE, 0).await;
     }
+
     let _open = metrics::Open::stream(kind);
     match kind {
         StreamKind::Control => handlers::control(&client, &bytes, writer).await,

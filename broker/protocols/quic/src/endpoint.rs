@@ -1,4 +1,5 @@
-//! The QUIC endpoint: starts the handshakes of clients and links.
+//! The accept loop of the QUIC endpoint, which starts the handshakes of clients and of *links*, the
+//! connections from other brokers.
 
 use std::sync::Arc;
 
@@ -11,8 +12,8 @@ use tracing::{Instrument, debug, error, info_span};
 use crate::transport::WindowBudget;
 use crate::{LinkAcceptor, connection, limits};
 
-/// Accepts connections until the broker stops, then waits until all clients have disconnected.
-/// A standalone broker has no `links`.
+/// Accepts connections until the broker stops, and then waits until all clients have disconnected.
+/// `links` is `None` for a standalone broker.
 pub async fn accept(
     service: Arc<Service>,
     endpoint: Endpoint,
@@ -53,13 +54,15 @@ struct Listener {
 }
 
 impl Listener {
+    /// Spawns the task for a connection attempt, or makes the client validate its address first if
+    /// many handshakes are in progress.
     fn admit(&self, incoming: Incoming, connections: &mut JoinSet<()>) {
         let peer = incoming.remote_address();
         let link = self.links.as_ref().and_then(|links| links.config(&incoming));
         let handshakes =
             if link.is_some() { &self.link_handshakes } else { &self.client_handshakes };
         if must_validate_address(handshakes, incoming.remote_address_validated()) {
-            // Cannot fail: the address is not validated yet.
+            // A retry fails only for an address that is already validated.
             if let Err(error) = incoming.retry() {
                 debug!(%peer, %error, "failed to request address validation");
             }
@@ -72,7 +75,8 @@ impl Listener {
     }
 }
 
-/// Whether an attempt gets a QUIC Retry, so that forged addresses cannot evict handshakes.
+/// Whether a connection attempt must first prove its address with a QUIC Retry. That is required
+/// under load, so that forged addresses cannot displace real handshakes.
 fn must_validate_address(handshakes: &Handshakes, is_validated: bool) -> bool {
     !is_validated && handshakes.lock().len() >= limits::HANDSHAKES_BEFORE_RETRY
 }

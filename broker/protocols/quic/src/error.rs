@@ -1,10 +1,10 @@
-//! Stream errors.
+//! The errors that end a stream, and how the client learns of them.
 
 use logmill_wire::{Error as WireError, ErrorCode, Fault, FrameType};
 
 use crate::stream::{FrameReader, FrameWriter, ReadEnd};
 
-/// Why a stream fails.
+/// The reason that a stream cannot continue.
 pub(crate) enum StreamError {
     /// An error to report to the client.
     Fault(Fault),
@@ -13,7 +13,7 @@ pub(crate) enum StreamError {
 }
 
 impl StreamError {
-    /// Ends the stream, with the reason if the client is still connected.
+    /// Ends the stream, and reports this error to the client if it is still connected.
     pub(crate) async fn end(self, reader: &mut FrameReader, writer: FrameWriter) {
         if let Self::Fault(fault) = self {
             reader.stop(fault.code);

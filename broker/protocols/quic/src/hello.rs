@@ -1,5 +1,8 @@
-//! The hello exchange: protocol version, token and shard ownership. **Nothing else is read until
-//! the hello is accepted.**
+//! The hello exchange, which checks a client's protocol version and token, and that this broker
+//! owns the client's shard. **Nothing else is read until the hello is accepted.**
+//!
+//! A connection is for one *shard*, a log with one owning broker. The broker responds with a
+//! *welcome*, which either accepts the client or redirects it to the shard's owner.
 
 use std::sync::Arc;
 
@@ -18,23 +21,25 @@ use crate::stream::{FrameReader, FrameWriter};
 
 /// An authenticated client of a shard, and the stream on which it waits for the welcome.
 pub(crate) struct Authenticated {
+    /// The name that the client gives itself, for log messages.
     pub(crate) client: String,
     pub(crate) caller: Caller,
     pub(crate) permit: ConnectionPermit,
     pub(crate) writer: FrameWriter,
 }
 
-/// Why a client isn't served.
+/// The reason that a client is not served after its hello.
 pub(crate) enum NotServed {
     /// The client disconnected.
     Gone,
-    /// The hello was rejected; the fault is sent on this stream.
+    /// The hello was rejected with this fault, which must still be sent on this stream.
     Rejected(Fault, FrameWriter),
-    /// Another broker owns the shard.
+    /// Another broker owns the shard. This redirect must still be sent on this stream.
     Redirected(Box<Welcome>, FrameWriter),
 }
 
-/// Receives and checks the hello.
+/// Receives the hello on a connection's first stream, and authenticates the client. Sends no
+/// response yet.
 pub(crate) async fn receive(
     connection: &Connection,
     service: &Arc<Service>,
@@ -46,12 +51,14 @@ pub(crate) async fn receive(
         Err(StreamError::Fault(fault)) => return Err(NotServed::Rejected(fault, writer)),
         Err(StreamError::Disconnected) => return Err(NotServed::Gone),
     };
+
     let Some(shard) = service.shard(hello.shard) else {
         return Err(match redirect(service, hello.shard) {
             Ok(welcome) => NotServed::Redirected(Box::new(welcome), writer),
             Err(fault) => NotServed::Rejected(fault, writer),
         });
     };
+
     let peer = service.peer(Protocol::Quic, connection.remote_address());
     match admit(&hello, &peer, shard).await {
         Ok((caller, permit)) => Ok(Authenticated { client: hello.client, caller, permit, writer }),
@@ -75,6 +82,7 @@ async fn read(mut reader: FrameReader) -> Result<Hello, StreamError> {
     Err(Fault::new(ErrorCode::UnsupportedVersion, text).into())
 }
 
+/// Authenticates a client, restricts it to `shard`, and takes a connection slot for it.
 async fn admit(
     hello: &Hello,
     peer: &Peer,
@@ -104,20 +112,15 @@ pub(crate) fn welcome(caller: &Caller) -> Welcome {
 fn redirect(service: &Service, shard: ShardId) -> Result<Welcome, Fault> {
     // A client that is sent to a failed broker waits for a timeout, and misses the next owner.
     let is_responsive = |broker: &BrokerView| !broker.is_self && !broker.is_suspect;
-    match service
-        .brokers()
-        .iter()
-        .find(|broker| is_responsive(broker) && broker.shards.contains(&shard))
-    {
-        Some(owner) => {
-            Ok(build_welcome(service, shard, Epoch::default(), Some(broker_name(owner))))
-        }
-        None => {
-            let owner = || format!("no broker owns shard {shard} at the moment; try again");
-            let text = service.failure(Some(shard)).unwrap_or_else(owner);
-            Err(Fault::new(ErrorCode::NotOwner, text))
-        }
-    }
+    let brokers = service.brokers();
+    let owner =
+        brokers.iter().find(|broker| is_responsive(broker) && broker.shards.contains(&shard));
+    let Some(owner) = owner else {
+        let unowned = || format!("no broker owns shard {shard} at the moment; try again");
+        let text = service.failure(Some(shard)).unwrap_or_else(unowned);
+        return Err(Fault::new(ErrorCode::NotOwner, text));
+    };
+    Ok(build_welcome(service, shard, Epoch::default(), Some(broker_name(owner))))
 }
 
 fn broker_name(broker: &BrokerView) -> BrokerName {

@@ -1,6 +1,8 @@
-//! The native protocol over QUIC. `endpoint.rs` accepts connections, `hello.rs` authenticates them, and
-//! `connection.rs` passes each stream to one of the `handlers/`. `logmill-wire` has the format.
-//! `link.rs` connects the brokers of a cluster.
+//! The native protocol over QUIC. The crate `logmill-wire` defines its format.
+//!
+//! `endpoint.rs` accepts connections, `hello.rs` authenticates them, and `connection.rs` passes
+//! each stream to one of the `handlers/`. `link.rs` connects the brokers of a cluster to each
+//! other, on the same port.
 
 #![forbid(unsafe_code)]
 

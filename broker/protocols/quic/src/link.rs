@@ -1,12 +1,14 @@
 //! Links between the brokers of a cluster, over which the service forwards requests.
 //!
-//! A link is a QUIC connection to the port that clients use, with an ALPN of its own. Each process generates
-//! a certificate and a secret for its links, and publishes their SHA-256 in its heartbeat. So only a process
-//! that can write to the cluster's store can be either end, and neither credential is ever stored.
-//! The connecting broker pins the certificate, and then sends its secret on the first stream.
+//! A *link* is a QUIC connection to the port that clients use, with an ALPN protocol ID of its own.
+//! Each process generates a certificate and a secret for its links, and publishes their SHA-256 in
+//! its heartbeat, as its *link credential*. So only a process that can write to the cluster's store
+//! can be either end, and neither the key nor the secret is ever stored. The connecting broker pins
+//! the certificate, and then sends its secret on the first stream.
 //!
-//! A link needs its own windows and handshake slots, which the receiver must choose before TLS reveals the
-//! ALPN. So its initial connection ID begins with a [`marker`].
+//! A link needs its own flow-control windows and handshake slots, which the receiver must choose
+//! before TLS reveals the ALPN. So a link's initial connection ID begins with a recognizable
+//! [prefix](id_prefix).
 
 use std::collections::HashMap;
 use std::io;
@@ -39,28 +41,33 @@ use tracing::{Instrument as _, debug, error};
 
 use crate::{limits, transport};
 
-/// The ALPN protocol ID of a link. It includes the release, since the messages may differ in another.
+/// The ALPN protocol ID of a link. It includes the release, since the messages between brokers may
+/// differ between releases.
 pub const LINK_ALPN: &[u8] = concat!("logmill-link/", env!("CARGO_PKG_VERSION")).as_bytes();
 
-/// The head start of one address of a host over the next.
+/// The head start that the connection attempt to one address of a host gets over the attempt to the
+/// next.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// The length of a [`marker`].
-const MARKER_BYTES: usize = 10;
-/// The random bytes that follow it. A connection ID has at most 20 bytes, and needs 8 unpredictable ones.
+/// The length of the [prefix](id_prefix) of a link's initial connection ID.
+const PREFIX_BYTES: usize = 10;
+/// The number of random bytes after the prefix of a link's initial connection ID. A connection ID
+/// has at most 20 bytes, and needs 8 unpredictable ones.
 const RANDOM_BYTES: usize = 10;
 
-/// The connections of a link: as many as its streams have needed at once. Locked while it connects.
+/// The QUIC connections of one link: as many as its streams have needed at once. The lock is held
+/// while a new one is being established.
 type Link = Arc<tokio::sync::Mutex<Vec<Connection>>>;
 
-/// The prefix of the initial connection IDs of links to a broker. Clients cannot derive it, but it is sent
-/// unencrypted, so it does not authenticate a link.
-fn marker(receiver: &LinkCredential, traffic: Traffic) -> [u8; MARKER_BYTES] {
+/// The prefix of the initial connection IDs of links to the broker `receiver`, for one kind of
+/// traffic. Clients cannot derive it, but it is sent unencrypted, so it does not authenticate a
+/// link.
+fn id_prefix(receiver: &LinkCredential, traffic: Traffic) -> [u8; PREFIX_BYTES] {
     let hash = digest(&SHA256, &[receiver.secret_hash.as_bytes(), &[traffic as u8]].concat());
-    *hash.as_ref().first_chunk().expect("a hash is longer than a marker")
+    *hash.as_ref().first_chunk().expect("a hash is longer than a prefix")
 }
 
-/// Recognizes the links that other brokers open.
-pub struct LinkAcceptor([([u8; MARKER_BYTES], Arc<ServerConfig>); 2]);
+/// Recognizes the links that other brokers open, and has the QUIC settings for each kind of link.
+pub struct LinkAcceptor([([u8; PREFIX_BYTES], Arc<ServerConfig>); 2]);
 
 impl LinkAcceptor {
     /// Accepts links to the broker that publishes `credential`. `config` must have that credential's
@@ -70,14 +77,15 @@ impl LinkAcceptor {
         Self([Traffic::Clients, Traffic::Shards].map(|traffic| {
             let mut config = config.clone();
             config.transport_config(transport::link(traffic, is_loopback));
-            (marker(credential, traffic), Arc::new(config))
+            (id_prefix(credential, traffic), Arc::new(config))
         }))
     }
 
-    /// The settings for a connection attempt, if it claims to be a link.
+    /// The QUIC settings for a connection attempt that claims to be a link, or `None` for a
+    /// client's.
     pub(crate) fn config(&self, incoming: &Incoming) -> Option<Arc<ServerConfig>> {
         let id = incoming.orig_dst_cid();
-        let found = self.0.iter().find(|(marker, _)| id.starts_with(marker));
+        let found = self.0.iter().find(|(prefix, _)| id.starts_with(prefix));
         found.map(|(_, config)| Arc::clone(config))
     }
 }
@@ -86,7 +94,8 @@ impl LinkAcceptor {
 pub struct QuicLinks {
     endpoint: Endpoint,
     secret: String,
-    /// By the fingerprint of the other process. Idle ones are removed once their connections have closed.
+    /// The links, by the certificate fingerprint of the other process and the kind of traffic. An
+    /// unused link is removed once its connections have closed.
     links: Mutex<HashMap<(String, Traffic), Link>>,
 }
 
@@ -97,6 +106,8 @@ impl QuicLinks {
         Self { endpoint, secret, links: Mutex::default() }
     }
 
+    /// Opens a stream on an existing connection to a broker, or on a new one if all are closed or
+    /// at their limit of streams.
     async fn open_stream(
         &self,
         broker: &BrokerView,
@@ -111,12 +122,15 @@ impl QuicLinks {
         if let Some(stream) = connections.iter().find_map(try_open_stream) {
             return Ok(stream);
         }
+
         let connection = self.connect(&broker.address.quic, credential, traffic).await?;
         let stream = connection.open_bi().await?;
         connections.push(connection);
         Ok(stream)
     }
 
+    /// Returns the link for a fingerprint and kind of traffic, or adds one without connections.
+    /// Adding one also removes the dead links.
     fn link(&self, key: (String, Traffic)) -> Link {
         let mut links = self.links.lock();
         if let Some(link) = links.get(&key) {
@@ -160,23 +174,26 @@ impl QuicLinks {
         credential: &LinkCredential,
         traffic: Traffic,
     ) -> io::Result<Connection> {
-        let marker = marker(credential, traffic);
+        let prefix = id_prefix(credential, traffic);
         let mut config = client_config(&credential.fingerprint)?;
         config.transport_config(transport::link(traffic, address.ip().is_loopback()));
         config.initial_dst_cid_provider(Arc::new(move || {
             let random = RandomConnectionIdGenerator::new(RANDOM_BYTES).generate_cid();
-            ConnectionId::new(&[&marker[..], &random[..]].concat())
+            ConnectionId::new(&[&prefix[..], &random[..]].concat())
         }));
+
         let connecting = self.endpoint.connect_with(config, address, "logmill");
         let connection = connecting.map_err(io::Error::other)?.await?;
         let (mut send, mut recv) = connection.open_bi().await?;
         send.write_all(self.secret.as_bytes()).await?;
         send.finish()?;
-        // The other broker finishes the stream if it accepts the secret, and else closes the connection.
+        // The other broker finishes the stream if it accepts the secret, and otherwise closes the
+        // connection.
         if let Err(error) = recv.read_to_end(0).await {
-            return Err(connection
-                .close_reason()
-                .map_or_else(|| io::Error::other(error), Into::into));
+            return Err(match connection.close_reason() {
+                Some(reason) => reason.into(),
+                None => io::Error::other(error),
+            });
         }
         Ok(connection)
     }
@@ -217,7 +234,8 @@ fn client_config(fingerprint: &str) -> io::Result<ClientConfig> {
     Ok(ClientConfig::new(Arc::new(crypto)))
 }
 
-/// Accepts one certificate, by its SHA-256 in hexadecimal.
+/// A certificate verifier that accepts only the certificate whose SHA-256, in hexadecimal, is
+/// `fingerprint`.
 #[derive(Debug)]
 struct Pinned {
     fingerprint: String,
@@ -263,7 +281,8 @@ impl ServerCertVerifier for Pinned {
     }
 }
 
-/// Checks the secret on the first stream of a link, and confirms it.
+/// Checks the secret on the first stream of an incoming link, and confirms to the other broker that
+/// it is accepted.
 ///
 /// # Errors
 /// Unauthenticated.

@@ -16,7 +16,8 @@ pub(crate) struct Unsent {
     freed: Notify,
 }
 
-/// One subscription's reservation, released on drop.
+/// One subscription's reservation in its client's read-ahead budget. Dropping it releases the
+/// bytes.
 #[derive(Debug)]
 pub(crate) struct ReadAhead<'a> {
     unsent: &'a Unsent,
@@ -28,13 +29,14 @@ impl Unsent {
         Self { max, held: Mutex::default(), freed: Notify::new() }
     }
 
-    /// How much a subscription may read now.
+    /// The number of bytes that a subscription may read at once now: a quarter of the free budget,
+    /// within fixed bounds.
     pub(crate) fn chunk_bytes(&self) -> usize {
         let held = *self.held.lock();
         (self.max.saturating_sub(held) / 4).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
     }
 
-    /// Reserves `bytes`; None if they do not fit now.
+    /// Reserves `bytes`, or returns `None` if they do not fit now.
     pub(crate) fn hold(&self, bytes: usize) -> Option<ReadAhead<'_>> {
         let mut held = self.held.lock();
         // The smallest chunks always fit, since there is a limited number of streams.

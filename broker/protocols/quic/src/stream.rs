@@ -1,4 +1,5 @@
-//! Reads and writes the frames of a stream: connects the network with [`logmill_wire`].
+//! Reads and writes the frames of a QUIC stream, with the encoding of [`logmill_wire`], memory
+//! budgets and timeouts.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -34,13 +35,14 @@ pub(crate) enum ReadEnd {
     Disconnected(#[from] ReadError),
 }
 
-/// The frames that a client sends on one stream.
+/// Reads the frames that a client sends on one stream.
 pub(crate) struct FrameReader {
     stream: RecvStream,
     decoder: Decoder,
-    /// Received, but not decoded yet.
+    /// The bytes that were received, but are not decoded yet.
     rest: Bytes,
-    /// The deadline of the current frame or upload.
+    /// The timeout for the frame or upload that is arriving. `None` between frames, where a client
+    /// may be idle.
     deadline: Option<TransferDeadline>,
 }
 
@@ -54,7 +56,7 @@ impl FrameReader {
         self.decoder.accept(accepts);
     }
 
-    /// Waits for the first byte of a frame; false at the end of the stream.
+    /// Waits for the first byte of a frame. Returns `false` at the end of the stream.
     async fn has_frame(&mut self) -> Result<bool, ReadEnd> {
         while self.rest.is_empty() && self.decoder.is_between_frames() {
             if !self.fetch().await? {
@@ -64,7 +66,8 @@ impl FrameReader {
         Ok(true)
     }
 
-    /// The next frame; None at the end of the stream. Cancel safe.
+    /// Reads the next frame. Returns `None` at the end of the stream. This method is cancellation
+    /// safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Frame>, ReadEnd> {
         if !self.has_frame().await? {
             return Ok(None);
@@ -77,9 +80,9 @@ impl FrameReader {
         }
     }
 
-    /// Like [`next`](Self::next), but reserves memory as the frame's bytes arrive. The permit is
-    /// too small for a frame that arrived all at once; the caller must grow it. Fewer than `uncharged`
-    /// bytes need no reservation.
+    /// Like [`next`](Self::next), but reserves memory in `budget` as the frame's bytes arrive, once
+    /// there are at least `uncharged` of them. The returned permit does not cover the bytes that
+    /// completed the frame, so the caller must grow it.
     pub(crate) async fn next_within(
         &mut self,
         budget: &MemoryBudget,
@@ -105,7 +108,8 @@ impl FrameReader {
         }
     }
 
-    /// The size of the next chunk that has arrived and is not decoded yet; 0 if there is none. Never waits.
+    /// The size of the next chunk of the stream that has arrived and is not decoded yet, or 0 if
+    /// there is none. Never waits.
     pub(crate) fn waiting_bytes(&mut self) -> Result<usize, ReadEnd> {
         if self.rest.is_empty()
             && let Poll::Ready(Err(end)) =
@@ -116,8 +120,8 @@ impl FrameReader {
         Ok(self.rest.len())
     }
 
-    /// Decodes at most `bytes` of the [waiting bytes](Self::waiting_bytes), and subtracts those that it has used. None if they
-    /// complete no frame.
+    /// Decodes the next frame from at most `bytes` of the [waiting bytes](Self::waiting_bytes), and
+    /// subtracts the bytes that it has used from `bytes`. Returns `None` if they complete no frame.
     pub(crate) fn decode_within(&mut self, bytes: &mut usize) -> Result<Option<Frame>, ReadEnd> {
         let mut part = self.rest.slice(..*bytes);
         let decoded = self.decoder.feed(&mut part);
@@ -157,7 +161,8 @@ impl FrameReader {
         Ok(is_open)
     }
 
-    /// The raw bytes after the last frame, in chunks as received; None at the end of the stream.
+    /// Reads the next chunk of the raw bytes that follow the last frame. Returns `None` at the end
+    /// of the stream.
     pub(crate) async fn raw(&mut self) -> Result<Option<Bytes>, ReadEnd> {
         if self.rest.is_empty() && !self.fetch_in_time().await? {
             return Ok(None);
@@ -171,14 +176,16 @@ impl FrameReader {
         let _ = self.stream.stop(VarInt::from_u32(code.number().into()));
     }
 
-    /// Reads more bytes into `rest`, which must be empty; false at the end of the stream.
+    /// Reads more bytes into `rest`, which must be empty. Returns `false` at the end of the stream.
     async fn fetch(&mut self) -> Result<bool, ReadEnd> {
         let chunk = self.stream.read_chunk(limits::STREAM_WINDOW_BYTES as usize, true).await?;
-        Ok(chunk.map(|chunk| self.rest = chunk.bytes).is_some())
+        let Some(chunk) = chunk else { return Ok(false) };
+        self.rest = chunk.bytes;
+        Ok(true)
     }
 }
 
-/// The frames that the broker sends on one stream.
+/// Writes the frames that the broker sends on one stream.
 pub(crate) struct FrameWriter {
     stream: SendStream,
     queue: FrameBuffer,
@@ -198,7 +205,7 @@ impl FrameWriter {
         }
     }
 
-    /// The queued bytes.
+    /// The number of bytes that are queued for the next [`flush`](Self::flush).
     pub(crate) fn buffered(&self) -> usize {
         self.queue.bytes()
     }

@@ -1,8 +1,10 @@
-//! QUIC settings: tight limits until the hello is accepted, wider ones afterwards.
+//! The QUIC settings: tight limits until a client has authenticated with its *hello*, and wider
+//! ones afterward.
 //!
-//! quinn's defaults suit a web server: 100 streams, unlimited windows, 65,536 waiting handshakes of
-//! 10 MiB each. Here everything is limited until a client is authenticated; then its windows come
-//! from one budget for all clients.
+//! quinn's defaults suit a web server: 100 streams, unlimited flow-control *windows*, and 65,536
+//! waiting handshakes of 10 MiB each. Here everything is limited until a client is authenticated.
+//! Its windows then come from one budget for all clients. A *link* is a connection between two
+//! brokers.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -38,9 +40,10 @@ pub fn endpoint(
     Endpoint::new(endpoint, Some(config), socket, Arc::new(TokioRuntime))
 }
 
-/// Packets for unknown connections get a stateless reset, which clients accept if it is signed with
-/// the key in use when they connected. Only connection IDs that this broker could have issued get
-/// one.
+/// Derives the endpoint's keys from `secret`, so that they survive a restart. A packet for an
+/// unknown connection gets a stateless reset, which a client accepts only if it is signed with the
+/// key that was in use when it connected. Only connection IDs that this broker could have issued
+/// get a reset.
 fn endpoint_config(secret: &hmac::Tag) -> EndpointConfig {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_ref());
     let ids = hmac::sign(&key, b"connection ids");
@@ -52,7 +55,7 @@ fn endpoint_config(secret: &hmac::Tag) -> EndpointConfig {
     config
 }
 
-/// quinn's settings for new connections.
+/// Creates quinn's settings for incoming connections, with the limits that apply before the hello.
 pub fn server_config(tls: rustls::ServerConfig, is_loopback: bool) -> io::Result<ServerConfig> {
     let crypto = QuicServerConfig::try_from(tls);
     let crypto = crypto.map_err(io::Error::other)?;
@@ -72,7 +75,8 @@ fn before_hello(is_loopback: bool) -> TransportConfig {
         .max_concurrent_bidi_streams(limits::HELLO_STREAMS_MAX.into())
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .datagram_receive_buffer_size(None)
-        // Fixed for the connection's life; at first the connection's own window is smaller.
+        // The stream window is fixed for the connection's life. At first, the connection's own
+        // window is the smaller limit.
         .stream_receive_window(limits::STREAM_WINDOW_BYTES.into())
         .receive_window(limits::HELLO_WINDOW_BYTES.into())
         .send_window(limits::HELLO_WINDOW_BYTES.into())
@@ -86,10 +90,11 @@ fn before_hello(is_loopback: bool) -> TransportConfig {
     transport
 }
 
-/// The settings of both ends of a link.
+/// The transport settings of both ends of a link.
 ///
-/// Only streams have a receive window. Unread streams would use up that of the connection, and stop all
-/// others. Like the buffers of sockets, their memory is bounded by the limits on client connections.
+/// Only the streams have a receive window, since unread streams would use up the connection's
+/// window, and stop all others. Like the buffers of sockets, their memory is bounded by the limits
+/// on client connections.
 pub(crate) fn link(traffic: Traffic, is_loopback: bool) -> Arc<TransportConfig> {
     let idle = IdleTimeout::try_from(limits::LINK_IDLE_TIMEOUT).expect("seconds fit 62 bits of ms");
     let window = match traffic {
@@ -109,7 +114,7 @@ pub(crate) fn link(traffic: Traffic, is_loopback: bool) -> Arc<TransportConfig> 
 /// Number of buffers that a client's window bounds: receive, send and subscription read-ahead.
 const WINDOWS: usize = 3;
 
-/// Memory budget for windows above each client's minimum.
+/// The memory that all clients share for the part of their windows above the minimum.
 #[derive(Debug, Clone)]
 pub struct WindowBudget {
     spare: Arc<Semaphore>,
@@ -121,16 +126,16 @@ impl WindowBudget {
         Self { spare: Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))) }
     }
 
-    /// The largest window that fits, and the permit for its memory.
+    /// Returns the largest window size that fits in the budget, and the permit for its memory. The
+    /// minimum size needs no permit.
     fn take(&self) -> (u32, Option<OwnedSemaphorePermit>) {
-        limits::WINDOW_BYTES
-            .into_iter()
-            .find_map(|window| {
-                let extra = WINDOWS as u32 * (window - limits::WINDOW_BYTES_MIN);
-                let permit = Arc::clone(&self.spare).try_acquire_many_owned(extra).ok()?;
-                Some((window, Some(permit)))
-            })
-            .unwrap_or((limits::WINDOW_BYTES_MIN, None))
+        for window in limits::WINDOW_BYTES {
+            let extra = WINDOWS as u32 * (window - limits::WINDOW_BYTES_MIN);
+            if let Ok(permit) = Arc::clone(&self.spare).try_acquire_many_owned(extra) {
+                return (window, Some(permit));
+            }
+        }
+        (limits::WINDOW_BYTES_MIN, None)
     }
 
     /// Raises the limits of an authenticated client. Returns its window size and a permit to hold

@@ -1,8 +1,11 @@
-//! Produce streams: receives pipelined batches and responds to each.
-//! One task reads a frame, reserving memory as it arrives, and the small frames that already wait behind
-//! it. It validates them and submits them to the engine, which fixes their order: in one commit if
-//! that changes no frame's result, or else one by one. A second task responds in stream order once each commit
-//! is durable. Reading stops when memory runs out, which applies backpressure to the client.
+//! Serves produce streams, on which a client pipelines frames with batches for one topic, and gets
+//! a response to each.
+//!
+//! One task reads a frame, reserving memory as it arrives, and then the small frames that already
+//! wait behind it. It validates them and submits them to the engine, which fixes their order: in
+//! one shared commit if that changes no frame's result, or else one by one. A second task responds
+//! in stream order once each commit is durable. Reading stops when memory runs out, which applies
+//! backpressure to the client.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,7 +25,8 @@ use crate::error::StreamError;
 use crate::limits;
 use crate::stream::{FrameReader, FrameWriter};
 
-/// The pending response to the frames of a commit.
+/// A future that resolves to the responses to the frames of one commit, once that is durable or has
+/// failed.
 type PendingResponse = Pin<Box<dyn Future<Output = Vec<Frame>> + Send>>;
 
 /// The receiving half of a produce stream.
@@ -33,20 +37,30 @@ struct Receiver<'a> {
     responses: mpsc::Sender<PendingResponse>,
 }
 
-/// What frames that were read together hold until all of them are durable.
+/// The memory and the pipeline slots of frames that were read together. They are held until all of
+/// those frames are durable.
 struct Permits {
     _memory: MemoryPermit,
     _frames: OwnedSemaphorePermit,
 }
 
-/// Consecutive frames with valid batches.
+/// Consecutive frames whose batches are valid.
 #[derive(Default)]
 struct Checked {
-    /// The request and batch count of each frame.
-    frames: Vec<(u64, usize)>,
+    frames: Vec<CheckedFrame>,
+    /// The batches of all the frames, in order.
     batches: Vec<Produce>,
 }
 
+/// The information needed to respond to a frame whose batches were moved to [`Checked::batches`].
+#[derive(Clone, Copy)]
+struct CheckedFrame {
+    /// The ID by which the client matches responses to the frame.
+    request: u64,
+    batch_count: usize,
+}
+
+/// Serves a produce stream whose opening message is encoded in `bytes`.
 pub(crate) async fn produce(
     client: &Client,
     bytes: &[u8],
@@ -60,11 +74,13 @@ pub(crate) async fn produce(
     if writer.reply(&opened).await.is_err() {
         return;
     }
+
     debug!(topic = %open.topic, "produce stream opened");
     reader.accept(Accepts::PRODUCER);
     let (queue, responses) = mpsc::channel(limits::PRODUCE_FRAMES_MAX);
     let responder = tokio::spawn(send_responses(writer, responses));
     let end = Receiver { client, open, topic, responses: queue }.run(&mut reader).await;
+
     if let Err(StreamError::Fault(fault)) = &end {
         reader.stop(fault.code);
     }
@@ -98,13 +114,14 @@ impl Receiver<'_> {
             let slots = Arc::clone(&unacknowledged).acquire_many_owned(count).await;
             let slots = slots.expect("this semaphore is never closed");
             self.submit(frames, &Arc::new(Permits { _memory: memory, _frames: slots })).await?;
-            // The frames before an error count.
+            // The frames that arrived before an error are still appended.
             more?;
         }
         Ok(())
     }
 
-    /// The next frame, and the memory for it; None at the end of the stream.
+    /// Reads the next frame, and reserves the memory for it. Returns `None` at the end of the
+    /// stream.
     async fn next(
         &self,
         reader: &mut FrameReader,
@@ -121,7 +138,8 @@ impl Receiver<'_> {
         Ok(Some((append, memory)))
     }
 
-    /// Rejects the invalid frames, and appends those between them.
+    /// Validates frames, rejects the invalid ones, and appends each run of valid frames between
+    /// those.
     async fn submit(&self, frames: Vec<Append>, permits: &Arc<Permits>) -> Result<(), StreamError> {
         let mut valid = Checked::default();
         valid.batches.reserve(frames.len());
@@ -129,7 +147,10 @@ impl Receiver<'_> {
             let request = frame.request;
             let before = valid.batches.len();
             match check(&self.topic, &self.open, frame, &mut valid.batches).await {
-                Ok(()) => valid.frames.push((request, valid.batches.len() - before)),
+                Ok(()) => {
+                    let batch_count = valid.batches.len() - before;
+                    valid.frames.push(CheckedFrame { request, batch_count });
+                }
                 Err(fault) => {
                     valid.batches.truncate(before);
                     self.append(std::mem::take(&mut valid), permits).await?;
@@ -140,7 +161,8 @@ impl Receiver<'_> {
         self.append(valid, permits).await
     }
 
-    /// Appends frames to the log. When this returns, their order is fixed.
+    /// Appends frames to the log, in one shared commit if possible, and queues their responses.
+    /// When this returns, their order is fixed.
     async fn append(
         &self,
         Checked { frames, batches }: Checked,
@@ -154,31 +176,34 @@ impl Receiver<'_> {
                 return Ok(());
             }
         }
+
         let mut rest = batches.into_iter();
-        for (request, count) in frames {
+        for frame in frames {
             let slot = self.slot().await?;
-            let batches: Vec<_> = rest.by_ref().take(count).collect();
+            let batches: Vec<_> = rest.by_ref().take(frame.batch_count).collect();
             let partitions = batches.iter().map(|produce| produce.partition).collect();
             slot.send(match self.topic.append(batches.into()).await {
-                Ok(durable) => self.response(vec![(request, count)], partitions, durable, permits),
-                Err(fault) => rejection(fault, request),
+                Ok(durable) => self.response(vec![frame], partitions, durable, permits),
+                Err(fault) => rejection(fault, frame.request),
             });
         }
         Ok(())
     }
 
-    /// Waits for room for a response. Fails if the shard stops, or the responder task has exited.
+    /// Waits for room in the queue of pending responses. Fails if the shard stops, or the responder
+    /// task has exited.
     async fn slot(&self) -> Result<mpsc::Permit<'_, PendingResponse>, StreamError> {
         let slot =
             self.client.caller.identity().home().unless_stopping(self.responses.reserve()).await?;
         slot.map_err(|_| StreamError::Disconnected)
     }
 
-    /// An ack for each batch of a commit, or a fault for each frame. Takes the request and batch count of each frame,
-    /// and the partition of each batch.
+    /// Creates the pending response to the `frames` of one commit: an ack for each batch if
+    /// `durable` succeeds, or else a fault for each frame. `partitions` has the partition of each
+    /// batch.
     fn response(
         &self,
-        frames: Vec<(u64, usize)>,
+        frames: Vec<CheckedFrame>,
         partitions: Vec<u32>,
         durable: impl Future<Output = Result<Vec<logmill_service::Ack>, Fault>> + Send + 'static,
         permits: &Arc<Permits>,
@@ -191,8 +216,8 @@ impl Receiver<'_> {
             let frames = frames.into_iter();
             match outcome {
                 Ok(acks) => {
-                    let requests =
-                        frames.flat_map(|(request, count)| std::iter::repeat_n(request, count));
+                    let requests = frames
+                        .flat_map(|frame| std::iter::repeat_n(frame.request, frame.batch_count));
                     let acks = acks.into_iter().zip(requests).zip(partitions);
                     acks.map(|((ack, request), partition)| {
                         ack_frame(ack, request, partition, shard)
@@ -200,14 +225,15 @@ impl Receiver<'_> {
                     .collect()
                 }
                 Err(fault) => {
-                    frames.map(|(request, _)| fault_frame(fault.clone(), request)).collect()
+                    frames.map(|frame| fault_frame(fault.clone(), frame.request)).collect()
                 }
             }
         })
     }
 }
 
-/// Adds the frames that have already arrived, as far as the limits of a shared commit and free memory allow.
+/// Adds to `frames` the further frames that have already arrived, as far as the limits of a shared
+/// commit and the free memory allow. Never waits.
 fn add_waiting(
     reader: &mut FrameReader,
     frames: &mut Vec<Append>,
@@ -289,6 +315,7 @@ async fn check(
         );
         return Err(Fault::new(ErrorCode::BatchTooLarge, text));
     }
+
     let first = batches.len();
     for AppendBatch { partition, crc, first_sequence, expected_end, batch } in append.batches {
         if let Some(only) = open.partition.filter(|only| *only != partition) {
@@ -299,6 +326,7 @@ async fn check(
         if batches[first..].iter().any(|earlier| earlier.partition == partition) {
             return Err(bad(format!("a frame has two batches for partition {partition}")));
         }
+
         let producer = match (first_sequence, open.producer) {
             (None, _) => None,
             (Some(first_sequence), Some(identity)) => {
@@ -320,8 +348,8 @@ fn fault_frame(fault: Fault, request: u64) -> Frame {
     Frame::Fault(fault.for_request(request))
 }
 
-/// Sends responses in order, coalescing those that are ready. Returns None if the client does not
-/// receive them.
+/// Sends responses in order, and flushes only before it would wait, so that ready responses share a
+/// write. Returns the writer once all are sent, or `None` if the client does not receive them.
 async fn send_responses(
     mut writer: FrameWriter,
     mut responses: mpsc::Receiver<PendingResponse>,
@@ -340,7 +368,9 @@ async fn send_responses(
                     response.await
                 }
             };
-            frames.iter().for_each(|frame| writer.push(frame));
+            for frame in &frames {
+                writer.push(frame);
+            }
             if writer.buffered() >= limits::RESPONSES_BYTES {
                 flush(&mut writer).await?;
             }
@@ -354,7 +384,8 @@ async fn send_responses(
     Some(writer)
 }
 
-/// Flushes with a timeout, so a client that stops reading cannot pin the memory of its batches.
+/// Flushes with a timeout, so that a client that stops reading cannot hold on to the memory of its
+/// batches. Returns `None` on failure.
 async fn flush(writer: &mut FrameWriter) -> Option<()> {
     timeout(limits::REPLY_DEADLINE, writer.flush()).await.ok()?.ok()
 }

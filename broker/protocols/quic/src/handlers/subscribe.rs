@@ -1,5 +1,9 @@
-//! Subscribe streams: sends the batches of one partition, within the client's credit. **Without
-//! credit nothing is read**, and no more than the credit is sent, except a single larger batch.
+//! Serves subscribe streams, which send a client the batches of one partition.
+//!
+//! The client grants *credit*, in bytes, and returns it as it processes what it has received.
+//! **Without credit nothing is read**, and no more than the credit is sent, except a single larger
+//! batch. A *chunk* is the result of one read. A record is *unevaluated* if the subscription's
+//! filter expression failed on it.
 
 use logmill_model::Offset;
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
@@ -16,6 +20,7 @@ use crate::read_ahead::ReadAhead;
 use crate::stream::{FrameReader, FrameWriter};
 use logmill_service::Subscription;
 
+/// Serves a subscribe stream whose opening message is encoded in `bytes`.
 pub(crate) async fn subscribe(
     client: &Client,
     bytes: &[u8],
@@ -53,8 +58,9 @@ async fn open(client: &Client, bytes: &[u8]) -> Result<(Subscription, Credit), S
     Ok((subscription, Credit::new(credit)))
 }
 
-/// Accumulates returned credit, in bytes. Returns when the stream cannot continue; if the client
-/// only closed its send side, its remaining credit is still used.
+/// Adds the credit that the client returns to the total in `returned`. Returns only when the stream
+/// cannot continue. If the client merely closes its sending side, its remaining credit is still
+/// used.
 async fn receive_credit(reader: &mut FrameReader, returned: watch::Sender<u64>) -> StreamError {
     loop {
         match reader.next().await {
@@ -74,8 +80,8 @@ async fn receive_credit(reader: &mut FrameReader, returned: watch::Sender<u64>) 
     }
 }
 
-/// Sends existing batches, then new ones, as far as the credit allows. Returns when the client has
-/// closed its side and received all of that.
+/// Sends the existing batches and then new ones, as far as the credit allows. Returns once the
+/// client has closed its sending side, and its remaining credit is used up.
 async fn feed(
     client: &Client,
     mut subscription: Subscription,
@@ -94,8 +100,11 @@ async fn feed(
     if start == end {
         writer.push(&progress(start, end));
     }
+
     let unsent = &client.unsent;
+    // The read-ahead budget of the chunk that is being sent.
     let mut _held = None;
+    // The read-ahead budget for a chunk that did not fit, and is read again.
     let mut reserved = None;
     loop {
         writer.flush().await.map_err(|_| StreamError::Disconnected)?;
@@ -106,6 +115,7 @@ async fn feed(
         let chunk = subscription.next(bytes_max).await?;
         let sizes = chunk.batches.iter().map(|stored| stored.batch.bytes().len());
         let bytes = sizes.chain(chunk.unevaluated.iter().map(Unevaluated::body_bytes)).sum();
+
         let is_large = bytes > SHARED_BATCH_BYTES_MAX;
         if is_large && !account.credit.allows(bytes as u64) {
             // Other readers need the memory of a large record while the application is busy.
@@ -117,14 +127,16 @@ async fn feed(
             }
             continue;
         }
+
         _held = reserved.take().or_else(|| unsent.hold(bytes));
         if _held.is_none() {
-            // Over the read-ahead limit: read it again later.
+            // The chunk exceeds the read-ahead budget, so it is read again once there is room.
             drop(chunk);
             subscription.rewind();
             reserved = Some(unsent.reserve(bytes).await);
             continue;
         }
+
         let is_empty = chunk.batches.is_empty();
         let batches = chunk
             .batches
@@ -140,14 +152,12 @@ async fn feed(
             }
             account.credit.spend(bytes);
             if let Frame::Data(data) = &frame {
-                client
-                    .caller
-                    .identity()
-                    .meter()
-                    .record_sent(data.envelope.records as usize, data.batch.len());
+                let meter = client.caller.identity().meter();
+                meter.record_sent(data.envelope.records as usize, data.batch.len());
             }
             writer.push(&frame);
         }
+
         if is_empty || chunk.next == chunk.end {
             writer.push(&progress(chunk.next, chunk.end));
         }
@@ -157,8 +167,8 @@ async fn feed(
     }
 }
 
-/// The frames of a chunk, each with its cost in credit. The unevaluated records of a batch precede it,
-/// because a client may stop reading after any batch.
+/// Returns the frames of a chunk, each after its cost in credit. The report of a batch's
+/// unevaluated records precedes that batch, because a client may stop reading after any batch.
 fn interleave(batches: Vec<Data>, unevaluated: Vec<Unevaluated>) -> Vec<(u64, Frame)> {
     let report = |records: Unevaluated| (records.body_bytes() as u64, Frame::Unevaluated(records));
     let mut frames = Vec::with_capacity(batches.len() + unevaluated.len());
@@ -179,18 +189,19 @@ fn progress(next: Offset, end: Offset) -> Frame {
     Frame::Progress(Progress { next, end })
 }
 
-/// A subscription's credit.
+/// The balance of a subscription's credit.
 struct Account {
     credit: Credit,
-    /// How much of the returned credit is in `credit`.
+    /// The part of the total in `returned` that has already been added to `credit`.
     counted: u64,
-    /// All credit returned since the start. Closed when no more will come.
+    /// The total credit that the client has returned since the start. The channel closes when no
+    /// more will come.
     returned: watch::Receiver<u64>,
 }
 
 impl Account {
-    /// Waits for credit for this many bytes, and returns how many are allowed; None if the client
-    /// has no credit and will give none.
+    /// Waits until the credit allows sending `bytes`, and returns the available credit, at least 1.
+    /// Returns `None` if the client lacks the credit and will return no more.
     async fn wait_for(&mut self, bytes: u64) -> Option<u64> {
         loop {
             let returned = *self.returned.borrow_and_update();
