@@ -1,5 +1,5 @@
-//! Upload streams: receives a module, or the value of a dead letter or delayed record, which may be larger than a
-//! request.
+//! Serves upload streams, which carry content that may be larger than a request: a module, or the
+//! value of a dead letter or delayed record.
 
 use bytes::Bytes;
 use logmill_model::Right;
@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::error::StreamError;
 use crate::stream::{FrameReader, FrameWriter, ReadEnd};
 
+/// Serves an upload stream whose opening message is encoded in `bytes`.
 pub(crate) async fn upload(
     client: &Client,
     bytes: &[u8],
@@ -28,6 +29,7 @@ pub(crate) async fn upload(
     }
 }
 
+/// Authorizes an upload before receiving its content, and then runs the operation that it is for.
 async fn receive_upload(
     client: &Client,
     bytes: &[u8],
@@ -76,7 +78,8 @@ async fn receive_value(
     client.caller.identity().home().unless_stopping(value).await?
 }
 
-/// Rejects an upload that is too large.
+/// Converts the announced length of an upload, or fails with `code` if it exceeds `max`. `what`
+/// names the content in the error.
 fn check_length(length: u64, max: usize, what: &str, code: ErrorCode) -> Result<usize, Fault> {
     let length = usize::try_from(length).ok().filter(|length| *length <= max);
     length.ok_or_else(|| {
@@ -88,7 +91,8 @@ fn bad(text: String) -> Fault {
     Fault::bad_request(text)
 }
 
-/// Reads exactly `length` bytes up to the end of the stream, reserving memory as they arrive.
+/// Reads the rest of the stream, which must be exactly `length` bytes, and grows `memory` as they
+/// arrive.
 async fn receive(
     reader: &mut FrameReader,
     length: usize,
