@@ -1,7 +1,13 @@
-//! Server settings and their validation.
+//! The server's settings and their validation.
 //!
 //! Settings come from the defaults, a TOML file, environment variables (`LOGMILL_` and the key in
-//! uppercase), and flags. Each source overrides the ones before.
+//! uppercase), and flags. Each source overrides the ones before. The comments on the fields of
+//! [`Config`] are also the text of the JSON Schema and of the reference.
+//!
+//! A *shard* is a log with one owning broker. The log is written to *journal files*, which the
+//! *cleaner* rewrites into *segments*, and the *scrubber* checks for corruption. A *module* is a
+//! user's WebAssembly program, and a *deployment* a named handler of records, such as a module or a
+//! queue.
 
 mod environment;
 
@@ -26,6 +32,7 @@ use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::http_client::Proxy;
+use crate::limits::SizeRange;
 use crate::listeners::LISTENERS;
 use crate::{Error, limits};
 use environment::Environment;
@@ -192,20 +199,20 @@ pub struct Config {
 }
 
 impl Config {
-    /// The defaults for this data directory.
+    /// The default settings for a broker with this data directory.
     #[must_use]
     pub fn new(data: PathBuf) -> Self {
         Self::with_ports(data, |standard| standard)
     }
 
-    /// The defaults, with every listener on a free loopback port.
+    /// The default settings, but with every listener on a free loopback port.
     #[must_use]
     pub fn with_free_ports(data: PathBuf) -> Self {
         Self { free_ports: true, ..Self::with_ports(data, |_| 0) }
     }
 
-    /// The defaults, with every listener on loopback. `port` maps a listener's standard port to the
-    /// one to use; 0 chooses a free port.
+    /// The default settings, with every listener on loopback. `port` maps a listener's standard
+    /// port to the one to use; 0 chooses a free port.
     #[must_use]
     pub fn with_ports(data: PathBuf, port: impl Fn(u16) -> u16) -> Self {
         // Every listener's default address must come from here, so that `free_ports` covers it.
@@ -267,7 +274,8 @@ impl Config {
         schema
     }
 
-    /// The operator's certificate chain and its key. None: the server creates a certificate.
+    /// The paths of the operator's certificate chain and of its key, or `None` if the server
+    /// creates a certificate itself.
     pub(crate) fn certificate(&self) -> Option<(&Path, &Path)> {
         self.tls_cert.as_deref().zip(self.tls_key.as_deref())
     }
@@ -293,28 +301,47 @@ impl Config {
         Err(Error::Config(format!("default_partitions must be from 1 to {PARTITIONS_MAX}")))
     }
 
-    /// Requires tokens and a certificate that the operator has chosen, if other machines can connect.
+    /// Fails if other machines can reach a listener, unless the operator has provided tokens and a
+    /// certificate. For a TCP listener, `allow_plaintext` replaces the certificate.
     fn check_public_listeners(&self) -> Result<(), Error> {
-        let tcp = LISTENERS.iter().filter_map(|listener| (listener.address)(self).address());
-        let listeners = [(self.listen, false)].into_iter().chain(tcp.map(|at| (at, true)));
-        for (address, is_tcp) in listeners.filter(|(address, _)| !address.ip().is_loopback()) {
-            let lacks_tls = self.certificate().is_none() && !(is_tcp && self.allow_plaintext);
-            let certificate = lacks_tls.then_some("--tls-cert FILE --tls-key FILE");
-            let tokens = self.token_file.is_none().then_some("--token-file FILE");
-            let missing = Vec::from_iter([certificate, tokens].into_iter().flatten()).join(" ");
-            if !missing.is_empty() {
-                let alternative = match lacks_tls && is_tcp {
-                    true => "; on a private network, --allow-plaintext replaces the certificate",
-                    false => "",
-                };
-                return Err(Error::Config(format!(
-                    "cannot listen on {address}: other machines can reach it; add {missing}, or listen on 127.0.0.1{alternative}"
-                )));
+        self.check_listener(self.listen, Transport::Quic)?;
+        for listener in LISTENERS {
+            if let Some(address) = (listener.address)(self).address() {
+                self.check_listener(address, Transport::Tcp)?;
             }
         }
         Ok(())
     }
 
+    fn check_listener(&self, address: SocketAddr, transport: Transport) -> Result<(), Error> {
+        if address.ip().is_loopback() {
+            return Ok(());
+        }
+        let is_tcp = transport == Transport::Tcp;
+        let lacks_tls = self.certificate().is_none() && !(is_tcp && self.allow_plaintext);
+        let mut missing = Vec::new();
+        if lacks_tls {
+            missing.push("--tls-cert FILE --tls-key FILE");
+        }
+        if self.token_file.is_none() {
+            missing.push("--token-file FILE");
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+
+        let missing = missing.join(" ");
+        let alternative = if lacks_tls && is_tcp {
+            "; on a private network, --allow-plaintext replaces the certificate"
+        } else {
+            ""
+        };
+        Err(Error::Config(format!(
+            "cannot listen on {address}: other machines can reach it; add {missing}, or listen on 127.0.0.1{alternative}"
+        )))
+    }
+
+    /// Checks the settings that apply only to a cluster.
     fn check_store(&self) -> Result<(), Error> {
         let text = match (&self.store, self.store_write_interval_ms) {
             (Some(_), _) if self.advertise.is_none() && self.listen.ip().is_unspecified() => {
@@ -333,12 +360,13 @@ impl Config {
         Err(Error::Config(text.to_owned()))
     }
 
-    /// The memory for the state of all modules on this machine.
+    /// The memory for the state of all modules: `state_cache_bytes`, or else the default for this
+    /// machine.
     pub fn state_cache(&self) -> ByteSize {
         self.state_cache_bytes.unwrap_or_else(|| ByteSize::b(StateBudget::default_memory_bytes()))
     }
 
-    /// The size of a memory budget on this machine.
+    /// The size of a memory budget: its setting, or else the default for this machine.
     pub fn budget(&self, kind: BudgetKind) -> ByteSize {
         let configured = match kind {
             BudgetKind::Keys => self.key_memory,
@@ -348,18 +376,27 @@ impl Config {
         configured.unwrap_or_else(|| ByteSize::b(Budgets::default_bytes(kind)))
     }
 
-    /// The memory for data in flight to and from clients on this machine.
+    /// The memory for data in flight to and from clients: `network_memory`, or else the default for
+    /// this machine.
     fn network_bytes(&self) -> ByteSize {
         self.network_memory.unwrap_or_else(|| ByteSize::b(MemoryUse::Network.default_bytes()))
     }
 
-    /// Half of the network memory: as much for waiting batches as for the transport's windows.
+    /// Half of the network memory, in bytes. One half is for batches that wait to become durable,
+    /// and the other for QUIC's flow-control windows.
     pub(crate) fn half_memory(&self) -> usize {
         usize::try_from(self.network_bytes().as_u64() / 2).unwrap_or(usize::MAX)
     }
 }
 
-/// A number of bytes, or a string with a unit.
+/// The transport protocol of a listener. QUIC always needs a certificate.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    Quic,
+    Tcp,
+}
+
+/// The JSON Schema of a size: a number of bytes, or a string with a unit.
 fn size_schema(_: &mut SchemaGenerator) -> Schema {
     schemars::json_schema!({"type": ["integer", "string"], "format": "size"})
 }
@@ -390,7 +427,7 @@ pub enum ListenAddress {
     /// The listener is disabled.
     #[display("off")]
     Off,
-    /// Listens on this address.
+    /// The listener accepts connections on this address.
     At(SocketAddr),
 }
 
@@ -420,12 +457,15 @@ impl FromStr for ListenAddress {
 pub struct Settings(Config);
 
 impl Settings {
-    /// Merges the TOML file, the environment (pairs of name and value; only names that begin with
-    /// `LOGMILL_` count) and flags over the defaults, and checks the result. Flags have the names of
-    /// the fields of [`Config`]; None means that a flag is absent.
+    /// Loads and checks the settings. The defaults are overridden by the TOML `file`, then by
+    /// `environment`, then by `flags`.
+    ///
+    /// `environment` holds pairs of name and value, of which only names that begin with `LOGMILL_`
+    /// count. The fields of `flags` are named like those of [`Config`], and are `None` for an
+    /// absent flag.
     ///
     /// # Errors
-    /// [`Error::Config`]; [`Error::File`] if the TOML file cannot be read.
+    /// [`Error::Config`] if a setting is invalid; [`Error::File`] if the TOML file cannot be read.
     pub fn load(
         file: Option<&Path>,
         environment: impl IntoIterator<Item = (String, String)>,
@@ -444,7 +484,9 @@ impl Settings {
         let figment = figment
             .merge(Environment::new(environment))
             .merge(Serialized::defaults(present(flags)?));
-        // An invalid value is reported below, like that of any other setting.
+
+        // `free_ports` changes the defaults of other settings, so it is read first. An invalid
+        // value is reported below, like that of any other setting.
         let defaults = match figment.extract_inner("free_ports") {
             Ok(true) => Config::with_free_ports(PathBuf::new()),
             Ok(false) | Err(_) => Config::new(PathBuf::new()),
@@ -456,10 +498,10 @@ impl Settings {
         Self::check(config)
     }
 
-    /// Validates settings that did not come from files.
+    /// Validates a [`Config`] that is already complete.
     ///
     /// # Errors
-    /// As [`Settings::load`].
+    /// [`Error::Config`], which names the first invalid setting.
     pub fn check(config: Config) -> Result<Self, Error> {
         let missing = match (&config.tls_cert, &config.tls_key) {
             (None, Some(_)) => Some(("tls_cert", "--tls-cert")),
@@ -475,11 +517,13 @@ impl Settings {
             let text = "kafka_advertise must be HOST:PORT, such as broker.example:9092";
             return Err(Error::Config(text.to_owned()));
         }
+
         config.check_otlp()?;
         config.check_default_partitions()?;
         config.proxy()?;
         config.check_store()?;
         config.check_public_listeners()?;
+
         let too_small = |key: &str, min: &dyn Display| {
             Err(Error::Config(format!("{key} is too small; set it to {min} or more")))
         };
@@ -489,14 +533,17 @@ impl Settings {
         if config.retention_interval_ms == 0 {
             return too_small("retention_interval_ms", &1);
         }
+
         let min = ByteSize::b(2 * limits::PRODUCE_CLIENT_BYTES_MAX as u64);
         let max = ByteSize::b(u64::MAX);
+        let budget_range = SizeRange { min: limits::BUDGET_BYTES_MIN, max };
+        let budgets =
+            BudgetKind::ALL.map(|kind| (kind.as_str(), config.budget(kind), budget_range));
+        // A rate of 0 turns the scrubber off, and is allowed although it is below the minimum.
         let scrubber = config.scrub_bytes_per_second;
-        let scrubber = if scrubber.as_u64() == 0 { limits::SCRUBBER_PACE.0 } else { scrubber };
-        let budgets = BudgetKind::ALL
-            .map(|kind| (kind.as_str(), config.budget(kind), (limits::BUDGET_BYTES_MIN, max)));
+        let scrubber = if scrubber.as_u64() == 0 { limits::SCRUBBER_PACE.min } else { scrubber };
         let sizes = [
-            ("network_memory", config.network_bytes(), (min, max)),
+            ("network_memory", config.network_bytes(), SizeRange { min, max }),
             ("state_cache_bytes", config.state_cache(), limits::STATE_BYTES),
             ("state_checkpoint_bytes", config.state_checkpoint_bytes, limits::STATE_BYTES),
             ("journal_file_bytes", config.journal_file_bytes, limits::JOURNAL_FILE_BYTES),
@@ -505,7 +552,7 @@ impl Settings {
             ("cleaner_bytes_per_second", config.cleaner_bytes_per_second, limits::CLEANER_PACE),
             ("scrub_bytes_per_second", scrubber, limits::SCRUBBER_PACE),
         ];
-        for (key, value, (min, max)) in sizes.into_iter().chain(budgets) {
+        for (key, value, SizeRange { min, max }) in sizes.into_iter().chain(budgets) {
             if value < min {
                 return too_small(key, &min);
             }
@@ -518,7 +565,7 @@ impl Settings {
     }
 }
 
-/// The values that are not None, by name.
+/// Serializes a struct to a map of its fields by name, without the fields that are `None`.
 fn present(values: &impl Serialize) -> Result<Dict, Error> {
     let values = Value::serialize(values).map_err(Error::config)?;
     let mut values = values.into_dict().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! `connection.json`: how programs on this machine connect to the broker.
+//! The file `connection.json` in the data directory, which tells programs on this machine how to
+//! connect to the broker.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use serde_with::skip_serializing_none;
 
 use crate::{Error, Settings, private_file};
 
-/// The file's contents. Not printable, because the token is a secret.
+/// The contents of `connection.json`. It does not implement `Debug`, because the token is a secret.
 #[skip_serializing_none]
 #[derive(Clone, PartialEq, Eq, Serialize)]
 pub struct ConnectionFile {
@@ -20,17 +21,18 @@ pub struct ConnectionFile {
     pub address: SocketAddr,
     /// The HTTP address.
     pub http: SocketAddr,
-    /// The address of each other TCP listener that is not off. The file has it under the name of its protocol.
+    /// The address of each other TCP listener that is enabled. In the file, each is a field with
+    /// the name of its protocol.
     #[serde(flatten, serialize_with = "serialize_by_protocol")]
     pub listeners: Vec<(Protocol, SocketAddr)>,
     /// The SHA-256 of the server's certificate (DER), in hexadecimal.
     pub fingerprint: String,
-    /// A host name from the operator's certificate. When that certificate is renewed, only this
-    /// file gets the new fingerprint, so clients with a copy of the file verify the certificate
-    /// authority and this name instead.
+    /// A host name from the operator's certificate, or `None` for a self-signed one. When that
+    /// certificate is renewed, only this file gets the new fingerprint, so clients with a copy of
+    /// the file verify the certificate authority and this name instead.
     pub server_name: Option<String>,
-    /// The token that the server created; absent with an operator's token file, which holds only
-    /// hashes.
+    /// The operator token that the server created. `None` if the operator provides a token file,
+    /// which holds only hashes.
     pub token: Option<String>,
     /// The data directory, for programs on the same machine.
     pub data: PathBuf,
@@ -55,8 +57,9 @@ impl ConnectionFile {
         private_file::write(path, &json)
     }
 
-    /// The address advertised to other brokers and their clients: `host`, or else the local
-    /// address.
+    /// The addresses and credentials that this broker publishes to the other brokers of its
+    /// cluster, and to their clients. The addresses have the host of the setting `advertise`, or
+    /// else are the local ones.
     pub(crate) fn advertised(
         &self,
         settings: &Settings,
@@ -79,7 +82,8 @@ impl ConnectionFile {
     }
 }
 
-/// The address for local programs: a server that listens on all addresses is reached on loopback.
+/// The address at which local programs reach a listener: loopback if it listens on all addresses,
+/// and otherwise its own.
 pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

@@ -30,11 +30,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a lasting problem with the certificate is logged again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The certificate and the tokens, as read from their files.
+/// The server's certificate and operator tokens, as read from their files.
 pub(crate) struct Credentials {
     pub(crate) identity: TlsIdentity,
     pub(crate) tokens: TokenSet,
-    /// See [`ConnectionFile::token`].
+    /// The secret of the operator token that the server created, or `None` if the operator provides
+    /// the tokens.
     token: Option<String>,
 }
 
@@ -58,6 +59,7 @@ impl Credentials {
         let server_name = settings.certificate().map(|_| {
             self.identity.host_name().unwrap_or_else(|| reachable(settings.listen).ip().to_string())
         });
+
         ConnectionFile {
             address,
             http,
@@ -89,29 +91,30 @@ fn read_tokens(settings: &Settings) -> Result<(TokenSet, Option<String>), Error>
     }
 }
 
-/// Reloads the certificate and the tokens of a running server.
+/// A handle that reloads the certificate and the operator tokens of a running server.
 pub struct Reloader {
     pub(crate) settings: Settings,
     pub(crate) endpoint: Endpoint,
     pub(crate) service: Arc<Service>,
     pub(crate) connection: ConnectionFile,
-    /// None for a standalone broker.
+    /// This process's credentials for connections between brokers, or `None` for a standalone
+    /// broker.
     pub(crate) link: Option<LinkIdentity>,
     pub(crate) cluster: Option<Arc<dyn Cluster>>,
-    /// The credentials in use. The lock also orders reloads.
+    /// The credentials in use. The lock also serializes reloads.
     pub(crate) current: Mutex<Credentials>,
     /// The TLS configuration for TCP clients.
     pub(crate) tls: watch::Sender<Arc<rustls::ServerConfig>>,
 }
 
 impl Reloader {
-    /// Reads the files again. New connections get the new certificate and need one of the new
-    /// tokens. Open connections continue, except those whose token was removed.
+    /// Reads the certificate and token files again. New connections get the new certificate, and
+    /// need one of the new tokens. Open connections continue, except those whose token was removed.
     ///
     /// # Errors
     /// If a file is missing or invalid, or would replace a valid certificate with one that clients
-    /// reject. That file's earlier content then stays in use. The others are still applied, so that a
-    /// failed renewal cannot keep a token from being revoked.
+    /// reject. That file's earlier content then stays in use. The other files are still applied, so
+    /// that a failed renewal cannot keep a token from being revoked.
     pub fn reload(&self) -> Result<(), Error> {
         let tokens = self.reload_tokens();
         let certificate = self.reload_certificate();
@@ -153,7 +156,8 @@ impl Reloader {
         Ok(())
     }
 
-    /// Updates the places in which clients find the certificate's fingerprint.
+    /// Updates the places in which clients find the certificate's fingerprint: the connection file,
+    /// and the broker's entry in its cluster.
     fn publish(&self, credentials: &Credentials) {
         let ConnectionFile { address, http, listeners, data, .. } = self.connection.clone();
         let connection =
@@ -177,6 +181,7 @@ impl Reloader {
             if self.settings.certificate().is_none() {
                 continue;
             }
+
             let reloader = Arc::clone(&self);
             let failure =
                 match tokio::task::spawn_blocking(move || reloader.reload_certificate()).await {
@@ -194,6 +199,8 @@ impl Reloader {
         }
     }
 
+    /// Updates the metric of the certificate's expiry, and logs if the certificate is invalid or
+    /// expires soon.
     fn report_expiry(&self, reminder: &mut Reminder) {
         let validity = self.current.lock().identity.validity;
         let expiry_seconds = (validity.not_after.0 / 1000) as f64;
@@ -222,6 +229,7 @@ fn system_time() -> Timestamp {
 /// Limits how often a lasting problem is logged.
 #[derive(Default)]
 struct Reminder {
+    /// The problem that was logged last, and when.
     last: Option<(String, Instant)>,
 }
 

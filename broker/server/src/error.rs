@@ -8,10 +8,11 @@ use std::path::Path;
 /// Why a server failed to start or to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A setting is unknown, missing or invalid. The text names it, its source, and what to do.
+    /// A setting is unknown, missing or invalid. The text names the setting and its source, and
+    /// says what to do.
     #[error("{0}")]
     Config(String),
-    /// A file or directory cannot be used. The text names it, what is wrong, and what to do.
+    /// A file or directory cannot be used. The text names its path, what is wrong, and what to do.
     #[error("{0}")]
     File(String),
     /// The certificate and key cannot be used for TLS.
@@ -40,12 +41,13 @@ pub enum Error {
 }
 
 impl Error {
-    /// A file operation failed; `verb` names the operation.
+    /// The error for a failed file operation. `verb` names the operation, such as `read`.
     pub(crate) fn file(verb: &str, path: &Path, cause: io::Error) -> Self {
         Self::File(format!("cannot {verb} {}: {cause}", path.display()))
     }
 
-    /// A file has the wrong content or mode.
+    /// The error for a file with the wrong content or mode. `problem` continues a sentence that
+    /// begins with the path.
     pub(crate) fn content(path: &Path, problem: impl Display) -> Self {
         Self::File(format!("{} {problem}", path.display()))
     }

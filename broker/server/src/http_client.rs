@@ -1,7 +1,8 @@
-//! Sends HTTP requests for the engine.
+//! Sends the HTTP requests of webhooks and modules, for the engine.
 //!
-//! **A request reaches a private address only with a grant.** The check applies to the resolved
-//! address, since a name can resolve to any address, and to a different one each time.
+//! **A request reaches a private address only with a *grant***, a permission in its deployment's
+//! settings. A *private* address is any that is not public on the internet. The check applies to
+//! the resolved address, since a name can resolve to any address, and to a different one each time.
 
 mod address;
 mod proxy;
@@ -26,7 +27,9 @@ use proxy::ProxyClient;
 /// The default `user-agent`.
 const AGENT: &str = concat!("logmill/", env!("CARGO_PKG_VERSION"));
 
-/// Two connection pools, so a request never reuses a connection that it is not allowed to open.
+/// The broker's HTTP client. It has separate connection pools for requests with and without the
+/// grant for private addresses, so that a request never reuses a connection that it is not allowed
+/// to open.
 pub(crate) struct Requests {
     public: Pool,
     private: Pool,
@@ -51,7 +54,7 @@ impl Pool {
 }
 
 impl Requests {
-    /// With a `proxy`, no request is sent directly.
+    /// Creates the client. With a `proxy`, all requests go through that, and none is sent directly.
     pub(crate) fn new(proxy: Option<&Proxy>) -> Self {
         // Fails if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -62,12 +65,14 @@ impl Requests {
         Self { public: pool(false), private: pool(true) }
     }
 
+    /// Sends a request, and reads its response up to the request's size limit.
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let HttpRequest { method, url, headers, body, allow_private, .. } = request;
         let HttpRequest { time_max, response_bytes_max, large_bodies, .. } = request;
         if !allow_private && let Some(address) = address::from_url(&url) {
             address::check(address).map_err(|error| HttpError::Unreachable(error.to_string()))?;
         }
+
         let pool = if allow_private { &self.private } else { &self.public };
         let mut deadline = Instant::now() + time_max;
         let mut outgoing = Request::new(method, url);
@@ -79,6 +84,7 @@ impl Requests {
             headers: std::mem::take(upstream.headers_mut()),
             ..HttpResponse::default()
         };
+
         let mut body = Vec::new();
         let mut permit = None;
         // The rest of a longer body is not read. A body that is cut off or times out is not an
@@ -88,6 +94,7 @@ impl Requests {
                 && body.len() > HttpRequest::SMALL_BODY_BYTES
                 && permit.is_none()
             {
+                // The wait for a permit does not count against the request's time limit.
                 let began = Instant::now();
                 permit = Some(large_bodies.acquire().await);
                 deadline += began.elapsed();
@@ -101,6 +108,7 @@ impl Requests {
                 }
             }
         }
+
         response.is_truncated |= body.len() > response_bytes_max;
         body.truncate(response_bytes_max);
         response.body = body.into();
@@ -165,9 +173,9 @@ fn warn_no_certificates(error: &dyn Error) {
     tracing::warn!(%error, "no root certificates found, so HTTPS requests will fail; install ca-certificates and restart the broker");
 }
 
-/// Converts a request error, omitting the URL, which may be a secret.
+/// Converts the error of a request, omitting the URL, which may be a secret.
 fn to_http_error(error: reqwest::Error) -> HttpError {
-    // A connect timeout is a timeout too.
+    // This comes first, since a connect timeout also counts as a timeout.
     if error.is_connect() {
         return no_connection(&error.without_url());
     }
@@ -185,7 +193,7 @@ fn no_response(error: &dyn Error) -> HttpError {
     HttpError::Failed(with_causes("no response".to_owned(), error))
 }
 
-/// Appends the causes of an error to `text`.
+/// Appends the messages of an error's causes to `text`, except those that it already contains.
 fn with_causes(mut text: String, error: &dyn Error) -> String {
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -198,7 +206,7 @@ fn with_causes(mut text: String, error: &dyn Error) -> String {
     text
 }
 
-/// Resolves names and filters out addresses that a request may not reach.
+/// A DNS resolver that omits private addresses, unless they are allowed.
 struct Resolver {
     allow_private: bool,
 }
@@ -213,7 +221,8 @@ impl Resolve for Resolver {
     }
 }
 
-/// The addresses of a host that a request may reach, with port 0.
+/// Resolves a host to the addresses that a request may reach, each with port 0. Fails if the host
+/// has only addresses that are denied.
 async fn resolve(host: &str, allow_private: bool) -> Result<Vec<SocketAddr>, BoxError> {
     let found = tokio::net::lookup_host((host, 0)).await?;
     let mut allowed = Vec::new();
@@ -224,9 +233,9 @@ async fn resolve(host: &str, allow_private: bool) -> Result<Vec<SocketAddr>, Box
             _ => allowed.push(address),
         }
     }
-    match denied.filter(|_| allowed.is_empty()) {
-        Some(reason) => Err(reason.into()),
-        None => Ok(allowed),
+    match denied {
+        Some(reason) if allowed.is_empty() => Err(reason.into()),
+        _ => Ok(allowed),
     }
 }
 

@@ -1,4 +1,7 @@
-//! The server's TLS certificate and key, created or provided by the operator.
+//! The server's TLS certificate and key, which the server creates or the operator provides.
+//!
+//! A *link* is a connection between two brokers of a cluster, and has credentials of its own. A
+//! certificate's *fingerprint* is its SHA-256.
 
 mod validity;
 
@@ -19,22 +22,23 @@ use sha2::{Digest, Sha256};
 use crate::{Error, private_file};
 use validity::Validity;
 
-/// The names in a created certificate. Clients check its fingerprint and ignore the names.
+/// The names in a self-signed certificate. Clients check its fingerprint and ignore the names.
 const NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// A certificate chain, leaf first, and its key.
 #[derive(Debug)]
 pub(crate) struct TlsIdentity {
     certified: CertifiedKey,
-    /// When the leaf certificate is valid.
+    /// The period in which the certificate is valid.
     pub(crate) validity: Validity,
-    /// Derived from the private key.
+    /// An HMAC key that is derived from the private key, for
+    /// [`derive_secret`](Self::derive_secret).
     secret: hmac::Key,
 }
 
 impl TlsIdentity {
-    /// The self-signed certificate in this file, created if missing. Certificate and key share one
-    /// file, so that a crash cannot leave one without the other.
+    /// Reads the self-signed certificate in this file, or creates it if the file is missing.
+    /// Certificate and key share one file, so that a crash cannot leave one without the other.
     pub(crate) fn load_or_create(path: &Path) -> Result<Self, Error> {
         let pem = match private_file::read(path)? {
             Some(pem) => pem,
@@ -47,14 +51,14 @@ impl TlsIdentity {
         Self::from_pem(path, &pem, path, &pem)
     }
 
-    /// A self-signed certificate that is not stored.
+    /// Creates a self-signed certificate that is not stored.
     pub(crate) fn temporary() -> Result<Self, Error> {
         let pem = create_pem()?;
         let label = Path::new("the certificate in memory");
         Self::from_pem(label, &pem, label, &pem)
     }
 
-    /// The operator's certificate and key.
+    /// Reads the operator's certificate chain and key from their files.
     pub(crate) fn load(chain: &Path, key: &Path) -> Result<Self, Error> {
         let chain_pem = private_file::read_public(chain)?;
         let key_pem = private_file::read_provided(key)?
@@ -62,6 +66,8 @@ impl TlsIdentity {
         Self::from_pem(chain, &chain_pem, key, &key_pem)
     }
 
+    /// Parses a certificate chain and its key. The paths `chain` and `key` serve only for error
+    /// messages.
     fn from_pem(chain: &Path, chain_pem: &str, key: &Path, key_pem: &str) -> Result<Self, Error> {
         let certificates = CertificateDer::pem_slice_iter(chain_pem.as_bytes())
             .collect::<Result<Vec<_>, _>>()
@@ -74,6 +80,7 @@ impl TlsIdentity {
         let validity = Validity::from_chain(&certificates).map_err(|cause| {
             Error::content(chain, format!("is not an X.509 certificate: {cause}"))
         })?;
+
         let private = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|cause| {
             Error::content(key, format!("contains no PEM private key: {cause}"))
         })?;
@@ -91,13 +98,13 @@ impl TlsIdentity {
         format!("{:x}", Sha256::digest(&self.certified.cert[0]))
     }
 
-    /// Whether both present the same certificates.
+    /// Whether this identity and `other` present the same certificate chain.
     pub(crate) fn has_chain_of(&self, other: &Self) -> bool {
         self.certified.cert == other.certified.cert
     }
 
-    /// A host name of the certificate, if it has any. For a wildcard, one of the names that it
-    /// covers.
+    /// The first host name in the leaf certificate, if it has any. A wildcard is replaced by a
+    /// label, to get a name that it covers.
     pub(crate) fn host_name(&self) -> Option<String> {
         let leaf = webpki::EndEntityCert::try_from(&self.certified.cert[0]).ok()?;
         leaf.valid_dns_names().next().map(|name| name.replace('*', "logmill"))
@@ -109,7 +116,8 @@ impl TlsIdentity {
         hmac::sign(&self.secret, name)
     }
 
-    /// TLS 1.3 for this protocol alone, without session resumption.
+    /// Creates a TLS 1.3 configuration with this certificate, without session resumption. With
+    /// `alpn`, it negotiates only that protocol.
     pub(crate) fn to_tls(&self, alpn: Option<&[u8]>) -> Result<rustls::ServerConfig, Error> {
         let provider = Arc::new(ring::default_provider());
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)
@@ -136,13 +144,13 @@ impl LinkIdentity {
         Ok(Self { tls: TlsIdentity::temporary()?, secret })
     }
 
-    /// The hashes by which other brokers recognize this one.
+    /// The hashes of this certificate and secret, by which other brokers recognize this broker.
     pub(crate) fn credential(&self) -> LinkCredential {
         let secret_hash = hex::encode(hash_token(&self.secret));
         LinkCredential { fingerprint: self.tls.fingerprint(), secret_hash }
     }
 
-    /// Accepts links on the endpoint at `address`.
+    /// Creates the acceptor for the links that other brokers open to the endpoint at `address`.
     pub(crate) fn acceptor(&self, address: SocketAddr) -> Result<LinkAcceptor, Error> {
         let is_loopback = address.ip().is_loopback();
         let config = transport::server_config(self.tls.to_tls(Some(LINK_ALPN))?, is_loopback)

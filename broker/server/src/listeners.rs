@@ -18,13 +18,14 @@ use crate::{Config, Error, ListenAddress};
 
 type Tls = watch::Receiver<Arc<rustls::ServerConfig>>;
 
-/// A row of the table.
+/// Describes how to configure and start the TCP listener of one protocol.
 pub(crate) struct Listener {
     pub(crate) protocol: Protocol,
-    /// The name of its task in log messages.
+    /// The name of the listener's task in log messages.
     pub(crate) task: &'static str,
+    /// Reads the listener's address from the settings.
     pub(crate) address: fn(&Config) -> ListenAddress,
-    /// Accepts connections until the process stops.
+    /// Returns the future that accepts connections on a bound socket until the process stops.
     pub(crate) serve: fn(&Config, Arc<Service>, TcpListener, Tls) -> TaskFuture<'static, ()>,
 }
 
@@ -58,25 +59,28 @@ pub(crate) const LISTENERS: &[Listener] = &[
     },
 ];
 
-/// The formats in which protocols push messages. Their webhooks run even while their listeners are off.
+/// The formats in which the protocols' webhooks push messages. Those webhooks run even while their
+/// protocol's listener is off.
 pub(crate) fn webhook_formats(
     renderer: &NotificationRenderer,
 ) -> Vec<Arc<dyn WebhookFormatFactory>> {
     vec![Arc::new(PushFormatFactory), Arc::new(SubscriberFormatFactory::new(renderer.clone()))]
 }
 
-/// The names of subscriptions and consumer groups, which are protected even while their listeners are off.
+/// The rules by which protocols name the queues behind their subscriptions and consumer groups.
+/// Those names are protected even while the protocol's listener is off.
 pub(crate) const READER_NAMINGS: &[ReaderNaming] =
     &[logmill_pubsub::SUBSCRIPTION_NAMING, logmill_redis::GROUP_NAMING];
 
-/// A listener that is not off.
+/// An enabled listener whose socket is bound.
 pub(crate) struct BoundListener {
     pub(crate) listener: &'static Listener,
     pub(crate) socket: TcpListener,
-    /// With the real port if 0 was requested.
+    /// The socket's address, with the real port if 0 was requested.
     pub(crate) address: SocketAddr,
 }
 
+/// Binds the sockets of all enabled listeners.
 pub(crate) fn bind(config: &Config) -> Result<Vec<BoundListener>, Error> {
     let mut all = Vec::new();
     for listener in LISTENERS {

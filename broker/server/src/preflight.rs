@@ -1,5 +1,5 @@
-//! Checks the files in a data directory before anything is changed. The log checks its own
-//! directories.
+//! Checks the files in a data directory at startup, before anything is changed. The log checks its
+//! own directories.
 
 use std::path::Path;
 
@@ -8,10 +8,11 @@ use crate::identity::TlsIdentity;
 use crate::token::TokenSet;
 use crate::{Error, Settings, private_file};
 
-/// Directories that only the broker uses.
+/// The directories in the data directory that only the broker uses.
 const DIRECTORIES: [&str; 3] = ["modules", "cache", DIRECTORY];
 
-/// Checks existing files; missing ones will be created.
+/// Checks that the server's existing directories, certificate and token files are usable. Missing
+/// ones that the server creates itself are not an error.
 pub(crate) fn check(settings: &Settings) -> Result<(), Error> {
     for name in DIRECTORIES {
         private_file::check_directory(&settings.data.join(name))?;
@@ -32,7 +33,7 @@ pub(crate) fn check(settings: &Settings) -> Result<(), Error> {
     }
 }
 
-/// Reads a file if it exists.
+/// Checks a file by reading it with `read`, unless it does not exist.
 fn read_existing<T>(
     path: &Path,
     read: impl FnOnce(&Path) -> Result<T, Error>,

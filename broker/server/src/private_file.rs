@@ -1,4 +1,4 @@
-//! Small files that only their owner may read, written atomically.
+//! Reads and atomically writes small files with secrets, which only their owner may access.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
@@ -11,7 +11,9 @@ use crate::{Error, limits};
 
 const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
+/// The mode bits that give any access to users other than the owner.
 const OTHERS: u32 = 0o077;
+/// The mode bit that lets a file's group read it.
 const GROUP_READS: u32 = 0o040;
 
 /// Rejects a path that exists and is not a directory.
@@ -25,7 +27,8 @@ pub(crate) fn check_directory(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Creates a directory and its parents for the owner only. An existing one stays as it is.
+/// Creates a directory and its parents, accessible only to their owner. An existing directory stays
+/// as it is.
 pub(crate) fn create_directory(path: &Path) -> Result<(), Error> {
     path.ancestors().try_for_each(check_directory)?;
     fs::DirBuilder::new()
@@ -52,7 +55,7 @@ fn is_full(cause: &io::Error) -> bool {
     matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Overwrites in place, which needs no new space: a small file fits in one page.
+/// Overwrites a file in place, which needs no new disk space: a small file fits in one page.
 fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(path)?;
     file.write_all(content)?;
@@ -60,12 +63,14 @@ fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Reads a file with a secret; None if it is missing. Fails if others could have read it too.
+/// Reads a file with a secret. Returns `None` if it is missing, and fails if other users can access
+/// it.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, Error> {
     read_checked(path, |path, metadata| check_mode(path, metadata, OTHERS))
 }
 
-/// Like [`read`], for an operator-provided file; see [`check_secret_file`].
+/// Like [`read`], for a file that the operator provides. Its group may be allowed to read it: see
+/// [`check_secret_file`].
 pub(crate) fn read_provided(path: &Path) -> Result<Option<String>, Error> {
     read_checked(path, check_secret_file)
 }
@@ -90,7 +95,7 @@ fn check_mode(path: &Path, metadata: &Metadata, forbidden: u32) -> Result<(), Er
     Ok(())
 }
 
-/// Reads a file, if it passes the `check`.
+/// Reads a file if its metadata passes `check`. Returns `None` if the file is missing.
 fn read_checked(
     path: &Path,
     check: fn(&Path, &Metadata) -> Result<(), Error>,

@@ -13,7 +13,7 @@ use crate::files::{DIRECTORY, PROBE_FILE};
 /// The pause between probes, and the time after which a write to the disk is overdue.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Probes the peers and the data directory until it is dropped.
+/// Probes the peers and the data directory in a loop. Never returns; drop the future to stop.
 pub(crate) async fn run(service: Arc<Service>, cluster: Arc<dyn Cluster>, data_dir: PathBuf) {
     let peers = async {
         loop {
@@ -31,7 +31,8 @@ pub(crate) async fn run(service: Arc<Service>, cluster: Arc<dyn Cluster>, data_d
     tokio::join!(peers, disk);
 }
 
-/// Writes and removes a file. Reports a failure, and keeps reporting while the write is stalled.
+/// Writes and removes a probe file. Reports a failure to `cluster`, and reports one again every
+/// `INTERVAL` for as long as the write is stalled.
 async fn probe_disk(cluster: &dyn Cluster, path: &Path) {
     let mut writing = std::pin::pin!(async {
         tokio::fs::write(path, [0; 4096]).await?;

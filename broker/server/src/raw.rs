@@ -1,5 +1,5 @@
-//! Raw QUIC: an endpoint with the broker's settings but no broker, so that a benchmark can measure
-//! the network alone. **It expects no hello and serves nothing.**
+//! A QUIC endpoint with the broker's transport settings but no broker, so that a benchmark can
+//! measure the network alone. **It authenticates no client and serves nothing.**
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
@@ -10,7 +10,8 @@ use crate::identity::TlsIdentity;
 use crate::{Error, Settings};
 use logmill_quic::transport::{self, WindowBudget};
 
-/// An endpoint on loopback.
+/// A QUIC endpoint on loopback that has a broker's transport settings, and only accepts
+/// connections.
 pub struct RawEndpoint {
     endpoint: Endpoint,
     address: SocketAddr,
@@ -18,9 +19,9 @@ pub struct RawEndpoint {
     windows: WindowBudget,
 }
 
-/// A connection with the windows of an authenticated client.
+/// A connection with the flow-control windows that an authenticated client would get.
 pub struct RawConnection {
-    /// The connection.
+    /// The underlying QUIC connection.
     pub quic: Connection,
     _window: Option<OwnedSemaphorePermit>,
 }
@@ -47,22 +48,23 @@ impl RawEndpoint {
         })
     }
 
-    /// The address.
+    /// The address that the endpoint listens on.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The fingerprint of its certificate.
+    /// The SHA-256 of the endpoint's self-signed certificate, in hexadecimal.
     #[must_use]
     pub fn fingerprint(&self) -> &str {
         &self.fingerprint
     }
 
-    /// The next connection; None if its handshake fails or the endpoint is closed.
+    /// Accepts the next connection. Returns `None` if its handshake fails or the endpoint is
+    /// closed.
     pub async fn accept(&self) -> Option<RawConnection> {
         let quic = self.endpoint.accept().await?.await.ok()?;
-        let window = self.windows.widen(&quic);
-        Some(RawConnection { quic, _window: window.1 })
+        let (_size, permit) = self.windows.widen(&quic);
+        Some(RawConnection { quic, _window: permit })
     }
 }

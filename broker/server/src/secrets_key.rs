@@ -12,15 +12,16 @@ use logmill_service::random_token;
 use crate::files::DIRECTORY;
 use crate::{Error, Settings, private_file};
 
-/// The name of the created file.
+/// The name of the key file that a standalone broker creates.
 const FILE: &str = "secrets.key";
 
 /// The secrets key, as loaded at startup.
 #[derive(Debug)]
 pub(crate) struct SecretsKeyFile {
-    /// None in a cluster without a key.
+    /// The key, or `None` for a broker of a cluster that was given none.
     pub(crate) key: Option<Arc<SecretsKey>>,
-    /// A newly generated key and the path to store it at.
+    /// The path and the hexadecimal text of a newly generated key that must still be written.
+    /// `None` if the key was read from its file.
     new: Option<(PathBuf, String)>,
 }
 
@@ -40,6 +41,7 @@ impl SecretsKeyFile {
                 (path, found)
             }
         };
+
         let (text, new) = match found {
             Some(text) => (text, None),
             None => {
@@ -48,6 +50,7 @@ impl SecretsKeyFile {
                 (text.clone(), Some((path.clone(), text)))
             }
         };
+
         let key = parse(text.trim()).ok_or_else(|| {
             let problem = "must contain a secrets key of 64 hexadecimal digits; restore the file, since the stored secrets cannot be read without it";
             Error::content(&path, problem)
@@ -55,21 +58,24 @@ impl SecretsKeyFile {
         Ok(Self { key: Some(Arc::new(SecretsKey::new(&key))), new })
     }
 
-    /// Generates an ephemeral key.
+    /// Generates a random key that is never stored.
     pub(crate) fn random() -> Result<Arc<SecretsKey>, Error> {
         let mut key = [0; SecretsKey::BYTES];
         getrandom::fill(&mut key).map_err(|cause| Error::create("session key", cause))?;
         Ok(Arc::new(SecretsKey::new(&key)))
     }
 
-    /// Writes a new key to its file, before anything is encrypted with it. The data directory is locked by then.
+    /// Writes a newly generated key to its file, and does nothing for an existing key. Call it once
+    /// the data directory is locked, and before anything is encrypted with the key.
     pub(crate) fn store(&self) -> Result<(), Error> {
         let Some((path, text)) = &self.new else { return Ok(()) };
         if path.exists() {
             let problem = "was created by another broker at the same time; restart this broker";
             return Err(Error::content(path, problem));
         }
-        path.parent().map_or(Ok(()), private_file::create_directory)?;
+        if let Some(directory) = path.parent() {
+            private_file::create_directory(directory)?;
+        }
         private_file::write(path, format!("{text}\n").as_bytes())
     }
 }

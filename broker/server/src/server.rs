@@ -1,4 +1,9 @@
 //! Starts, runs and stops a server.
+//!
+//! A *shard* is a log with one owning broker, and its *engine* runs requests. A standalone broker
+//! has one shard, and a cluster assigns shards to its brokers. The *journal* is the file to which a
+//! log appends commits; *sealing* it closes it cleanly. A *link* is a connection between two
+//! brokers. An *essential* task is one without which the broker cannot run.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
@@ -34,7 +39,8 @@ use crate::shards::Shards;
 use crate::traces::SpanExporter;
 use crate::{Error, Settings, limits, preflight, private_file};
 
-/// A startup or shutdown future. Boxed, so that callers do not recompile the whole server.
+/// A future that starts or stops a server. It is boxed, so that callers do not compile the whole
+/// server again.
 pub type ServerFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
 
 /// A running server. Stop it with [`shutdown`](Self::shutdown); if it is only dropped, it accepts
@@ -43,8 +49,9 @@ pub struct Server {
     address: SocketAddr,
     reloader: Arc<Reloader>,
     _certificate_watch: AbortOnDropHandle<()>,
-    /// None if the shards come from a cluster.
+    /// The engine of a standalone broker, or `None` in a cluster.
     engine: Option<Engine>,
+    /// The task that serves the assigned shards in a cluster, or `None` for a standalone broker.
     shards: Option<ClusterShards>,
     /// The tasks of the QUIC and TCP listeners.
     listeners: Vec<JoinHandle<()>>,
@@ -53,13 +60,15 @@ pub struct Server {
     pub(crate) tasks: EssentialTasks,
 }
 
-/// The task that serves the shards of a cluster.
+/// The task that serves the shards which the cluster assigns to this broker.
 struct ClusterShards {
     serving: JoinHandle<()>,
+    /// Dropping this guard makes the task hand the shards off, and exit.
     stop: DropGuard,
 }
 
-/// Creates a data directory and its parents for the owner only. An existing one stays as it is.
+/// Creates a data directory and its parents, accessible only to their owner. An existing directory
+/// stays as it is.
 ///
 /// # Errors
 /// [`Error::File`].
@@ -67,9 +76,11 @@ pub fn create_data_directory(path: &Path) -> Result<(), Error> {
     private_file::create_directory(path)
 }
 
-/// Starts a server: binds its addresses, opens the engine (which locks the data directory and
-/// recovers), then the QUIC endpoint. When this returns, clients can connect. The settings'
-/// `create_topics` and `default_partitions` override those of the options.
+/// Starts a standalone server. When the future resolves, clients can connect.
+///
+/// It binds its addresses, opens the engine (which locks the data directory and recovers the log),
+/// and then opens the QUIC endpoint. The settings' `create_topics` and `default_partitions`
+/// override those of the options.
 ///
 /// # Errors
 /// If startup fails. Nothing is left running, and if the engine did not open, the data directory is
@@ -88,11 +99,12 @@ async fn serve_standalone(settings: Settings, options: Options) -> Result<Server
             return Err(error.into());
         }
     };
+
     let started = bound.start(settings, engine.recovered().cluster, None).await;
     match started {
         Ok(mut server) => {
-            let broker = Shard::new(engine.clone(), server.phase.subscribe());
-            server.reloader.service.set_shard(engine.shard(), Some(Arc::new(broker)));
+            let shard = Shard::new(engine.clone(), server.phase.subscribe());
+            server.reloader.service.set_shard(engine.shard(), Some(Arc::new(shard)));
             info!(address = %server.address, http = %server.http_address(), epoch = %engine.epoch(), "ready");
             server.engine = Some(engine);
             Ok(server)
@@ -106,8 +118,11 @@ async fn serve_standalone(settings: Settings, options: Options) -> Result<Server
     }
 }
 
-/// Starts a server whose shards come from a cluster. When this returns, clients can connect, and learn
-/// which broker owns their shard. `options` returns the template for all shards, given the log of one.
+/// Starts a server whose shards come from a cluster. When the future resolves, clients can connect,
+/// and learn which broker owns their shard.
+///
+/// `options` gets the controller shard's log, and returns the engine options that serve as the
+/// template for all shards.
 ///
 /// # Errors
 /// If startup fails. Nothing is left running.
@@ -128,6 +143,7 @@ async fn serve_shards(
     let bound = Bound::new(&settings).await?;
     let options = bound.options(&settings, options).in_cluster(Arc::clone(&cluster))?;
     let mut server = bound.start(settings, cluster.id(), Some(Arc::clone(&cluster))).await?;
+
     let service = Arc::clone(&server.reloader.service);
     let link = server.reloader.link.as_ref().map(LinkIdentity::credential);
     let address = server.connection().advertised(&server.reloader.settings, link);
@@ -136,6 +152,7 @@ async fn serve_shards(
         () = Arc::clone(&cluster).join(address, &tasks) => {}
         task = tasks.panicked() => return Err(server.stop_after_panic(task).await),
     }
+
     let stop = CancellationToken::new();
     let shards = Shards { service, cluster, options };
     let serving = tasks.spawn("shard manager", shards.run(stop.clone()));
@@ -144,12 +161,14 @@ async fn serve_shards(
     Ok(server)
 }
 
-/// The bound sockets, before startup. If an address is in use, the data directory is not touched.
+/// A server whose sockets are bound, but which has not started. Binding comes first, so that the
+/// data directory is not touched if an address is in use.
 struct Bound {
     socket: UdpSocket,
     tcp: Vec<BoundListener>,
     http_server: HttpServer,
     secrets: SecretsKeyFile,
+    /// The key that protects the console's sessions.
     session_key: Arc<SecretsKey>,
     /// Renders SNS messages for the SQS API and for the webhooks of all shards.
     renderer: NotificationRenderer,
@@ -164,11 +183,16 @@ impl Bound {
         let proxy = settings.proxy()?;
         let secrets = SecretsKeyFile::read(settings)?;
         // Without a secrets key, sessions last only until the process exits.
-        let session_key = secrets.key.clone().map_or_else(SecretsKeyFile::random, Ok)?;
+        let session_key = match &secrets.key {
+            Some(key) => Arc::clone(key),
+            None => SecretsKeyFile::random()?,
+        };
+
         let (phase, watched) = watch::channel(Phase::Serving);
         let socket = UdpSocket::bind(settings.listen)
             .map_err(|cause| Error::Listen { address: settings.listen, cause })?;
         let tcp = listeners::bind(settings)?;
+
         let tasks = EssentialTasks::default();
         let renderer = NotificationRenderer::new(secrets.key.clone());
         let http_server = HttpServer::open(settings.http, watched, &tasks, renderer.clone())
@@ -199,7 +223,7 @@ impl Bound {
         }
     }
 
-    /// Starts accepting clients.
+    /// Creates the service, and starts all listeners. On failure, closes the HTTP server.
     async fn start(
         self,
         settings: Settings,
@@ -212,13 +236,14 @@ impl Bound {
         let listening = secrets.store().and_then(|()| {
             listen(settings, id, socket, http, addresses.collect(), phase.subscribe(), cluster)
         });
-        let (reloader, address, links) = match listening {
+        let Listening { reloader, address, links } = match listening {
             Ok(listening) => listening,
             Err(error) => {
                 http_server.close().await;
                 return Err(error);
             }
         };
+
         let Reloader { settings, endpoint, service, tls, .. } = &reloader;
         http_server.start(Started {
             service: Arc::clone(service),
@@ -231,6 +256,7 @@ impl Bound {
             console: settings.console,
             session_key,
         });
+
         let windows = transport::WindowBudget::new(settings.half_memory());
         let accepting = logmill_quic::accept(Arc::clone(service), endpoint.clone(), windows, links);
         let mut listeners = vec![tasks.spawn("QUIC listener", accepting)];
@@ -238,6 +264,7 @@ impl Bound {
             let serving = (listener.serve)(settings, Arc::clone(service), socket, tls.subscribe());
             listeners.push(tasks.spawn(listener.task, serving));
         }
+
         let reloader = Arc::new(reloader);
         let watching = tasks.spawn("certificate watch", Arc::clone(&reloader).watch_certificate());
         Ok(Server {
@@ -254,7 +281,17 @@ impl Bound {
     }
 }
 
-/// Prepares the server's own files and opens the endpoint, whose address it also returns.
+/// An open QUIC endpoint with its service, which does not accept connections yet.
+struct Listening {
+    reloader: Reloader,
+    /// The endpoint's address, with the real port if 0 was requested.
+    address: SocketAddr,
+    /// Recognizes the connections of other brokers. `None` for a standalone broker.
+    links: Option<LinkAcceptor>,
+}
+
+/// Reads or creates the server's credentials, writes the connection file, opens the QUIC endpoint
+/// and creates the service.
 fn listen(
     settings: Settings,
     id: ClusterId,
@@ -263,7 +300,7 @@ fn listen(
     tcp: Vec<(Protocol, SocketAddr)>,
     phase: watch::Receiver<Phase>,
     cluster: Option<Arc<dyn Cluster>>,
-) -> Result<(Reloader, SocketAddr, Option<LinkAcceptor>), Error> {
+) -> Result<Listening, Error> {
     let directory = settings.data.join(DIRECTORY);
     private_file::create_directory(&directory)?;
     let credentials = Credentials::read(&settings)?;
@@ -273,23 +310,21 @@ fn listen(
     let data = data.map_err(|cause| Error::file("find", &settings.data, cause))?;
     let connection =
         credentials.connection_file(&settings, reachable(address), reachable(http), tcp, data);
+
     let secret = credentials.identity.derive_secret(&id.0);
     let tcp_tls = Arc::new(credentials.identity.to_tls(None)?);
     let link = cluster.is_some().then(LinkIdentity::generate).transpose()?;
     let links = link.as_ref().map(|link| link.acceptor(address)).transpose()?;
     let tls = credentials.identity.to_tls(Some(logmill_wire::ALPN))?;
+
     // Written before accepting connections: clients of the previous process read it again.
     connection.write(&settings.data.join(CONNECTION_FILE))?;
     let endpoint = transport::endpoint(tls, &secret, socket, address)
         .map_err(|cause| Error::Listen { address, cause })?;
-    let mut service = Service::new(
-        logmill_service::admission::connections_max(
-            settings.connections_max.map(|max| max as usize),
-        ),
-        settings.half_memory(),
-        phase,
-        cluster.clone(),
-    );
+
+    let configured_max = settings.connections_max.map(|max| max as usize);
+    let connections_max = logmill_service::admission::connections_max(configured_max);
+    let mut service = Service::new(connections_max, settings.half_memory(), phase, cluster.clone());
     service.allows_plaintext = settings.allow_plaintext;
     if settings.allow_plaintext {
         tracing::warn!(
@@ -301,11 +336,12 @@ fn listen(
     if let Some(link) = &link {
         service.set_links(Arc::new(QuicLinks::new(endpoint.clone(), link.secret.clone())));
     }
+
     let tls = watch::Sender::new(tcp_tls);
     let current = Mutex::new(credentials);
     let reloader =
         Reloader { settings, endpoint, service, connection, link, cluster, current, tls };
-    Ok((reloader, address, links))
+    Ok(Listening { reloader, address, links })
 }
 
 impl Server {
@@ -315,13 +351,13 @@ impl Server {
         self.address
     }
 
-    /// The HTTP address.
+    /// The HTTP address, with the real port if 0 was requested.
     #[must_use]
     pub fn http_address(&self) -> SocketAddr {
         self.http_server.address
     }
 
-    /// The connection file as written at the start.
+    /// The contents of `connection.json` as written at startup.
     #[must_use]
     pub fn connection(&self) -> &ConnectionFile {
         &self.reloader.connection
@@ -343,12 +379,12 @@ impl Server {
         self.engine.as_ref().expect("a standalone broker has one engine")
     }
 
-    /// Serves until `stop` resolves or an essential task panics, and then shuts down; or until the
-    /// journal fails, which is fatal.
+    /// Serves until `stop` resolves or an essential task panics, and then shuts down. If the
+    /// journal fails first, which is fatal, only closes the connections.
     ///
     /// # Errors
-    /// [`Error::Journal`] when the journal has failed: the process must exit;
-    /// [`Error::Panicked`]; else as [`shutdown`](Self::shutdown).
+    /// [`Error::Journal`] if the journal has failed, after which the process must exit;
+    /// [`Error::Panicked`]; otherwise as [`shutdown`](Self::shutdown).
     pub async fn run_until(self, stop: impl Future<Output = ()>) -> Result<(), Error> {
         let failed = async {
             match &self.engine {
@@ -378,7 +414,8 @@ impl Server {
         Box::pin(self.stop())
     }
 
-    /// Shuts down, and returns the error that names the task.
+    /// Shuts down after the essential task with this name has panicked, and returns the error that
+    /// reports it.
     async fn stop_after_panic(self, task: &'static str) -> Error {
         if let Err(error) = self.shutdown().await {
             warn!(%error, "the broker failed to stop cleanly");
@@ -396,6 +433,7 @@ impl Server {
                 warn!("shard handoff timed out");
             }
         }
+
         let engine = self.engine.take();
         if let Some(engine) = &engine {
             engine.suspend_queue_lifetimes();
@@ -408,6 +446,7 @@ impl Server {
             }
         };
         let settled = timeout(limits::SETTLE_DEADLINE, settled).await;
+
         self.close_connections().await;
         match settled {
             Ok(settled) => settled.map_err(Error::Engine),
@@ -423,6 +462,7 @@ impl Server {
         for task in self.listeners {
             let _ = timeout(limits::GOODBYE_DEADLINE, AbortOnDropHandle::new(task)).await;
         }
+
         let fault = Fault::shutting_down();
         let code = VarInt::from_u32(fault.code.number().into());
         self.reloader.endpoint.close(code, fault.text.as_bytes());

@@ -1,4 +1,8 @@
 //! Opens and closes the shards that the cluster assigns to this broker.
+//!
+//! A *shard* is a log with one owning broker, and its *engine* runs requests. A broker *releases* a
+//! shard to let another one take it. An *impaired* broker runs, but has a problem that keeps it
+//! from serving shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,18 +23,22 @@ use crate::{limits, probes};
 
 /// Delay before retrying a shard that failed to open.
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(3);
-/// The time in which an impaired broker may close a shard cleanly. It probably cannot.
+/// How long an impaired broker tries to close a shard cleanly. It is short, since the attempt will
+/// probably fail.
 const IMPAIRED_SETTLE_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Serves shards until stopped, then hands them off to other brokers.
+/// The manager of this broker's shards in a cluster.
 pub(crate) struct Shards {
     pub(crate) service: Arc<Service>,
     pub(crate) cluster: Arc<dyn Cluster>,
-    /// Template for each shard's options; the log and directory differ per shard.
+    /// The template for each shard's engine options. Only the log and the directory differ per
+    /// shard.
     pub(crate) options: Options,
 }
 
 impl Shards {
+    /// Serves the assigned shards until `stop` is canceled, and then leaves the cluster and hands
+    /// them off.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let shards = Arc::new(self);
         shards.report_crashes().await;
@@ -41,13 +49,17 @@ impl Shards {
             shards.options.data_dir.clone(),
         );
         let probes = AbortOnDropHandle::new(spawn_logged("probes", probes));
+
         let mut assigned = shards.cluster.assigned();
         let mut tasks = JoinSet::new();
         let mut open: BTreeMap<ShardId, CancellationToken> = BTreeMap::new();
         while !stop.is_cancelled() {
             let wanted: BTreeSet<ShardId> = assigned.borrow_and_update().clone();
-            let revoked = open.iter().filter(|(shard, _)| !wanted.contains(shard));
-            revoked.for_each(|(_, close)| close.cancel());
+            for (shard, close) in &open {
+                if !wanted.contains(shard) {
+                    close.cancel();
+                }
+            }
             for shard in wanted {
                 open.entry(shard).or_insert_with(|| {
                     let close = CancellationToken::new();
@@ -66,6 +78,7 @@ impl Shards {
                 Some(Ok(shard)) = tasks.join_next() => drop(open.remove(&shard)),
             }
         }
+
         ahead.abort();
         probes.abort();
         shards.cluster.leave().await;
@@ -73,7 +86,8 @@ impl Shards {
         while tasks.join_next().await.is_some() {}
     }
 
-    /// Reports the records that this broker was processing when it last crashed to the next owners.
+    /// Tells the next owners of this broker's former shards which records it was processing when it
+    /// last crashed.
     async fn report_crashes(&self) {
         for shard in (0..SHARDS_MAX).map(ShardId) {
             let Options { log, data_dir, .. } = self.shard_options(shard);
@@ -86,7 +100,8 @@ impl Shards {
         }
     }
 
-    /// Serves a shard, and releases it after a panic, so that it is opened again.
+    /// Serves a shard on its own task. After a panic, releases the shard, so that it is opened
+    /// again.
     async fn supervise(self: Arc<Self>, shard: ShardId, close: CancellationToken) {
         let shards = Arc::clone(&self);
         let serving = tokio::spawn(async move { shards.serve(shard, close).await });
@@ -100,7 +115,8 @@ impl Shards {
         }
     }
 
-    /// Opens a shard and serves it until it is closed or its log fails, then releases it.
+    /// Opens a shard and serves it until `close` is canceled or the shard's log fails, and then
+    /// releases it.
     async fn serve(&self, shard: ShardId, close: CancellationToken) {
         let overdue = async {
             close.cancelled().await;
@@ -113,6 +129,7 @@ impl Shards {
                 return self.cluster.release(shard).await;
             }
         };
+
         self.service.set_failure(shard, opened.as_ref().err().map(logmill_engine::Error::redacted));
         let engine = match opened {
             Ok(engine) => engine,
@@ -124,18 +141,20 @@ impl Shards {
                 return self.cluster.release(shard).await;
             }
         };
+
         let (phase, watched) = watch::channel(Phase::Serving);
-        let broker = Shard::new(engine.clone(), watched);
+        let served = Shard::new(engine.clone(), watched);
         let serving = async {
             self.cluster.settled(shard).await;
             info!(shard = shard.0, epoch = %engine.epoch(), "shard opened");
-            self.service.set_shard(shard, Some(Arc::new(broker)));
+            self.service.set_shard(shard, Some(Arc::new(served)));
             engine.failed().await
         };
         let failure = tokio::select! {
             reason = serving => Some(reason),
             () = close.cancelled() => None,
         };
+
         engine.suspend_queue_lifetimes();
         self.service.set_shard(shard, None);
         // After a failure, in-flight requests have no outcome: clients retry with the next owner.
@@ -147,6 +166,7 @@ impl Shards {
             let _ = tokio::join!(self.cluster.release(shard), stopping);
             return;
         }
+
         phase.send_replace(Phase::Stopping);
         match timeout(self.settle_deadline(), engine.shutdown()).await {
             Ok(Ok(())) => info!(shard = shard.0, "shard handed off"),
@@ -157,7 +177,7 @@ impl Shards {
         self.cluster.release(shard).await;
     }
 
-    /// The time for running work to finish once a shard moves away.
+    /// How long running work may take to finish once a shard moves to another broker.
     fn settle_deadline(&self) -> Duration {
         match self.cluster.impairment() {
             Some(_) => IMPAIRED_SETTLE_DEADLINE,

@@ -1,4 +1,5 @@
-//! Tokens, which clients send in their hello. The server keeps only hashes in memory.
+//! The files of operator tokens: the secrets that give a client all rights. The server compares
+//! only their hashes.
 
 use std::path::Path;
 
@@ -7,7 +8,7 @@ use logmill_service::{TokenHash, hash_token, random_token};
 
 use crate::{Error, limits, private_file};
 
-/// Hint on how to create a line of the token file.
+/// The hint in error messages on how to create a line of the token file.
 const LINE_COMMAND: &str = "`printf %s \"$TOKEN\" | sha256sum` prints the line of a token";
 
 /// The hashes of the accepted tokens.
@@ -17,8 +18,8 @@ pub(crate) struct TokenSet {
 }
 
 impl TokenSet {
-    /// The token in this file, created if missing; also returns the token itself, for the
-    /// connection file.
+    /// Reads the single token in this file, or creates it if the file is missing. Also returns the
+    /// token's secret, for the connection file.
     pub(crate) fn load_or_create(path: &Path) -> Result<(Self, String), Error> {
         if let Some(text) = private_file::read(path)? {
             let token = text.trim();
@@ -33,8 +34,8 @@ impl TokenSet {
         Ok((Self::from_token(&token), token))
     }
 
-    /// Reads an operator's file: the first word of each line is a hash. Empty lines and lines that
-    /// begin with `#` are ignored.
+    /// Reads a token file that the operator provides, in which the first word of each line is a
+    /// hash. Empty lines and lines that begin with `#` are ignored.
     pub(crate) fn read(path: &Path) -> Result<Self, Error> {
         let text = private_file::read_public(path)?;
         let mut hashes = Vec::new();

@@ -14,12 +14,14 @@ use tracing::warn;
 
 use crate::limits::{SPANS_MAX, SPANS_SENT_MAX};
 
-/// How long to batch spans for one request.
+/// How long to collect spans for one request to the collector.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// `SPAN_KIND_SERVER`, `SPAN_KIND_CONSUMER` and `STATUS_CODE_ERROR`.
+/// The OTLP value `SPAN_KIND_SERVER`.
 const SERVER: u8 = 2;
+/// The OTLP value `SPAN_KIND_CONSUMER`.
 const CONSUMER: u8 = 5;
+/// The OTLP value `STATUS_CODE_ERROR`.
 const ERROR: u8 = 2;
 
 /// Handle to the task that exports spans.
@@ -34,7 +36,8 @@ impl Tracer for SpanExporter {
 }
 
 impl SpanExporter {
-    /// Exports spans to the collector at this URL until the handle is dropped.
+    /// Starts a task that exports spans to the collector at this URL, until the returned handle is
+    /// dropped.
     pub(crate) fn new(collector: &str) -> Self {
         let (spans, receiver) = mpsc::channel(SPANS_MAX);
         let url = format!("{}/v1/traces", collector.trim_end_matches('/'));
@@ -43,12 +46,14 @@ impl SpanExporter {
     }
 }
 
+/// Sends spans in batches until their channel closes. Logs only the first of consecutive failures.
 async fn send_all(mut spans: mpsc::Receiver<Span>, url: String) {
     let client = reqwest::Client::builder().timeout(REQUEST_TIMEOUT).no_proxy().build();
     let client = match client {
         Ok(client) => client,
         Err(error) => return warn!(%error, "cannot export traces"),
     };
+
     let mut batch = Vec::new();
     let mut is_reported = false;
     while spans.recv_many(&mut batch, SPANS_SENT_MAX).await > 0 {
@@ -61,6 +66,7 @@ async fn send_all(mut spans: mpsc::Receiver<Span>, url: String) {
             }
         })
         .await;
+
         let count = batch.len() as u64;
         let body = request(&std::mem::take(&mut batch)).to_string();
         let sent = client.post(&url).header("content-type", "application/json").body(body).send();
@@ -78,7 +84,7 @@ async fn send_all(mut spans: mpsc::Receiver<Span>, url: String) {
     }
 }
 
-/// The body of a request: `ExportTraceServiceRequest`.
+/// Encodes spans as the JSON of an OTLP `ExportTraceServiceRequest`.
 fn request(spans: &[Span]) -> Value {
     let spans: Vec<Value> = spans.iter().map(span_json).collect();
     json!({"resourceSpans": [{

@@ -5,8 +5,8 @@ use figment::{Metadata, Profile, Provider};
 
 /// The prefix of environment variables that are settings.
 const PREFIX: &str = "LOGMILL_";
-/// Variables with that prefix that belong to other commands, tests and benchmarks, like those with
-/// [`BENCH_PREFIX`].
+/// The variables with the prefix of settings that are not settings, but belong to other commands or
+/// to tests.
 pub(super) const NOT_SETTINGS: [&str; 11] = [
     "LOGMILL_BLESS",
     "LOGMILL_CA",
@@ -20,10 +20,11 @@ pub(super) const NOT_SETTINGS: [&str; 11] = [
     "LOGMILL_SOAK",
     "LOGMILL_TOKEN",
 ];
+/// The prefix of the variables of benchmarks, which are not settings either.
 const BENCH_PREFIX: &str = "LOGMILL_BENCH_";
 
-/// Environment variables as settings. Figment's own provider reads the process's variables, which a
-/// test cannot set.
+/// A source of settings that reads a given list of environment variables. Figment's own provider
+/// reads the process's variables, which a test cannot set.
 pub(super) struct Environment(Dict);
 
 impl Environment {
@@ -64,6 +65,7 @@ fn is_service_link(name: &str, value: &str) -> bool {
     if name.contains("_SERVICE_PORT_") || (name.ends_with("_PORT") && value.contains("://")) {
         return true;
     }
+
     let part = ["_PROTO", "_PORT", "_ADDR"].iter().find_map(|end| name.strip_suffix(end));
     let mut words = part.unwrap_or(name).rsplit('_');
     let protocol = words.next().unwrap_or_default();

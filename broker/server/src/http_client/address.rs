@@ -5,18 +5,18 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use logmill_model::WebhookSettings;
 use reqwest::Url;
 
-/// An address that a request may reach only with a grant.
+/// The error for a private address, which a request may reach only if its deployment is granted
+/// that.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is not a public address; access requires {grant}", grant = WebhookSettings::PRIVATE_GRANT)]
 pub(super) struct PrivateAddress(IpAddr);
 
-/// The IP address in a URL; None if it has a host name.
+/// The IP address in a URL, or `None` if the URL has a host name.
 pub(super) fn from_url(url: &Url) -> Option<IpAddr> {
     url.host_str()?.trim_matches(['[', ']']).parse().ok()
 }
 
-/// # Errors
-/// If the address is not public.
+/// Fails unless an address is public.
 pub(super) fn check(address: IpAddr) -> Result<(), PrivateAddress> {
     let is_public = match address {
         IpAddr::V4(address) => is_public_v4(address),

@@ -36,13 +36,14 @@ type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
 /// An HTTP proxy. Its own address may be private.
 #[derive(Clone)]
 pub(crate) struct Proxy {
-    /// Without credentials.
+    /// The proxy's URL, without its credentials.
     uri: Uri,
     authorization: Option<HeaderValue>,
 }
 
 impl Proxy {
-    /// Parses `http[s]://[USER:PASSWORD@]HOST[:PORT]`. The error does not quote it, because of the password.
+    /// Parses `http[s]://[USER:PASSWORD@]HOST[:PORT]`. The error does not quote the text, because
+    /// it may have a password.
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         let is_valid = reqwest::Url::parse(text).is_ok_and(|url| {
             matches!(url.scheme(), "http" | "https")
@@ -52,7 +53,7 @@ impl Proxy {
         });
         let any_target = Uri::from_static("https://example.com/");
         let found = Matcher::builder().all(text).build().intercept(&any_target);
-        let Some(found) = found.filter(|_| is_valid) else {
+        let (true, Some(found)) = (is_valid, found) else {
             let text = "egress_proxy must be the URL of an HTTP proxy, without a path, such as http://USER:PASSWORD@proxy.example:3128";
             return Err(Error::Config(text.to_owned()));
         };
@@ -83,6 +84,7 @@ impl ProxyClient {
         if let Some(authorization) = &proxy.authorization {
             tunnel = tunnel.with_auth(authorization.clone());
         }
+
         let connector = Connector { tunnel, allow_private };
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
@@ -100,6 +102,7 @@ impl ProxyClient {
         let request = http::Request::<Body>::try_from(request);
         let mut request = request.map_err(|error| no_response(&error.without_url()))?;
         request.headers_mut().entry(USER_AGENT).or_insert_with(|| HeaderValue::from_static(AGENT));
+
         let connection = capture_connection(&mut request);
         match timeout_at(deadline, self.0.request(request)).await {
             Ok(Ok(response)) => Ok(Response::from(response.map(Body::wrap))),
@@ -114,7 +117,7 @@ impl ProxyClient {
     }
 }
 
-/// Opens tunnels to the addresses that requests may reach.
+/// Opens tunnels through the proxy, to the resolved addresses that requests may reach.
 #[derive(Clone)]
 struct Connector {
     tunnel: Tunnel<HttpsConnector<HttpConnector>>,
@@ -126,6 +129,7 @@ impl Connector {
         let host = target.host().unwrap_or_default().trim_matches(['[', ']']);
         let default_port = if target.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
         let port = target.port_u16().unwrap_or(default_port);
+
         let addresses = resolve(host, self.allow_private).await?;
         let mut failure = format!("{host} has no address");
         for found in addresses {

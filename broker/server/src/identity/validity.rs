@@ -5,7 +5,8 @@ use rustls::pki_types::CertificateDer;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, BERReader, BERReaderSeq, Tag};
 
-/// The longest time before its expiry at which a certificate is reported, in milliseconds: 14 days.
+/// The longest time before expiry at which a certificate counts as expiring soon, in milliseconds:
+/// 14 days.
 const NOTICE_MS_MAX: u64 = 14 * 86_400_000;
 
 /// The first and the last time at which clients accept a certificate.
@@ -54,7 +55,8 @@ impl Validity {
         Ok(validity)
     }
 
-    /// Why clients reject the certificate at `now`, as the predicate of a sentence about it.
+    /// Why clients reject the certificate at `now`, as the end of a sentence such as "expired at
+    /// ...". `None` if the certificate is valid.
     pub(crate) fn problem(self, now: Timestamp) -> Option<String> {
         if now > self.not_after {
             Some(format!("expired at {}", self.not_after.to_rfc3339()))
@@ -65,8 +67,8 @@ impl Validity {
         }
     }
 
-    /// Whether renewal is overdue. Tools such as certbot renew with a third of the lifetime left, so a
-    /// short-lived certificate is reported only in its last fifth.
+    /// Whether the certificate's renewal is overdue: less than 14 days and less than a fifth of its
+    /// lifetime remain. Tools such as certbot renew with a third of the lifetime left.
     pub(crate) fn expires_soon(self, now: Timestamp) -> bool {
         let lifetime_ms = self.not_before.ms_until(self.not_after);
         now.ms_until(self.not_after) < NOTICE_MS_MAX.min(lifetime_ms / 5)
