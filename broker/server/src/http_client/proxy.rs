@@ -52,12 +52,15 @@ impl Proxy {
                 && url.fragment().is_none()
         });
         let any_target = Uri::from_static("https://example.com/");
-        let found = Matcher::builder().all(text).build().intercept(&any_target);
-        let (true, Some(found)) = (is_valid, found) else {
-            let text = "egress_proxy must be the URL of an HTTP proxy, without a path, such as http://USER:PASSWORD@proxy.example:3128";
-            return Err(Error::Config(text.to_owned()));
-        };
-        Ok(Self { uri: found.uri().clone(), authorization: found.basic_auth().cloned() })
+        match Matcher::builder().all(text).build().intercept(&any_target) {
+            Some(found) if is_valid => {
+                Ok(Self { uri: found.uri().clone(), authorization: found.basic_auth().cloned() })
+            }
+            _ => {
+                let text = "egress_proxy must be the URL of an HTTP proxy, without a path, such as http://USER:PASSWORD@proxy.example:3128";
+                Err(Error::Config(text.to_owned()))
+            }
+        }
     }
 }
 
