@@ -1,8 +1,11 @@
-//! The properties of an AMQP message, as in section 4.2.6.1 of the AMQP 0-9-1 specification. A record keeps
-//! them in the header [`AMQP_PROPERTIES`](logmill_model::Header::AMQP_PROPERTIES).
+//! The properties of an AMQP message, as in section 4.2.6.1 of the AMQP 0-9-1 specification. A
+//! record keeps them in the header [`AMQP_PROPERTIES`](logmill_model::Header::AMQP_PROPERTIES).
 //!
-//! They stay bytes. `amq-protocol` would sort and deduplicate the headers, change the tags of some types,
-//! and reject a binary `correlation_id`.
+//! The encoding is 16 bits of flags, which say which properties are present, followed by those
+//! properties. A property's *position* is its index in the order of the specification.
+//!
+//! The properties are kept as bytes, because `amq-protocol` would sort and deduplicate the headers,
+//! change the tags of some types, and reject a binary `correlation_id`.
 
 use amq_protocol::frame::WriteContext;
 use amq_protocol::types::AMQPValue;
@@ -10,19 +13,19 @@ use amq_protocol::types::generation::gen_value;
 use amq_protocol::types::parsing::parse_value;
 use serde_json::{Map, Value};
 
-/// The number of properties.
+/// The number of properties that AMQP defines for a message.
 pub const COUNT: usize = 14;
-/// The position of the table of headers.
+/// The position of the `headers` property, a field table.
 pub const HEADERS: usize = 2;
-/// The position of the delivery mode.
+/// The position of the `delivery_mode` property.
 pub const DELIVERY_MODE: usize = 3;
-/// The position of the priority.
+/// The position of the `priority` property.
 pub const PRIORITY: usize = 4;
-/// The position of the address for replies.
+/// The position of the `reply_to` property, the address for replies.
 pub const REPLY_TO: usize = 6;
-/// The position of the TTL.
+/// The position of the `expiration` property, the message's TTL.
 pub const EXPIRATION: usize = 7;
-/// The position of the publisher's name.
+/// The position of the `user_id` property, the publisher's name.
 pub const USER_ID: usize = 11;
 
 /// The name and encoding of the property at each position.
@@ -46,30 +49,31 @@ const LAYOUT: [(&str, Encoding); COUNT] = [
 /// How a property is encoded. All numbers are big-endian.
 #[derive(Clone, Copy)]
 enum Encoding {
-    /// It follows its length of one byte.
+    /// A string, preceded by its length in one byte.
     Text,
-    /// It follows its length of four bytes.
+    /// A field table, preceded by its length in four bytes.
     Table,
-    /// It has this many bytes.
+    /// An unsigned integer of this many bytes.
     Number(usize),
 }
 
-/// The values of the properties by position, without their lengths.
+/// The encoded values of a message's properties by position, without length prefixes. `None` means
+/// that a property is absent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Properties<'a>(pub [Option<&'a [u8]>; COUNT]);
 
 /// An entry of a field table.
 #[derive(Debug)]
 pub struct Field<'a> {
-    /// Its name, which may be any bytes.
+    /// The name of the entry, which may be any bytes.
     pub name: &'a [u8],
-    /// Its value.
+    /// The decoded value of the entry.
     pub value: AMQPValue,
-    /// The whole entry.
+    /// The whole entry as it was encoded, with both name and value.
     pub encoded: &'a [u8],
 }
 
-/// The bit that marks the property at a position as present.
+/// Returns the flag bit that says that the property at `position` is present.
 fn flag(position: usize) -> u16 {
     0x8000 >> position
 }
@@ -78,7 +82,8 @@ fn unsigned(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0, |sum, byte| (sum << 8) | u64::from(*byte))
 }
 
-/// Splits off a value that follows its length of `width` bytes; None if it is truncated.
+/// Splits `bytes` into a value that is preceded by its length in `width` bytes, and the rest.
+/// Returns `None` if the value is truncated.
 fn split_sized(bytes: &[u8], width: usize) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_at_checked(width)?;
     rest.split_at_checked(usize::try_from(unsigned(length)).ok()?)
@@ -90,7 +95,7 @@ fn put_sized(out: &mut Vec<u8>, value: &[u8], width: usize) {
 }
 
 impl<'a> Properties<'a> {
-    /// Splits the flags and the property list; None if they are malformed.
+    /// Parses the flags and the property list. Returns `None` if they are malformed.
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (flags, mut rest) = bytes.split_first_chunk::<2>()?;
         let flags = u16::from_be_bytes(*flags);
@@ -104,10 +109,14 @@ impl<'a> Properties<'a> {
             properties[position] = Some(value);
             rest = after;
         }
-        (rest.is_empty() && flags.trailing_zeros() >= 2).then_some(Self(properties))
+
+        // The two lowest bits stand for no property, and must be zero.
+        let is_valid = rest.is_empty() && flags.trailing_zeros() >= 2;
+        is_valid.then_some(Self(properties))
     }
 
-    /// The flags and the property list. A text must have at most 255 bytes, and a number its exact width.
+    /// Encodes the flags and the property list. Each string must have at most 255 bytes, and each
+    /// number its exact width.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 2];
         let mut flags = 0_u16;
@@ -124,7 +133,8 @@ impl<'a> Properties<'a> {
         out
     }
 
-    /// The headers in their order; None if they are malformed, or nested more than 64 levels deep.
+    /// Decodes the entries of the `headers` property, in their order. Returns `None` if they are
+    /// malformed, or nested more than 64 levels deep.
     pub fn headers(&self) -> Option<Vec<Field<'a>>> {
         let mut rest = self.0[HEADERS].unwrap_or_default();
         let mut fields = Vec::new();
@@ -137,7 +147,8 @@ impl<'a> Properties<'a> {
         Some(fields)
     }
 
-    /// A JSON object for people to read, which loses the exact types; None if the headers are malformed.
+    /// Converts the properties to a JSON object for people to read, which loses the exact types.
+    /// Returns `None` if the headers are malformed.
     pub(crate) fn json(&self) -> Option<Value> {
         let mut object = Map::new();
         for ((name, encoding), value) in LAYOUT.into_iter().zip(self.0) {
@@ -159,7 +170,7 @@ impl<'a> Properties<'a> {
     }
 }
 
-/// Text as it is, and other bytes with escapes.
+/// Returns `bytes` unchanged if they are UTF-8, and otherwise with ASCII escapes.
 fn escaped(bytes: &[u8]) -> String {
     str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned)
 }
@@ -185,7 +196,8 @@ fn to_json(value: &AMQPValue) -> Value {
     }
 }
 
-/// Encodes an entry of a field table; None if AMQP cannot represent it.
+/// Encodes an entry of a field table. Returns `None` if AMQP cannot represent the name or the
+/// value.
 pub fn encode_field(name: &str, value: &AMQPValue) -> Option<Vec<u8>> {
     let mut out = vec![u8::try_from(name.len()).ok()?];
     out.extend_from_slice(name.as_bytes());
@@ -194,12 +206,12 @@ pub fn encode_field(name: &str, value: &AMQPValue) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// A long string.
+/// Wraps `bytes` in an AMQP long string.
 pub fn text(bytes: impl AsRef<[u8]>) -> AMQPValue {
     AMQPValue::LongString(bytes.as_ref().to_vec().into())
 }
 
-/// The bytes of a string or byte array.
+/// Returns the bytes of a long string or byte array, or `None` for a value of another type.
 pub fn as_bytes(value: &AMQPValue) -> Option<&[u8]> {
     match value {
         AMQPValue::LongString(text) => Some(text.as_bytes()),
@@ -208,7 +220,7 @@ pub fn as_bytes(value: &AMQPValue) -> Option<&[u8]> {
     }
 }
 
-/// The value of an integer of any width.
+/// Returns the value of an integer of any width, or `None` for a value of another type.
 pub fn as_integer(value: &AMQPValue) -> Option<i64> {
     match *value {
         AMQPValue::ShortShortInt(number) => Some(number.into()),

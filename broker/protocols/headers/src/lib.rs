@@ -11,8 +11,9 @@ use logmill_model::{DeathHistory, Header};
 
 use crate::amqp_properties::Properties;
 
-/// A header's value for people to read: as text if it is a valid [history](DeathHistory) or has valid
-/// [AMQP properties](Properties), and otherwise unchanged. It may have control characters.
+/// Returns a header's value in a form for people to read. A valid [death history](DeathHistory) or
+/// valid [AMQP properties](Properties) are decoded to text, and any other value is returned
+/// unchanged. The result may contain control characters.
 #[must_use]
 pub fn readable_value(header: &Header) -> Bytes {
     let text = if header.is_control(DeathHistory::HEADER) {

@@ -1,4 +1,7 @@
-//! Reads request bodies, enforcing size, time and memory limits, and charges response bodies.
+//! Reads request bodies, enforcing limits on size, time and memory.
+//!
+//! To *charge* a body means to count its size against a client's memory budget, for as long as a
+//! [`MemoryPermit`] is held. Both request and response bodies are charged.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -25,7 +28,7 @@ pub(crate) async fn receive(
     receive_within(body, max, memory, limits::FRAME_DEADLINE).await
 }
 
-/// Like [`receive`], for a body that may pause for `grace`.
+/// Receives a body like [`receive`], but allows the client to pause for up to `grace`.
 async fn receive_within(
     mut body: Body,
     max: usize,
@@ -36,6 +39,7 @@ async fn receive_within(
     if announced.is_some_and(|bytes| bytes > max as u64) {
         return Err(too_large(max));
     }
+
     // Without a content length, assume the maximum.
     let expected = announced.map_or(max, |bytes| usize::try_from(bytes).unwrap_or(max));
     let mut permit = memory.permit();
@@ -44,11 +48,14 @@ async fn receive_within(
     Ok((bytes, permit))
 }
 
-/// Receives a signed body under the budget and deadline for unauthenticated clients. After `verify`
-/// has accepted it, its memory moves to the sender's budget.
+/// Receives a body whose signature authenticates the request.
+///
+/// The body is read under the memory budget and the deadline for unauthenticated clients. After
+/// `verify` has accepted the body, it is charged to the budget of the authenticated caller. Returns
+/// the two results of `verify`, and the body with its permit.
 ///
 /// # Errors
-/// As [`receive`], or those of `verify`.
+/// The errors of [`receive`] and of `verify`, or if the connection limit is reached.
 pub(super) async fn receive_signed<T, E: From<Failure>>(
     body: Body,
     max: usize,
@@ -59,13 +66,17 @@ pub(super) async fn receive_signed<T, E: From<Failure>>(
     let budget = &visitor.peer.unverified;
     let (bytes, _unverified) =
         receive_within(body, max, budget, limits::AUTHENTICATION_DEADLINE).await?;
+
     let (caller, verified) = verify(&bytes)?;
     visitor.admit(caller.identity().account())?;
+
     let mut permit = caller.identity().requests().permit();
     permit.grow(bytes.len(), 0).await;
     Ok((caller, verified, (bytes, permit)))
 }
 
+/// Reads `body` to its end, growing `permit` as the data arrives. `expected` is the likely size in
+/// bytes, and `max` is the limit.
 async fn collect(
     body: &mut Body,
     expected: usize,
@@ -75,7 +86,7 @@ async fn collect(
 ) -> Result<Bytes, Failure> {
     let mut first = Bytes::new();
     let mut blocks = Blocks::default();
-    let mut bytes = 0;
+    let mut received = 0;
     loop {
         let next_frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
         let frame = tokio::select! {
@@ -86,30 +97,33 @@ async fn collect(
         let frame = frame.map_err(|error| incomplete(&error))?;
         // Ignore trailers.
         let Ok(data) = frame.into_data() else { continue };
-        bytes += data.len();
-        if bytes > max {
+
+        received += data.len();
+        if received > max {
             return Err(too_large(max));
         }
         deadline.advance(data.len());
+
         // A client that gets no memory is told to retry.
-        deadline
-            .wait(permit.grow(bytes, expected.saturating_sub(bytes)))
-            .await
-            .map_err(|_| slow())?;
+        let growing = permit.grow(received, expected.saturating_sub(received));
+        deadline.wait(growing).await.map_err(|_| slow())?;
+
         // Most bodies arrive in one piece, and need no copy.
-        if bytes == data.len() {
+        if received == data.len() {
             first = data;
         } else {
             blocks.extend(&std::mem::take(&mut first));
             blocks.extend(&data);
         }
     }
-    permit.grow(bytes, 0).await;
+
+    permit.grow(received, 0).await;
     Ok(if blocks.0.is_empty() { first } else { blocks.0.concat().into() })
 }
 
-/// An incomplete body, in blocks of equal size. One growing buffer would take up to twice the memory
-/// of its permit, and leave its earlier allocations behind.
+/// The part of a body that has arrived so far, in blocks of equal size. A single growing buffer
+/// would take up to twice the memory that its permit covers, and leave its earlier allocations
+/// behind.
 #[derive(Default)]
 struct Blocks(Vec<Vec<u8>>);
 
@@ -130,7 +144,7 @@ impl Blocks {
     }
 }
 
-/// Returns a response body that holds its memory permit until it has been sent.
+/// Wraps a response body so that its memory permit is held until the body has been sent.
 pub(crate) fn charged(bytes: Vec<u8>, memory: MemoryPermit) -> Bytes {
     Bytes::from_owner(ChargedBody { bytes, _memory: memory })
 }

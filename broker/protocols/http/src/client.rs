@@ -1,4 +1,6 @@
-//! The sender of a request: its connection and its credentials.
+//! The sender of an HTTP request: its connection, and its authentication.
+//!
+//! A [`Visitor`] is the sender before authentication. Signing in turns it into a [`Caller`].
 
 use std::sync::Arc;
 
@@ -16,6 +18,7 @@ pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forward
 /// The sender of a request, before authentication.
 #[derive(Clone)]
 pub(crate) struct Visitor {
+    /// The client as the service sees it: its address, protocol and memory budgets.
     pub(crate) peer: Peer,
     pub(super) connection: Arc<Connection>,
     exposure: Exposure,
@@ -30,18 +33,20 @@ impl Visitor {
         }
     }
 
-    /// Attributes its requests to a protocol on top of HTTP.
+    /// Sets the protocol on top of HTTP, such as SQS, to which the visitor's requests are
+    /// attributed.
     pub(crate) fn speaking(mut self, protocol: Protocol) -> Self {
         self.peer.protocol = protocol;
         self
     }
 
-    /// Authenticates with the bearer token, or anonymously without one.
+    /// Authenticates with the bearer token in `headers`, or anonymously if there is none.
     pub(crate) async fn sign_in(&self, headers: &HeaderMap) -> Result<Caller, Failure> {
         self.sign_in_as(self.bearer_token(headers)?).await
     }
 
-    /// Returns the bearer token, which is empty if there is none.
+    /// Returns the bearer token in `headers`, or an empty string if there is no `Authorization`
+    /// header. Any other authorization scheme is an error.
     pub(super) fn bearer_token<'a>(&self, headers: &'a HeaderMap) -> Result<&'a str, Failure> {
         let Some(value) = headers.get(AUTHORIZATION) else { return Ok("") };
         match value.to_str().unwrap_or_default().split_once(' ') {
@@ -54,22 +59,28 @@ impl Visitor {
         }
     }
 
-    /// Authenticates with this token, and admits the connection.
+    /// Authenticates with `token`, or anonymously if it is empty, and [admits](Self::admit) the
+    /// connection.
     pub(crate) async fn sign_in_as(&self, token: &str) -> Result<Caller, Failure> {
-        let caller = self.peer.authenticate(&self.shard(None)?, None, token).await;
-        let text = "this path requires a token; send `Authorization: Bearer TOKEN` with the token from the broker's connection.json or from `logmill token create`";
-        let caller = caller
-            .map_err(|fault| if token.is_empty() { Fault::new(fault.code, text) } else { fault })?;
+        let caller = match self.peer.authenticate(&self.shard(None)?, None, token).await {
+            Ok(caller) => caller,
+            Err(fault) if token.is_empty() => {
+                let text = "this path requires a token; send `Authorization: Bearer TOKEN` with the token from the broker's connection.json or from `logmill token create`";
+                return Err(Fault::new(fault.code, text).into());
+            }
+            Err(fault) => return Err(fault.into()),
+        };
         self.admit(caller.identity().account())?;
         Ok(caller)
     }
 
-    /// Gives the connection a client slot, so that new connections cannot evict it.
+    /// Counts the connection against the connection limit of `account`, so that new connections can
+    /// no longer evict it. Fails if the limit is reached.
     pub(crate) fn admit(&self, account: &Account) -> Result<(), Failure> {
         self.connection.admit(&self.peer.service, account)
     }
 
-    /// Whether its requests come through a proxy.
+    /// Whether the broker is configured to receive all HTTP requests through a proxy.
     pub(super) fn is_behind_proxy(&self) -> bool {
         self.exposure.is_behind_proxy
     }
@@ -94,7 +105,7 @@ impl Visitor {
         Ok(self.peer.service.local_shard(topic)?)
     }
 
-    /// Finds the broker that serves a resource.
+    /// Returns the route to `resource`: a local shard, or a tunnel to the broker that serves it.
     pub(crate) async fn locate(&self, resource: &Resource) -> Result<Route, Fault> {
         self.peer.service.locate(resource, Protocol::Http, self.connection.origin).await
     }

@@ -1,9 +1,10 @@
 //! Connections over HTTP, with or without TLS, and their limits.
 //!
-//! A new connection is a *visitor*: its lifetime is short, and a newer one may [evict](Handshake::begin) it,
-//! so health checks always get through. Its first accepted request makes it a
-//! client: it takes a connection slot, from the pool shared with QUIC clients, and stays open until
-//! the account of that request no longer uses it.
+//! A new connection is a *visitor*: its lifetime is short, and a newer one may
+//! [evict](Handshake::begin) it, so health checks always get through. The first authenticated
+//! request *admits* the connection as a *client*: it takes a connection permit of the request's
+//! account, from the pool shared with QUIC clients, and stays open until that account no longer
+//! uses it.
 
 pub(super) mod tunnel;
 
@@ -35,34 +36,38 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::write_timeout::Sending;
+use super::write_timeout::WriteTimeout;
 use super::{Endpoint, Failure};
 use crate::limits;
 
 /// The first byte of a TLS handshake. No HTTP request starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// What decides whether a connection may stay open.
+/// The admission state of a connection, which decides whether the connection may stay open.
 #[derive(Default)]
 pub(super) struct Standing {
-    /// Set when the connection becomes a client.
+    /// The connection permit, which is set when the connection is admitted as a client.
     permit: SetOnce<ConnectionPermit>,
-    /// Has a receiver for each request that is authenticated only after its body has arrived, here or at the
-    /// broker that it is forwarded to. `closed` waits until there is none.
+    /// Counts the requests that can be authenticated only after their body has arrived, at this
+    /// broker or at the one that they are forwarded to. Each such request holds a receiver, and a
+    /// visitor does not time out while there is one.
     unverified_bodies: watch::Sender<()>,
 }
 
+/// The admission state of a connection, shared between its requests and the task that times it out.
 pub(super) type Slot = Arc<Standing>;
 
-/// The state of a client connection.
+/// The state of an HTTP connection, shared by its requests.
 pub(crate) struct Connection {
-    /// The client, also if another broker forwards its request.
+    /// The client's address and transport. For a request that another broker forwards, these
+    /// describe the original client.
     pub(super) origin: Origin,
-    /// The connection slot, once admitted.
+    /// Whether the connection is admitted as a client, and with which permit.
     slot: Slot,
-    /// When the slot's account last authenticated a request.
+    /// When the account that holds the connection's permit last authenticated a request.
     renewed: Mutex<Instant>,
-    /// The memory budgets, once the log is open.
+    /// The client as the service sees it, with its memory budgets. Created on first use, after the
+    /// log is open.
     peer: OnceLock<Peer>,
 }
 
@@ -71,22 +76,25 @@ impl Connection {
         Self { origin, slot, renewed: Mutex::new(Instant::now()), peer: OnceLock::new() }
     }
 
-    /// Promotes the connection from visitor to client, or renews the slot that it has of this account.
+    /// Admits a visitor as a client of `account`, or renews the permit if `account` already holds
+    /// it. Does nothing if another account holds the permit. Fails at the connection limit.
     pub(super) fn admit(&self, service: &Service, account: &Account) -> Result<(), Failure> {
         match self.slot.permit.get() {
             Some(permit) if permit.account() != account => return Ok(()),
             Some(_) => {}
-            // Fails if a concurrent request has already set the slot.
             None => {
-                drop(self.slot.permit.set(service.admission.admit(account).map_err(Fault::from)?))
+                let permit = service.admission.admit(account).map_err(Fault::from)?;
+                // Fails if a concurrent request has already set the permit.
+                let _ = self.slot.permit.set(permit);
             }
         }
         *self.renewed.lock() = Instant::now();
         Ok(())
     }
 
-    /// Makes a response the last one if the slot has not been renewed within the idle timeout. Otherwise
-    /// health checks could keep the slots of a revoked token forever.
+    /// Adds `Connection: close` to a response if the connection's permit has not been renewed
+    /// within the idle timeout. Otherwise, health checks could keep the permits of a revoked token
+    /// forever.
     fn close_if_expired(&self, response: &mut HeaderMap, now: Instant) {
         if now - *self.renewed.lock() > limits::HTTP_IDLE_TIMEOUT {
             response.insert(CONNECTION, HeaderValue::from_static("close"));
@@ -103,7 +111,8 @@ impl Connection {
     }
 }
 
-/// Accepts connections, and tunnels from other brokers, until `stop` is canceled, then waits for in-flight responses.
+/// Accepts connections, and tunnels from other brokers, until `stop` is canceled. Then waits for
+/// in-flight responses.
 pub(super) async fn accept(
     listener: TcpListener,
     mut tunnels: mpsc::Receiver<Tunnel>,
@@ -129,6 +138,7 @@ pub(super) async fn accept(
                 (address, None, tunnel::serve(tunnel, Arc::clone(&slot), routes.clone(), stop.clone()).boxed())
             }
         };
+
         let handshake =
             Handshake::begin(&visitors, admission::host(address.ip()), admission::visitors_max());
         connections.spawn(async move {
@@ -138,10 +148,13 @@ pub(super) async fn accept(
             }
         });
     }
+
     while connections.join_next().await.is_some() {}
 }
 
-/// Resolves when a visitor times out or is evicted. If it becomes a client first, frees its permits instead.
+/// Resolves when a visitor connection must be closed, because it is older than `max` or was
+/// evicted. If the connection is admitted as a client first, releases `handshake` and `socket`, and
+/// never resolves.
 async fn visit(
     handshake: Handshake,
     socket: Option<OwnedSemaphorePermit>,
@@ -150,7 +163,7 @@ async fn visit(
 ) {
     let timed_out = async {
         tokio::time::sleep(max).await;
-        // Such a body has a deadline of its own.
+        // A body that is still being received has a deadline of its own.
         slot.unverified_bodies.closed().await;
     };
     tokio::select! {
@@ -163,7 +176,7 @@ async fn visit(
     std::future::pending().await
 }
 
-/// Serves a connection until it closes.
+/// Serves a TCP connection until it closes. The first byte decides whether it uses TLS.
 async fn serve(
     stream: TcpStream,
     address: SocketAddr,
@@ -173,15 +186,18 @@ async fn serve(
     stop: CancellationToken,
 ) {
     let mut first = [0];
-    let (Ok(local), Ok(1)) = (stream.local_addr(), stream.peek(&mut first).await) else { return };
+    let Ok(local) = stream.local_addr() else { return };
+    let Ok(1) = stream.peek(&mut first).await else { return };
     // Best effort: a failure only adds latency.
     let _ = stream.set_nodelay(true);
+
     let is_tls = first[0] == TLS_HANDSHAKE;
     let is_loopback = local.ip().to_canonical().is_loopback();
     let peer = Arc::new(Connection::new(Origin { address, is_loopback, is_tls, hops: 0 }, slot));
     if !is_tls {
         return serve_requests(stream, peer, routes, stop).await;
     }
+
     // Before the log is open, there is no certificate.
     let Some(started) = endpoint.started.get() else { return };
     let tls = TlsAcceptor::from(Arc::clone(&started.tls.borrow()));
@@ -192,7 +208,8 @@ async fn serve(
     }
 }
 
-/// Serves requests until the client disconnects or the idle timeout expires.
+/// Serves HTTP/1.1 requests until the client disconnects, the idle timeout expires, or `stop` is
+/// canceled.
 pub(super) async fn serve_requests(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send,
     peer: Arc<Connection>,
@@ -209,12 +226,13 @@ pub(super) async fn serve_requests(
             response
         })
     });
+
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(limits::HTTP_IDLE_TIMEOUT);
     http.max_buf_size(limits::HTTP_BUFFER_BYTES);
-    let mut served = pin!(
-        http.serve_connection(TokioIo::new(Sending::new(stream, limits::REPLY_DEADLINE)), service)
-    );
+    let stream = TokioIo::new(WriteTimeout::new(stream, limits::REPLY_DEADLINE));
+    let mut served = pin!(http.serve_connection(stream, service));
+
     let end = tokio::select! {
         end = &mut served => end,
         () = stop.cancelled() => {

@@ -27,8 +27,8 @@ use super::{Endpoint, no_such_path};
 use crate::client::Visitor;
 use crate::{forwarding, limits};
 
-/// The request header that restricts the console to reading. It can only take access away, so it need not
-/// come from a broker.
+/// The request header that restricts the console to reading. The header can only take access away,
+/// so it is safe to accept from any sender.
 const READ_ONLY: HeaderName = HeaderName::from_static("logmill-console-read-only");
 
 /// The content security policy: scripts, styles and requests are restricted to the broker's origin.
@@ -63,8 +63,9 @@ pub(super) fn routes(endpoint: &Arc<Endpoint>) -> Router {
         .route_layer(from_fn_with_state(Arc::clone(endpoint), apply_mode))
 }
 
-/// Applies this broker's mode before a request is served or forwarded, so that the strictest mode on
-/// its path counts. Remote users have read-only access unless the operator sets a mode.
+/// Middleware that applies this broker's [`ConsoleMode`] before a request is served or forwarded,
+/// so that the strictest mode of all brokers on the way counts. Unless the operator sets a mode,
+/// remote users have read-only access.
 async fn apply_mode(
     State(endpoint): State<Arc<Endpoint>>,
     Extension(visitor): Extension<Visitor>,

@@ -10,12 +10,13 @@ use logmill_wire::{ErrorCode, Fault};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// A failed request.
+/// The error of an HTTP request: a fault, and the status with which it is reported.
 #[derive(Debug)]
 pub(crate) struct Failure {
     status: StatusCode,
     // Boxed to keep `Result`s small.
     fault: Box<Fault>,
+    /// An additional response header that the status calls for, such as `Retry-After`.
     header: Option<(HeaderName, HeaderValue)>,
 }
 
@@ -30,13 +31,12 @@ impl Failure {
         Fault::bad_request(text).into()
     }
 
-    /// Adds a hint to its text.
+    /// Appends a hint to the error message.
     pub(crate) fn with_hint(mut self, hint: &str) -> Self {
         self.fault.text = format!("{}; {hint}", self.fault.text);
         self
     }
 
-    /// Returns the HTTP status.
     pub(crate) fn status(&self) -> StatusCode {
         self.status
     }
@@ -46,7 +46,7 @@ impl Failure {
         *self.fault
     }
 
-    /// Converts the failure for a console page.
+    /// Converts the failure into the error that a console page shows, and counts it in the metrics.
     pub(crate) fn into_error_response(self) -> ErrorResponse {
         metrics::fault(self.fault.code);
         ErrorResponse { status: self.status, text: self.fault.text, impacts: self.fault.impacts }
@@ -55,13 +55,15 @@ impl Failure {
 
 impl From<Fault> for Failure {
     fn from(mut fault: Fault) -> Self {
-        // Requests are forwarded to their shard, so this one was overtaken by a change of the catalog.
+        // Requests are forwarded to their shard, so this error means that the catalog changed after
+        // the request was routed.
         if fault.code == ErrorCode::OtherShard {
             fault = Fault::new(
                 ErrorCode::NotOwner,
                 "the resource has just been created or deleted; try again",
             );
         }
+
         let status = status_for(fault.code);
         let header = match status {
             StatusCode::UNAUTHORIZED => Some((WWW_AUTHENTICATE, "Bearer")),

@@ -27,7 +27,8 @@ use crate::connections::tunnel::ACCOUNT;
 use crate::console::session::session_broker;
 use crate::{Endpoint, Failure, body, limits};
 
-/// Middleware that forwards a request unless this broker serves the resource in its path.
+/// Middleware that forwards a request to the broker that serves the resource in its path, or that
+/// issued its console session. Passes the request on if that is this broker.
 pub(super) async fn route(
     State(endpoint): State<Arc<Endpoint>>,
     Extension(visitor): Extension<Visitor>,
@@ -46,7 +47,8 @@ pub(super) async fn route(
     response.unwrap_or_else(|fault| Failure::from(fault).into_response())
 }
 
-/// The resource of a path of the API. The handler rejects an invalid name.
+/// Returns the topic or deployment that an API path names. Returns `None` for other paths, and for
+/// an invalid name, which the handler rejects.
 fn resource(path: &str) -> Option<Resource> {
     let mut segments = path.split('/').skip(1);
     let collection = segments.next()?;
@@ -60,7 +62,8 @@ fn resource(path: &str) -> Option<Resource> {
     }
 }
 
-/// Narrows a topic to the partition in the query, if any. The handler rejects an invalid one.
+/// Narrows a topic resource to the partition that the query names, if any. An invalid partition is
+/// left for the handler to reject.
 fn with_partition(resource: Resource, query: Option<&str>) -> Resource {
     let mut parameters = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
     let partition = parameters.find(|(name, _)| name == "partition");
@@ -70,10 +73,10 @@ fn with_partition(resource: Resource, query: Option<&str>) -> Resource {
     }
 }
 
-/// Sends a request through a tunnel, and returns the owner's response.
+/// Sends a request through a tunnel to another broker, and returns that broker's response.
 ///
 /// # Errors
-/// Bad request, if the client's body is incomplete; unknown, if the response does not arrive.
+/// `BadRequest` if the client's body is incomplete; `Unknown` if the response does not arrive.
 pub(super) async fn forward(
     visitor: &Visitor,
     tunnel: Tunnel,
@@ -82,6 +85,7 @@ pub(super) async fn forward(
     // This broker sends `100 Continue` when it reads the body.
     request.headers_mut().remove(EXPECT);
     let _extension = visitor.connection.extend_visit();
+
     let client = visitor.clone();
     hyper::ext::on_informational(&mut request, move |response| {
         let account = response.headers().get(ACCOUNT);
@@ -90,6 +94,7 @@ pub(super) async fn forward(
             let _ = client.admit(&account);
         }
     });
+
     let failed = |error: hyper::Error| {
         // Only the body of the request has errors of this type.
         match error.source().and_then(|cause| cause.downcast_ref()) {
@@ -101,16 +106,19 @@ pub(super) async fn forward(
     http.max_buf_size(limits::HTTP_BUFFER_BYTES);
     let (mut sender, connection) =
         http.handshake(TokioIo::new(tunnel.stream)).await.map_err(failed)?;
-    // Its errors also fail the response or its body.
+    // The connection's errors also fail the response or its body, so they can be ignored here.
     let connection = AbortOnDropHandle::new(tokio::spawn(async { drop(connection.await) }));
+
     let response = sender.send_request(request).await.map_err(failed)?;
     let held = (connection, tunnel.in_flight);
     Ok(response.map(|body| Body::new(ForwardedBody { body, _held: held })))
 }
 
-/// The body of the owner's response. Dropping it closes the tunnel, which cancels the request.
+/// The body of the response to a forwarded request. Dropping the body closes the tunnel, which
+/// cancels the request.
 struct ForwardedBody {
     body: Incoming,
+    /// Keeps the tunnel's connection task running, and the request counted as in flight.
     _held: (AbortOnDropHandle<()>, InFlight),
 }
 

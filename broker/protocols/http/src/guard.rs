@@ -16,14 +16,14 @@ use super::client::{FORWARDED_HOST, Visitor};
 use super::connections::Connection;
 use super::{Endpoint, Failure, Started, sns, sqs};
 
-/// How the endpoint is exposed to other machines.
+/// How the HTTP endpoint is exposed to other machines, which decides whether requests need TLS.
 #[derive(Debug, Clone, Copy)]
 pub struct Exposure {
-    /// A proxy in front of the broker terminates TLS and validates the host.
+    /// Whether a proxy in front of the broker terminates TLS and validates the host.
     pub is_behind_proxy: bool,
-    /// The operator provided the certificate, so clients can verify it.
+    /// Whether the operator provided the TLS certificate, so that clients can verify it.
     pub has_certificate: bool,
-    /// The network is private, so no request needs TLS.
+    /// Whether the operator declared the network private, so that no request needs TLS.
     pub allows_plaintext: bool,
 }
 
@@ -34,7 +34,8 @@ struct Arrival {
     is_tls: bool,
 }
 
-/// Middleware for all non-public routes.
+/// Middleware for all non-public routes. Rejects a request during recovery or if [`check_access`]
+/// denies it, and otherwise adds its [`Visitor`] as an extension.
 pub(super) async fn check(
     State(endpoint): State<Arc<Endpoint>>,
     mut request: Request,
@@ -53,11 +54,12 @@ pub(super) async fn check(
         Err(failure) if sqs::is_addressed(&request) => return sqs::error_response(&failure.into()),
         Err(failure) => return failure.into_response(),
     };
+
     request.extensions_mut().insert(visitor);
     next.run(request).await
 }
 
-/// Returns the sender of a request that may authenticate.
+/// Checks the transport, host and origin of a request, and returns its unauthenticated sender.
 pub(super) fn visitor(started: &Started, request: &Request) -> Result<Visitor, Failure> {
     let peer = request.extensions().get::<Arc<Connection>>();
     let peer = Arc::clone(peer.expect("each connection adds it"));
@@ -71,17 +73,20 @@ fn check_access(arrival: Arrival, exposure: Exposure, headers: &HeaderMap) -> Re
     let deny = |text: String| Err(Fault::new(ErrorCode::Forbidden, text));
     let Arrival { is_loopback, is_tls } = arrival;
     let Exposure { is_behind_proxy, has_certificate, allows_plaintext } = exposure;
+
     let is_private =
         is_loopback || is_behind_proxy || allows_plaintext || (is_tls && has_certificate);
     if !is_private {
-        let hint = match has_certificate {
-            true => "use https://",
-            false => "start the broker with --tls-cert FILE --tls-key FILE --token-file FILE",
+        let hint = if has_certificate {
+            "use https://"
+        } else {
+            "start the broker with --tls-cert FILE --tls-key FILE --token-file FILE"
         };
         return deny(format!(
             "request denied: remote clients must use TLS for this path; {hint}, or with --http-behind-proxy if a proxy terminates TLS, or with --allow-plaintext on a private network"
         ));
     }
+
     let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let host = header(HOST).unwrap_or_default();
     if is_loopback && !is_tls && !is_behind_proxy && !is_local(host) {
@@ -89,9 +94,10 @@ fn check_access(arrival: Arrival, exposure: Exposure, headers: &HeaderMap) -> Re
             "request denied: host {host:?} is not allowed on a loopback address; use localhost, or start the broker with --http-behind-proxy if a proxy sent it"
         ));
     }
-    let forwarded = header(FORWARDED_HOST).filter(|_| is_behind_proxy);
+
+    let public_host = if is_behind_proxy { header(FORWARDED_HOST).unwrap_or(host) } else { host };
     match headers.get(ORIGIN).map(|value| value.to_str().unwrap_or_default()) {
-        Some(origin) if !is_same_origin(origin, forwarded.unwrap_or(host)) => deny(format!(
+        Some(origin) if !is_same_origin(origin, public_host) => deny(format!(
             "request denied: it comes from a web page at {origin:?}; only the broker's own pages may send requests"
         )),
         _ => Ok(()),
@@ -113,15 +119,15 @@ fn is_local(host: &str) -> bool {
     }
 }
 
-/// Whether `origin` matches this host and port.
+/// Whether the `Origin` header `origin` names the same host and port as the `Host` header `host`.
 fn is_same_origin(origin: &str, host: &str) -> bool {
     let (authority, port) = match origin.split_once("://") {
         Some(("http", authority)) => (authority, ":80"),
         Some(("https", authority)) => (authority, ":443"),
         _ => return false,
     };
-    let without = |text: &str| text.strip_suffix(port).unwrap_or(text).to_ascii_lowercase();
-    !host.is_empty() && without(authority) == without(host)
+    let normalize = |text: &str| text.strip_suffix(port).unwrap_or(text).to_ascii_lowercase();
+    !host.is_empty() && normalize(authority) == normalize(host)
 }
 
 #[cfg(test)]

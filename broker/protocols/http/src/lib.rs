@@ -1,5 +1,7 @@
 //! The HTTP endpoint. `/healthz`, `/readyz`, `/metrics` and `/openapi.json` are public, even without
-//! TLS: **without a token, they must expose no names, records or secrets**. All other paths are guarded.
+//! TLS: **without a token, they must expose no names, records or secrets**. All other routes are
+//! *guarded*: they are served only after the broker has recovered its log, and only to requests
+//! that pass the TLS, host and origin checks.
 //!
 //! | Concern | File |
 //! |---|---|
@@ -79,29 +81,40 @@ pub use openapi::document::openapi;
 pub use records::fuzzing;
 pub use warnings::add_warning;
 
-/// The HTTP server. It opens before engine recovery and closes after all other components.
+/// The broker's HTTP server. It opens before the log is recovered, so that health checks work
+/// during recovery, and closes after all other components.
 pub struct HttpServer {
+    /// The address that the listener is bound to.
     pub address: SocketAddr,
     endpoint: Arc<Endpoint>,
+    /// The task that accepts and serves connections.
     serving: JoinHandle<()>,
+    /// The task that samples metrics for the console's charts.
     sampling: AbortOnDropHandle<()>,
+    /// Passes the tunnels in which other brokers forward requests to the `serving` task.
     tunnels: mpsc::Sender<Tunnel>,
+    /// Tells the `serving` task to stop when dropped.
     stop: DropGuard,
 }
 
 /// State shared by all routes.
 pub(crate) struct Endpoint {
+    /// The state for the guarded routes. Unset until the log is recovered.
     started: OnceLock<Started>,
+    /// The broker's lifecycle phase, for the readiness check.
     phase: watch::Receiver<Phase>,
     /// Metric samples for the console's charts.
     history: Mutex<Arc<History>>,
-    /// Permits for live console pages, limited to leave connections for other clients on the same
-    /// host.
+    /// One permit for each console page that may receive live updates. The number is limited to
+    /// leave connections for other clients on the same host.
     live_pages: Arc<Semaphore>,
 }
 
 impl Endpoint {
-    /// Returns the post-recovery state. Call only behind [`guard::check`].
+    /// Returns the state that is available after recovery.
+    ///
+    /// # Panics
+    /// If recovery has not finished. Call this only in routes behind [`guard::check`].
     fn started(&self) -> &Started {
         self.started.get().expect("the guard rejects requests until then")
     }
@@ -110,7 +123,8 @@ impl Endpoint {
         Arc::clone(&self.history.lock())
     }
 
-    /// Samples metrics periodically while the server runs.
+    /// Adds a sample of the metrics to the console's history every `SAMPLE_INTERVAL`. Never
+    /// returns.
     async fn sample_metrics(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -123,6 +137,7 @@ impl Endpoint {
                 let text = metrics::collect::charted(&started.service);
                 let ends = metrics::collect::topic_ends(&started.service);
                 let now = clock::now();
+
                 let mut shared = endpoint.history.lock();
                 let history = Arc::make_mut(&mut shared);
                 history.add(now, &text);
@@ -134,19 +149,28 @@ impl Endpoint {
     }
 }
 
-/// State that is available once the log is open.
+/// The state that the guarded routes need, which is available once the broker's log is open.
 pub struct Started {
+    /// The service that handles the requests.
     pub service: Arc<Service>,
+    /// The current TLS configuration, which changes when the certificate is reloaded.
     pub tls: watch::Receiver<Arc<rustls::ServerConfig>>,
+    /// How the endpoint is exposed to other machines, which decides whether requests need TLS.
     pub exposure: Exposure,
+    /// The access that the console allows. `None` means full access for local users and read-only
+    /// access for remote ones.
     pub console: Option<ConsoleMode>,
-    /// Encrypts console sessions.
+    /// The key that encrypts the session cookies of the console.
     pub session_key: Arc<SecretsKey>,
 }
 
 impl HttpServer {
-    /// Binds the listener and serves the public routes, even before the log is open. `renderer` renders the SNS
-    /// messages that SQS clients receive, and has the certificate that verifies them.
+    /// Binds the listener and serves the public routes, even before the log is open. `renderer`
+    /// renders the SNS messages that SQS clients receive, and has the certificate that verifies
+    /// those messages.
+    ///
+    /// # Errors
+    /// If `address` cannot be bound.
     pub async fn open(
         address: SocketAddr,
         phase: watch::Receiver<Phase>,
@@ -156,12 +180,14 @@ impl HttpServer {
         let listener = logmill_service::tcp::bind(address)?;
         let address = listener.local_addr()?;
         metrics::install();
+
         let endpoint = Arc::new(Endpoint {
             started: OnceLock::new(),
             phase,
             history: Mutex::default(),
             live_pages: Arc::new(Semaphore::new(limits::LIVE_PAGES_MAX)),
         });
+
         let stop = CancellationToken::new();
         let routes = public(&endpoint).merge(guarded(&endpoint, renderer));
         let routes = routes.fallback(|| async { no_such_path() });
@@ -169,25 +195,28 @@ impl HttpServer {
         let accepting =
             connections::accept(listener, incoming, Arc::clone(&endpoint), routes, stop.clone());
         let serving = tasks.spawn("HTTP listener", accepting);
+
         let history = Arc::clone(&endpoint).sample_metrics();
         let sampling = AbortOnDropHandle::new(spawn_logged("metrics sampling", history));
         Ok(Self { address, endpoint, serving, sampling, tunnels, stop: stop.drop_guard() })
     }
 
-    /// Enables the guarded routes. Call once.
+    /// Enables the guarded routes, once the log is open. Call this only once.
     pub fn start(&self, started: Started) {
         started.service.accept_tunnels(Protocol::Http, self.tunnels.clone());
-        // The endpoint owns the service.
+
+        // A weak reference, because the endpoint owns the service.
         let endpoint = Arc::downgrade(&self.endpoint);
         started.service.set_history(move |chart| {
             let history = endpoint.upgrade().map(|endpoint| endpoint.history());
             history.unwrap_or_default().excerpt(chart).to_bytes()
         });
+
         // Fails if already started.
         let _ = self.endpoint.started.set(started);
     }
 
-    /// Shuts down, waiting briefly for in-flight responses.
+    /// Shuts the server down, waiting up to `CLOSE_DEADLINE` for in-flight responses.
     pub async fn close(self) {
         self.sampling.abort();
         drop(self.stop);
@@ -202,7 +231,7 @@ fn public(endpoint: &Arc<Endpoint>) -> Router {
     monitoring.merge(openapi::document::routes().into_router())
 }
 
-/// Returns all non-public routes.
+/// Returns the routes that are served only to requests that pass [`guard::check`].
 fn guarded(endpoint: &Arc<Endpoint>, renderer: NotificationRenderer) -> Router {
     let all = records::routes()
         .into_router()

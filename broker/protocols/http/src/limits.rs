@@ -5,20 +5,24 @@ use std::time::Duration;
 use logmill_model::limits::COMMIT_BYTES;
 pub(crate) use logmill_service::limits::*;
 
-/// Maximum lifetime of a connection that has not been admitted as a client.
+/// Maximum lifetime of a connection on which no request has been authenticated.
 pub(crate) const HTTP_VISIT_MAX: Duration = Duration::from_secs(60);
 /// Idle timeout of HTTP clients. Proxies keep connections for a minute and should close them first.
 pub(crate) const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// Maximum buffer size of a connection in each direction, excluding bodies.
 pub(crate) const HTTP_BUFFER_BYTES: usize = 64 * 1024;
-/// Maximum size of a request with records as JSON, which is a single commit, unless its topic accepts large records.
+/// Maximum size of a request body that holds records as JSON, unless the topic accepts large
+/// records. Such a request is written in a single commit.
 pub(crate) const HTTP_RECORDS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of records in an NDJSON request.
 pub(crate) const HTTP_LINES_MAX: usize = 1 << 18;
-/// Maximum number of concurrent live console pages.
+/// Maximum number of console pages that receive live updates at the same time.
 pub(crate) const LIVE_PAGES_MAX: usize = 100;
-/// Maximum and default number of records in a response.
-pub(crate) const HTTP_RESPONSE_RECORDS: (usize, usize) = (10_000, 1000);
+/// Maximum number of records in the response to a read.
+pub(crate) const HTTP_RESPONSE_RECORDS_MAX: usize = 10_000;
+/// Maximum number of records in the response to a read that has no `max` parameter.
+pub(crate) const HTTP_RESPONSE_RECORDS_DEFAULT: usize = 1000;
 /// How long a request may wait for records.
 pub(crate) const HTTP_WAIT_MAX: Duration = Duration::from_secs(60);
+
 const _: () = assert!(HTTP_RECORDS_BYTES_MAX <= COMMIT_BYTES / 2);

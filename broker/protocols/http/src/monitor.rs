@@ -18,7 +18,7 @@ use crate::openapi::describe::{
 };
 use crate::openapi::schemas::string;
 
-/// The tag of these operations in the `OpenAPI` document.
+/// The tag that groups the monitoring operations in the `OpenAPI` document.
 pub(crate) const TAG: &str = "Monitoring";
 
 /// Returns the monitoring routes.
@@ -61,7 +61,7 @@ fn text_response(text: &str, example: &str) -> ResponseBuilder {
     response(text).content(TEXT, content(string(), Some(example.into())))
 }
 
-/// Returns the disk level if the broker is ready, or the reason why it is not.
+/// Returns how full the disk is if the broker is ready, and otherwise the reason why it is not.
 fn ready(endpoint: &Endpoint) -> Result<DiskLevel, NotReady> {
     if *endpoint.phase.borrow() >= Phase::Stopping {
         return Err(Unavailable::ShuttingDown.into());
@@ -89,18 +89,24 @@ async fn render(
     Ok(metrics::collect::scrape(service, caller).await?)
 }
 
-/// Returns the caller if it may read the series with names. It takes no connection slot, so that a
-/// broker at its connection limit can be monitored.
+/// Authenticates a request for metrics. Returns the caller if it may read the series that are
+/// labeled with names of topics, groups or deployments, and `None` if it gets only the others. An
+/// invalid or insufficient token is an error.
+///
+/// The connection does not count against the connection limit, so that a broker at that limit can
+/// be monitored.
 async fn authorize(endpoint: &Endpoint, request: Request) -> Result<Option<Caller>, Failure> {
     // A broker without a shard has neither tokens to check nor deployments to report.
     let Some(started) = endpoint.started.get() else { return Ok(None) };
     let Some(shard) = started.service.local_shards().into_iter().next() else { return Ok(None) };
+
     let visitor = guard::visitor(started, &request);
     let headers = request.into_parts().0.headers;
     if !headers.contains_key(AUTHORIZATION) {
         let anonymous = visitor.ok().and_then(|visitor| visitor.peer.anonymous(&shard));
         return Ok(anonymous.filter(|caller| caller.identity().principal().may_monitor()));
     }
+
     let visitor = visitor?;
     let token = visitor.bearer_token(&headers)?;
     let caller = visitor.peer.authenticate(&shard, None, token).await?;

@@ -7,7 +7,8 @@ use serde::de::DeserializeOwned;
 
 use crate::Failure;
 
-/// Like [`axum::extract::Path`], whose rejection is plain text without an error code.
+/// Extracts path parameters like [`axum::extract::Path`], but rejects invalid ones with a JSON
+/// error that has a code, instead of plain text.
 pub(crate) struct Path<T>(pub(crate) T);
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T> {

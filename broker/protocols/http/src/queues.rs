@@ -22,7 +22,7 @@ use crate::openapi::Routes;
 use crate::path::Path;
 use crate::records::{number, parameters};
 
-/// The tag of these operations in the `OpenAPI` document.
+/// The tag that groups the operations on queues in the `OpenAPI` document.
 pub(crate) const TAG: &str = "Queues";
 
 pub(super) fn routes() -> Routes {
@@ -33,11 +33,13 @@ pub(super) fn routes() -> Routes {
         .schema::<Settled>()
 }
 
-/// The query parameters of a receive.
+/// The query parameters of `POST /queues/Q/receive`.
 #[derive(Debug)]
 struct ReceiveQuery {
+    /// The maximum number of records to lease.
     max: u32,
     wait_ms: u64,
+    /// The duration of the leases. `None` means the queue's default.
     lease_ms: Option<u64>,
     worker: Option<String>,
 }
@@ -58,6 +60,7 @@ impl ReceiveQuery {
                 }
             }
         }
+
         if !(1..=QueuePoll::RECORDS_MAX).contains(&parsed.max) {
             let limit = QueuePoll::RECORDS_MAX;
             return Err(Failure::bad(format!(
@@ -69,7 +72,8 @@ impl ReceiveQuery {
     }
 }
 
-/// A line of the response, as `logmill queue receive -o json` prints it.
+/// A line of the response to a receive: a record with its lease, as `logmill queue receive -o json`
+/// prints it.
 #[derive(Serialize)]
 struct LeasedJson<'a> {
     #[serde(flatten)]
@@ -111,6 +115,7 @@ async fn receive(
     let ReceiveQuery { max, wait_ms, lease_ms, worker } = ReceiveQuery::parse(query.as_deref())?;
     queue.worker = worker;
     let polled = queue.receive(max, wait_ms, lease_ms).await?;
+
     let text =
         encode(&polled).map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()))?;
     let mut memory = visitor.peer.responses.permit();
@@ -150,6 +155,7 @@ async fn settle(
     let queue = open(&visitor, &headers, &name, body).await?;
     let lease = lease.parse::<LeaseId>()?;
     let disposition = parse_disposition(&action, query.as_deref(), queue.lease_ms())?;
+
     match queue.settle(vec![(lease, disposition)]).await?.pop() {
         Some(SettleOutcome::Done) => Ok(Json(Settled { done: true, offset: lease.offset })),
         Some(SettleOutcome::Failed(why)) => {
@@ -163,6 +169,7 @@ async fn settle(
     }
 }
 
+/// Parses the action in the path of a settle request, together with its query parameters.
 fn parse_disposition(
     action: &str,
     query: Option<&str>,
@@ -173,6 +180,7 @@ fn parse_disposition(
         let at = rest.iter().position(|(name, _)| name == wanted)?;
         Some(rest.remove(at).1.into_owned())
     };
+
     let (disposition, expected) = match action {
         "ack" => (Disposition::Ack, "no parameters"),
         "release" => (Disposition::Release, "no parameters"),
@@ -193,6 +201,7 @@ fn parse_disposition(
             return Err(Failure::new(StatusCode::NOT_FOUND, Fault::bad_request(text)));
         }
     };
+
     match rest.first() {
         Some((name, _)) => {
             Err(Failure::bad(format!("unknown parameter {name:?}; {action} takes {expected}")))
@@ -201,7 +210,7 @@ fn parse_disposition(
     }
 }
 
-/// Authenticates a worker and opens its queue.
+/// Authenticates a worker and opens the queue `name`. Rejects a request that has a body.
 async fn open(
     visitor: &Visitor,
     headers: &HeaderMap,
@@ -217,7 +226,8 @@ async fn open(
     Ok(caller.queues().open(name, Some(Right::Consume))?)
 }
 
-/// Parses a duration, in milliseconds.
+/// Parses the `value` of the query parameter `name` as a duration such as `30s`, and returns it in
+/// milliseconds.
 pub(super) fn duration(name: &str, value: &str) -> Result<u64, Failure> {
     let bad = || Failure::bad(format!("invalid {name} {value:?}; use a duration such as 30s"));
     parse_duration(value).ok_or_else(bad)

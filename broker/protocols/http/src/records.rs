@@ -23,10 +23,10 @@ use percent_encoding::percent_decode_str;
 use super::Failure;
 use crate::openapi::Routes;
 
-/// The idempotency key header, in both requests and records.
+/// The name of the idempotency key header, which is the same in HTTP requests and in records.
 const IDEMPOTENCY_KEY: &str = Idempotency::HEADER;
 
-/// The tag of these operations in the `OpenAPI` document.
+/// The tag that groups the operations on records in the `OpenAPI` document.
 pub(crate) const TAG: &str = "Records";
 const PATH: &str = "/topics/{topic}/records";
 
@@ -42,21 +42,24 @@ fn parse_topic(path: &str) -> Result<TopicName, Failure> {
     Ok(path.parse::<TopicName>()?)
 }
 
-/// A name and a value.
+/// The name and the value of a query parameter.
 type Parameter<'a> = (Cow<'a, str>, Cow<'a, str>);
 
-/// The parameters of a query. They must be UTF-8, and only `header` may repeat.
+/// Parses the parameters of a URL query. They must be UTF-8, and only `header` may repeat.
 pub(super) fn parameters(query: Option<&str>) -> Result<Vec<Parameter<'_>>, Failure> {
     let query = query.unwrap_or_default();
     percent_decode_str(query).decode_utf8().map_err(|_| {
         Failure::bad("the query must be UTF-8; send binary keys and headers as NDJSON")
     })?;
+
     let parameters: Vec<_> = form_urlencoded::parse(query.as_bytes()).collect();
     let mut seen = HashSet::new();
-    match parameters.iter().find(|(name, _)| name != "header" && !seen.insert(name)) {
-        Some((name, _)) => Err(Failure::bad(format!("duplicate parameter {name:?}"))),
-        None => Ok(parameters),
+    for (name, _) in &parameters {
+        if name != "header" && !seen.insert(name) {
+            return Err(Failure::bad(format!("duplicate parameter {name:?}")));
+        }
     }
+    Ok(parameters)
 }
 
 pub(super) fn number<T: std::str::FromStr>(name: &str, value: &str) -> Result<T, Failure> {

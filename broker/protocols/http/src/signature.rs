@@ -1,6 +1,9 @@
 //! Verifies incoming webhooks, and extracts their record metadata. Pure: the key, the request and
 //! the time are arguments.
 //!
+//! A *provider* is a service that sends webhooks, such as GitHub, and a *delivery* is one of its
+//! requests. The *credential header* of a delivery holds its signatures or its secret token.
+//!
 //! | Concern | File |
 //! |---|---|
 //! | what each provider signs and sends | `signature/providers.rs` |
@@ -24,8 +27,8 @@ use ring::{digest, hmac};
 use serde_json::value::RawValue;
 use subtle::ConstantTimeEq as _;
 
-/// The allowed difference between a signed timestamp and the broker's clock. It is the default of
-/// every provider's library.
+/// The maximum difference between a signed timestamp and the broker's clock: 5 minutes, the default
+/// of every provider's library.
 const TOLERANCE_MS: u64 = 5 * 60 * 1000;
 
 /// Alternative names of a request header. The first one that is present counts.
@@ -39,32 +42,38 @@ pub(super) struct Provider {
     proof: Proof,
     /// Other headers that each delivery must have.
     required: &'static [Names],
-    /// The ID that is stable across retries, which becomes the idempotency key.
+    /// Where a delivery has its ID, which is stable across retries and becomes the idempotency key.
     id: Source,
-    /// The headers of the record. Those without a value are omitted.
+    /// The name of each header that the record gets, and where a delivery has its value. Headers
+    /// without a value are omitted.
     headers: &'static [(&'static str, Source)],
     body: Body,
-    /// Whether the provider interprets a response body, so that an ack must have none.
+    /// Whether the provider interprets a response body, so that a successful response must have
+    /// none.
     pub(super) needs_empty_ack: bool,
 }
 
-/// The content of the credential header.
+/// How the credential header proves that a delivery comes from the provider.
 #[derive(Debug)]
 enum Proof {
-    /// The secret itself.
+    /// The header holds the shared secret itself.
     Token,
+    /// The header holds signatures made with the shared secret.
     Signatures(Signatures),
 }
 
-/// HMAC-SHA-256 signatures, of which one must match. There are several during a rotation.
+/// The format of a credential header with HMAC-SHA-256 signatures, of which one must match. A
+/// header has several signatures while the secret is being rotated.
 #[derive(Debug)]
 struct Signatures {
-    /// What separates the header's items; empty if it has only one.
+    /// The characters that separate the items of the credential header; empty if it has only one
+    /// item.
     separators: &'static [char],
-    /// The prefix of a signature. Other items are metadata, or use other algorithms.
+    /// The prefix of an item that is a signature. Other items are metadata, or use other
+    /// algorithms.
     prefix: &'static str,
     encoding: Encoding,
-    /// What precedes the body in the signed message.
+    /// The parts that precede the body in the signed message.
     preamble: &'static [Part],
 }
 
@@ -74,34 +83,41 @@ enum Encoding {
     Base64,
 }
 
-/// A part of the signed message. Times are in seconds since 1970, and must be within the tolerance.
+/// A part of the signed message. Timestamps are in seconds since 1970, and must be within
+/// [`TOLERANCE_MS`] of the broker's clock.
 #[derive(Debug, Clone, Copy)]
 enum Part {
+    /// Literal text.
     Text(&'static str),
+    /// The value of a request header.
     Header(Names),
+    /// The value of a request header that holds a timestamp.
     TimeHeader(Names),
-    /// The item of the credential header that has this prefix.
+    /// A timestamp in the credential header: the rest of the item that has this prefix.
     TimeItem(&'static str),
 }
 
-/// Where a delivery has a value.
+/// Where to find a piece of metadata, such as the ID or the event type, in a delivery.
 #[derive(Debug, Clone, Copy)]
 enum Source {
+    /// In a request header.
     Header(Names),
-    /// The first of these JSON pointers that the record's value has.
+    /// In the record's JSON value, at the first of these JSON pointers that has a non-empty value.
     Json(&'static [&'static str]),
 }
 
-/// How the body becomes the record's value.
+/// How the body of a delivery becomes the record's value.
 #[derive(Debug, Clone, Copy)]
 enum Body {
     Unchanged,
-    /// Unchanged, but a form is rejected: the provider can send JSON instead.
+    /// The body is stored unchanged, but a URL-encoded form is rejected, since the provider can
+    /// send JSON instead.
     NotForm,
+    /// The body is converted from one of Slack's formats to JSON.
     Slack,
 }
 
-/// The content of an authenticated request.
+/// The content of an authenticated delivery, from which its record is built.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Delivery {
     /// The idempotency key. Some deliveries of Slack and GitLab have none.
@@ -135,14 +151,15 @@ pub(super) enum InvalidDelivery {
     Id,
 }
 
-/// Whether a request has the credential of any provider.
+/// Whether a request has the credential header of any provider.
 pub(super) fn is_signed(headers: &HeaderMap) -> bool {
     providers::ALL
         .iter()
         .any(|provider| provider.credential.iter().any(|name| headers.contains_key(*name)))
 }
 
-/// Returns each header that can hold a credential, with the other headers of such a delivery.
+/// Maps the name of each credential header to the other request headers that the broker reads from
+/// such a delivery. Used for the `OpenAPI` document.
 pub(super) fn request_headers() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
     let mut all = BTreeMap::<&'static str, BTreeSet<&'static str>>::new();
     for provider in providers::ALL {
@@ -165,8 +182,8 @@ pub(super) fn request_headers() -> BTreeMap<&'static str, BTreeSet<&'static str>
     all
 }
 
-/// Authenticates a request, in time that does not depend on how much of its credential is correct.
-/// Returns the provider that can [`read`](Provider::read) it.
+/// Authenticates a delivery, in time that does not depend on how much of its credential is correct.
+/// Returns the provider, which can then [`read`](Provider::read) the delivery.
 pub(super) fn verify(
     scheme: WebhookScheme,
     key: &Secret,
@@ -195,12 +212,14 @@ fn verify_token(secret: &Secret, token: &[u8]) -> Result<(), InvalidDelivery> {
     }
 }
 
-/// Compares in constant time.
+/// Compares two byte strings in constant time.
 fn is_equal(expected: &[u8], found: &[u8]) -> bool {
     expected.ct_eq(found).into()
 }
 
 impl Signatures {
+    /// Checks that one signature in the `credential` header matches the signed message, and that
+    /// the signed timestamp, if any, is close to `now`.
     fn verify(
         &self,
         key: &Secret,
@@ -216,6 +235,7 @@ impl Signatures {
             prefix,
             placeholder,
         };
+
         let mut message = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key.expose()));
         let mut time = None;
         for part in self.preamble {
@@ -232,6 +252,7 @@ impl Signatures {
             }
             message.update(bytes);
         }
+
         let signatures: Vec<Vec<u8>> = items
             .iter()
             .filter_map(|item| self.encoding.decode(item.strip_prefix(self.prefix)?))
@@ -239,11 +260,13 @@ impl Signatures {
         if signatures.is_empty() {
             return Err(malformed(self.prefix, self.encoding.placeholder()));
         }
+
         message.update(body);
         let expected = message.sign();
         if !signatures.iter().any(|signature| is_equal(expected.as_ref(), signature)) {
             return Err(InvalidDelivery::Mismatch);
         }
+
         match time {
             Some(seconds) if seconds.saturating_mul(1000).abs_diff(now.0) > TOLERANCE_MS => {
                 Err(InvalidDelivery::ClockSkew(seconds))
@@ -291,7 +314,8 @@ impl Provider {
         self.headers.iter().any(|(defined, _)| defined.eq_ignore_ascii_case(name))
     }
 
-    /// Extracts the record of a request that [`verify`] has accepted. It may parse the whole body.
+    /// Extracts the content of a delivery that [`verify`] has accepted. This may parse the whole
+    /// body.
     pub(super) fn read(
         &self,
         headers: &HeaderMap,
@@ -308,9 +332,11 @@ impl Provider {
                 (payload.to_json()?, payload.handshake())
             }
         };
+
         for names in self.required {
             require(headers, names)?;
         }
+
         let id = self.id.extract(headers, &value).map(|id| HeaderValue::from_bytes(&id));
         let id = id.transpose().map_err(|_| InvalidDelivery::Id)?;
         let kept = self
@@ -323,7 +349,8 @@ impl Provider {
 }
 
 impl Source {
-    /// Returns the value, unless it is missing or empty. A body that is not JSON has no fields.
+    /// Extracts the metadata from a delivery's `headers` or its record's `value`. Returns `None` if
+    /// it is missing or empty, or if a JSON source is given a value that is not JSON.
     fn extract(self, headers: &HeaderMap, value: &[u8]) -> Option<Bytes> {
         match self {
             Self::Header(names) => find(headers, names).map(Bytes::copy_from_slice),
@@ -338,7 +365,7 @@ impl Source {
     }
 }
 
-/// Returns the first of these headers that is not empty.
+/// Returns the value of the first header in `names` that is present and not empty.
 fn find<'a>(headers: &'a HeaderMap, names: &[&str]) -> Option<&'a [u8]> {
     let values = names.iter().filter_map(|name| headers.get(*name));
     values.map(HeaderValue::as_bytes).find(|value| !value.is_empty())

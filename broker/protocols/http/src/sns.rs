@@ -23,8 +23,8 @@ use super::sqs;
 const PATH: &str = "/sns";
 const XML: &str = "text/xml";
 
-/// Adds the routes of SNS to those of SQS. A client may have one endpoint for both, so the service that a
-/// request is signed for overrides its path.
+/// Adds the SNS routes to the SQS routes in `sqs`. A client may use one endpoint for both APIs, so
+/// a request that is signed for SNS is handled as such even at an SQS path.
 pub(super) fn routes(sqs: Router) -> Router {
     let api = Arc::new(Api::default());
     let sqs = sqs.route_layer(from_fn_with_state(Arc::clone(&api), divert));
@@ -41,7 +41,8 @@ pub(super) fn is_addressed(request: &Request) -> bool {
         || Signature::service(request.headers()) == Some("sns")
 }
 
-/// Handles an SNS request that was sent to a path of SQS, and passes on all other requests.
+/// Middleware that handles an SNS request that was sent to an SQS path, and passes on all other
+/// requests.
 async fn divert(
     state: State<Arc<Api>>,
     visitor: Extension<Visitor>,
@@ -75,6 +76,7 @@ async fn handle(
         Route::Local(shard) => shard,
         Route::Remote(tunnel) => return Ok(forward(visitor, tunnel, request).await?),
     };
+
     let (head, body) = request.into_parts();
     let url = format!("{}{PATH}", sqs::origin(visitor, &head.headers));
     let query = head.uri.query().unwrap_or_default();
@@ -89,6 +91,7 @@ async fn handle(
         let client = Client { caller, url, region, trace: sqs::trace_of(&head), renderer };
         api.handle(&client, request).await?
     };
+
     let id = request_id();
     let xml = response.to_xml(&id).into_bytes();
     let mut memory = visitor.peer.responses.permit();
@@ -96,7 +99,8 @@ async fn handle(
     Ok(([(CONTENT_TYPE, XML)], [(sqs::REQUEST_ID, id)], charged(xml, memory)).into_response())
 }
 
-/// Serves the certificate that verifies the signatures of messages. It needs no credentials.
+/// Serves the certificate that verifies the signatures of SNS messages. The request needs no
+/// credentials.
 async fn certificate(
     Extension(visitor): Extension<Visitor>,
     Extension(renderer): Extension<NotificationRenderer>,
@@ -133,7 +137,8 @@ pub(super) fn error_response(error: &Error) -> Response {
     (status, [(CONTENT_TYPE, XML)], [(sqs::REQUEST_ID, id)], xml).into_response()
 }
 
-/// A random UUID. It only labels a response, so it is a constant if there are no random numbers.
+/// Returns a random UUID as the ID of a request. The ID only labels a response, so it falls back to
+/// a constant if the system has no random numbers.
 fn request_id() -> String {
     as_uuid(&hash_token(&random_token().unwrap_or_default()))
 }

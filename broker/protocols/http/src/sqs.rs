@@ -26,17 +26,19 @@ const TARGET: &str = "x-amz-target";
 const TARGET_PREFIX: &str = "AmazonSQS.";
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 const QUERY_ERROR: HeaderName = HeaderName::from_static("x-amzn-query-error");
-/// The region for unsigned requests.
+/// The AWS region that is assumed for requests without a signature.
 const REGION: &str = "us-east-1";
 
-/// Clients post to the API's URL or to a queue URL. Some, such as Celery, cannot be configured with
-/// a path.
+/// Returns the SQS routes. Clients post to the API's URL or to a queue's URL. `/` is served too,
+/// because some clients, such as Celery, cannot be configured with a path.
 pub(super) fn routes() -> Router {
     let root = post(serve).fallback(|| async { super::no_such_path() });
     let paths = [PATH, "/sqs/", "/sqs/{*queue}"];
     let methods = post(serve).fallback(|| async { reject_method() });
-    let routes =
-        paths.into_iter().fold(Router::new(), |all, path| all.route(path, methods.clone()));
+    let mut routes = Router::new();
+    for path in paths {
+        routes = routes.route(path, methods.clone());
+    }
     routes.route("/", root).with_state(Arc::new(Api::default()))
 }
 
@@ -76,7 +78,7 @@ fn reject_method() -> Response {
     (StatusCode::METHOD_NOT_ALLOWED, error_response(&error)).into_response()
 }
 
-/// Adds the headers of all JSON responses.
+/// Adds the content type and the request ID that all JSON responses of SQS have.
 fn with_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
@@ -90,9 +92,9 @@ fn with_headers(mut response: Response) -> Response {
 
 /// The response to an SQS request.
 enum Handled {
-    /// JSON.
+    /// The request was handled by this broker, which produced this JSON body.
     Here(Bytes),
-    /// The response of the queue's owner, which may be an error.
+    /// The request was forwarded to another broker, which sent this response. It may be an error.
     Forwarded(Response),
 }
 
@@ -115,14 +117,17 @@ async fn handle(
     operation: &str,
     request: Request,
 ) -> Result<Handled, Error> {
-    // Only a broker with a shard has the tokens, so another one must not read the body.
+    // Only a broker with a shard has the tokens, so a broker without one forwards the request
+    // unread.
     let shard = match visitor.locate(&Resource::Any).await? {
         Route::Local(shard) => shard,
         Route::Remote(tunnel) => return Handled::forward(visitor, tunnel, request).await,
     };
+
     let (head, body) = request.into_parts();
     let Authenticated { caller, region, body, memory: _memory } =
         authenticate(visitor, &shard, &head, body).await?;
+
     if visitor.peer.service.is_clustered()
         && let Some(resource) = Api::resource(operation, &body)
         && let Route::Remote(tunnel) = visitor.locate(&resource).await?
@@ -130,15 +135,17 @@ async fn handle(
         return Handled::forward(visitor, tunnel, Request::from_parts(head, Body::from(body)))
             .await;
     }
+
     let url = format!("{}{PATH}", origin(visitor, &head.headers));
     let client = Client { caller, url, region, trace: trace_of(&head), renderer };
     let json = api.handle(&client, operation, &body).await?;
+
     let mut memory = visitor.peer.responses.permit();
     memory.grow(json.len(), 0).await;
     Ok(Handled::Here(charged(json, memory)))
 }
 
-/// The X-Ray trace context of a request.
+/// Returns the AWS X-Ray trace context of a request, if it has one.
 pub(super) fn trace_of(head: &Parts) -> Option<String> {
     head.headers.get("x-amzn-trace-id")?.to_str().ok().map(str::to_owned)
 }
@@ -149,7 +156,7 @@ pub(super) struct Authenticated {
     /// The region that the request is signed for.
     pub(super) region: String,
     pub(super) body: Bytes,
-    /// Accounts for the memory of the body until it is dropped.
+    /// Counts the body against the client's memory budget until this permit is dropped.
     pub(super) memory: MemoryPermit,
 }
 
@@ -165,7 +172,8 @@ pub(super) async fn authenticate(
     let max = limits::SQS_REQUEST_BYTES_MAX;
     let (caller, (body, memory)) = match &signature {
         Some(signature) => {
-            // Before the body, so that only clients with a key can send a large one.
+            // Look the key up before reading the body, so that only clients with a key can send a
+            // large one.
             let key = visitor.peer.access_key(shard, &signature.access_key)?;
             let verify = |body: &[u8]| {
                 key.verify(|secret| signature.check(secret, head, body)).map(|caller| (caller, ()))
@@ -179,6 +187,7 @@ pub(super) async fn authenticate(
             (caller, received)
         }
     };
+
     let region = signature.map_or_else(|| REGION.to_owned(), |signature| signature.region);
     Ok(Authenticated { caller, region, body, memory })
 }
@@ -186,12 +195,13 @@ pub(super) async fn authenticate(
 /// Returns the scheme, host and port at which the client reaches this broker.
 pub(super) fn origin(client: &Visitor, headers: &HeaderMap) -> String {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let forwarded = text(FORWARDED_HOST).filter(|_| client.is_behind_proxy());
-    let host = forwarded.or_else(|| text(HOST)).unwrap_or("localhost");
-    let is_tls = match client.is_behind_proxy() {
-        true => text(HeaderName::from_static("x-forwarded-proto")) == Some("https"),
-        false => client.is_tls(),
-    };
+    let mut host = text(HOST);
+    let mut is_tls = client.is_tls();
+    if client.is_behind_proxy() {
+        host = text(FORWARDED_HOST).or(host);
+        is_tls = text(HeaderName::from_static("x-forwarded-proto")) == Some("https");
+    }
+    let host = host.unwrap_or("localhost");
     format!("{}://{host}", if is_tls { "https" } else { "http" })
 }
 
@@ -204,7 +214,8 @@ pub(super) fn error_response(error: &Error) -> Response {
     with_headers(response)
 }
 
-/// SDKs before November 2023 send forms and expect XML.
+/// Returns an XML error for a request in the old query protocol, which SDKs used until November
+/// 2023.
 fn reject_query_protocol() -> Response {
     const XML: &str = r#"<?xml version="1.0"?>
 <ErrorResponse xmlns="http://queue.amazonaws.com/doc/2012-11-05/"><Error><Type>Sender</Type><Code>AWS.SimpleQueueService.UnsupportedOperation</Code><Message>this broker supports only the SQS JSON protocol; use an SDK from November 2023 or later, such as boto3 1.28.82, AWS SDK for Java 2.21.19 or 1.12.585, for JavaScript 3.447.0, for Go 1.47.7 or v2 1.28.0, or the AWS CLI 1.29.82</Message></Error><RequestId>none</RequestId></ErrorResponse>"#;

@@ -23,7 +23,7 @@ use crate::openapi::Routes;
 use crate::queues::duration;
 use crate::records::{number, parameters};
 
-/// The tag of these operations in the `OpenAPI` document.
+/// The tag that groups the operations on module state in the `OpenAPI` document.
 pub(crate) const TAG: &str = "State";
 /// The response header with the position of the next page.
 const NEXT: &str = "logmill-next-page";
@@ -36,15 +36,17 @@ pub(super) fn routes() -> Routes {
     )
 }
 
-/// The operations of a request.
+/// A parsed request to read module state.
 #[derive(Debug)]
 struct Query {
+    /// The record that the module must have processed before the state is read, if any.
     wait: Option<ops::StateWait>,
     request: StateRequest,
 }
 
 impl Query {
-    /// Parses the URI itself, since the extractors accept only UTF-8, and a key can be any bytes.
+    /// Parses the path and query of a request. Axum's extractors are not used, since they accept
+    /// only UTF-8, and a key can be any bytes.
     fn parse(uri: &Uri) -> Result<Self, Failure> {
         let mut segments = uri.path().split('/');
         let name = percent_decode_str(segments.nth(2).unwrap_or_default()).decode_utf8();
@@ -52,6 +54,8 @@ impl Query {
         let mut request = StateRequest::new(name.parse::<DeploymentName>()?);
         request.key = segments.nth(1).map(decode_bytes);
         let has_key = request.key.is_some();
+
+        // The prefix can be any bytes too, so it is taken out before the rest is parsed as UTF-8.
         let mut pairs = Vec::new();
         for pair in uri.query().unwrap_or_default().split('&') {
             match pair.split_once('=').unwrap_or((pair, "")) {
@@ -64,6 +68,7 @@ impl Query {
                 _ => pairs.push(pair),
             }
         }
+
         let text = pairs.join("&");
         let mut processed = None;
         let mut wait_ms = None;
@@ -93,6 +98,7 @@ impl Query {
                 }
             }
         }
+
         if wait_ms.is_some() && processed.is_none() {
             return Err(Failure::bad("wait requires a record, as in processed=orders/0@17"));
         }
@@ -101,6 +107,7 @@ impl Query {
         Ok(Self { wait: processed.map(|record| ops::StateWait { name, record, wait_ms }), request })
     }
 
+    /// Waits for the record, if one was given, and then reads a page of the state.
     async fn run(self, caller: &Caller) -> Result<StatePage, Fault> {
         if let Some(wait) = self.wait {
             tokio::select! {
@@ -125,13 +132,14 @@ async fn read(
     let query = Query::parse(&uri)?;
     let name = query.request.name.clone();
     let needs_value = !query.request.is_list() && query.request.after.is_none();
-    // Before a wait for a record, which has a permission of its own.
+    // Authorize the read before waiting for a record, since the wait has a permission of its own.
     caller.authorize(ops::StateRead::NAME, &Permission::State(&name))?;
     let page = query.run(&caller).await?;
     if needs_value && page.values.is_empty() {
         let text = format!("the state of {name} has no such key or entry");
         return Err(Fault::new(ErrorCode::UnknownKey, text).into());
     }
+
     let text = encode(&page).map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()))?;
     let mut memory = visitor.peer.responses.permit();
     // Waiting for memory would hold the page outside the budget.

@@ -12,7 +12,7 @@ fn events() -> MutexGuard<'static, Events> {
     EVENTS.lock()
 }
 
-/// Records a warning from the process log.
+/// Records a warning from the process's log output, so that the console can show it.
 pub fn add_warning(text: String) {
     events().add(clock::now(), text);
 }

@@ -8,20 +8,21 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-/// A stream with a deadline for each write.
-pub(super) struct Sending<S> {
+/// Wraps a stream so that a write fails if it makes no progress within a timeout.
+pub(super) struct WriteTimeout<S> {
     stream: S,
     timeout: Duration,
-    /// Set while a write waits for the client.
+    /// The timer of the write that is waiting for the client. `None` if no write is waiting.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S: AsyncWrite + Unpin> Sending<S> {
-    /// Fails any write that makes no progress within `timeout`.
+impl<S: AsyncWrite + Unpin> WriteTimeout<S> {
     pub(super) fn new(stream: S, timeout: Duration) -> Self {
         Self { stream, timeout, deadline: None }
     }
 
+    /// Polls `write` on the inner stream, and fails with `TimedOut` if it stays pending for too
+    /// long.
     fn write<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -41,7 +42,7 @@ impl<S: AsyncWrite + Unpin> Sending<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Sending<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -51,7 +52,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Sending<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Sending<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -90,7 +91,7 @@ mod tests {
     #[tokio::test]
     async fn stalled_write_times_out() {
         let (stream, _silent) = duplex(4);
-        let mut stream = Sending::new(stream, Duration::from_millis(20));
+        let mut stream = WriteTimeout::new(stream, Duration::from_millis(20));
         stream.write_all(b"much").await.unwrap();
         let error = stream.write_all(b"too much").await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);

@@ -1,4 +1,6 @@
-//! Serves the requests that another broker [forwards](crate::forwarding).
+//! Serves the HTTP requests that another broker [forwards](crate::forwarding) to this one.
+//!
+//! A *tunnel* is a byte stream between two brokers that carries one request and its response.
 
 use std::sync::Arc;
 
@@ -11,8 +13,10 @@ use tokio_util::sync::CancellationToken;
 use super::{Connection, Slot, serve_requests};
 use crate::limits;
 
-/// The header of the interim response by which the owner reports that it has authenticated the client. The
-/// client's connection then gets a slot of that account, so that it is not evicted during a long poll.
+/// The header that names the client's account in a `102 Processing` response. With that response,
+/// the broker that serves a forwarded request reports that it has authenticated the client. The
+/// forwarding broker then admits the client's connection, so that it is not evicted during a long
+/// poll.
 pub(crate) const ACCOUNT: &str = "logmill-account";
 
 /// Serves the request in a tunnel from another broker.
@@ -21,6 +25,7 @@ pub(super) async fn serve(tunnel: Tunnel, slot: Slot, routes: Router, stop: Canc
     let (mut requests, mut responses) = tokio::io::split(stream);
     let (written, unsent) = tokio::io::duplex(limits::HTTP_BUFFER_BYTES);
     let connection = Arc::new(Connection::new(origin, Arc::clone(&slot)));
+
     let serving = async {
         serve_requests(tokio::io::join(&mut requests, written), connection, routes, stop).await;
         // Closing the stream while the rest of a rejected body arrives would fail the response.
@@ -28,8 +33,10 @@ pub(super) async fn serve(tunnel: Tunnel, slot: Slot, routes: Router, stop: Canc
         timeout(limits::HELLO_DEADLINE, tokio::io::copy(&mut requests, &mut sink)).await??;
         Ok(())
     };
+
     let sending = async {
         let mut unsent = BufReader::with_capacity(limits::HTTP_BUFFER_BYTES, unsent);
+        // Hold the response back until it is known whether an interim response must precede it.
         tokio::select! {
             _ = slot.permit.wait() => {}
             first = unsent.fill_buf() => drop(first?),
@@ -42,6 +49,7 @@ pub(super) async fn serve(tunnel: Tunnel, slot: Slot, routes: Router, stop: Canc
         tokio::io::copy_buf(&mut unsent, &mut responses).await?;
         responses.shutdown().await
     };
+
     if let Err(error) = tokio::try_join!(serving, sending) {
         tracing::debug!(address = %origin.address, %error, "HTTP tunnel closed");
     }

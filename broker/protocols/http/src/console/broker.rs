@@ -16,12 +16,13 @@ use parking_lot::Mutex;
 
 use crate::{Failure, warnings};
 
-/// The broker as a signed-in user sees it, during one request.
+/// The console's access to the broker on behalf of a signed-in user, during one request.
 pub(super) struct ConsoleBroker {
     caller: Caller,
     visitor: Visitor,
     history: Arc<History>,
-    /// The shards that were unavailable. A page waits for each only once.
+    /// The shards that were found unavailable during this request. They are skipped afterwards, so
+    /// that a page waits for each shard only once.
     missing: Mutex<BTreeSet<ShardId>>,
 }
 

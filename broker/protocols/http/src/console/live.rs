@@ -20,7 +20,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::Endpoint;
 
 const EVENT_STREAM: &str = "text/event-stream";
-/// The polling interval.
+/// How often a live page is rendered again to look for changes.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum size of a live page. Larger pages are not updated.
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -35,15 +35,25 @@ pub(super) async fn follow(
     if request.method() != Method::GET || accepted != Some(EVENT_STREAM) {
         return next.run(request).await;
     }
+
     let (mut head, _) = request.into_parts();
     head.headers.insert(ACCEPT, HeaderValue::from_static("text/html"));
+
     // Status 204 stops the browser from reconnecting.
-    let none = || StatusCode::NO_CONTENT.into_response();
-    let Ok(permit) = Arc::clone(&endpoint.live_pages).try_acquire_owned() else { return none() };
-    let Some(first) = content(&next, &head).await else { return none() };
-    let last = String::new();
-    let first = Some(first);
-    let follower = Follower { endpoint, next, head, last, first, _permit: permit };
+    let no_content = || StatusCode::NO_CONTENT.into_response();
+    let Ok(permit) = Arc::clone(&endpoint.live_pages).try_acquire_owned() else {
+        return no_content();
+    };
+    let Some(first) = content(&next, &head).await else { return no_content() };
+
+    let follower = Follower {
+        endpoint,
+        next,
+        head,
+        last: String::new(),
+        unsent: Some(first),
+        _permit: permit,
+    };
     let changes = stream::unfold(follower, |mut follower| async move {
         let event = follower.change().await?;
         Some((Ok::<_, Infallible>(event), follower))
@@ -51,14 +61,18 @@ pub(super) async fn follow(
     Sse::new(changes).keep_alive(KeepAlive::default()).into_response()
 }
 
+/// The state of one live page's event stream.
 struct Follower {
     endpoint: Arc<Endpoint>,
+    /// The handler that renders the page.
     next: Next,
+    /// The request that is repeated to render the page.
     head: Parts,
     /// The content last sent to the browser.
     last: String,
-    /// Sent immediately, because the page may have changed since it was loaded.
-    first: Option<String>,
+    /// The content to send next, if any. The first content is sent immediately, because the page
+    /// may have changed since the browser loaded it.
+    unsent: Option<String>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -66,26 +80,30 @@ impl Follower {
     /// Waits for changed content. Returns `None` if the page is gone, the user signed out, or the
     /// broker is stopping.
     async fn change(&mut self) -> Option<Event> {
-        while self.first.is_none() {
+        while self.unsent.is_none() {
             tokio::select! {
                 () = tokio::time::sleep(INTERVAL) => {}
                 () = self.endpoint.started().service.ending() => return None,
             }
             let content = content(&self.next, &self.head).await?;
-            self.first = (content != self.last).then_some(content);
+            if content != self.last {
+                self.unsent = Some(content);
+            }
         }
-        self.last = self.first.take()?;
+        self.last = self.unsent.take()?;
         Some(Event::default().data(&self.last))
     }
 }
 
-/// Returns the content of the page's `<main>` element, or `None` if the page does not exist.
+/// Renders the page, and returns the content of its `<main>` element. Returns `None` if the status
+/// is not 200 or the page is too large.
 async fn content(next: &Next, head: &Parts) -> Option<String> {
     let request = Request::from_parts(head.clone(), Body::empty());
     let response = next.clone().run(request).await;
     if response.status() != StatusCode::OK {
         return None;
     }
+
     let body = to_bytes(response.into_body(), PAGE_BYTES_MAX).await.ok()?;
     let page = std::str::from_utf8(&body).ok()?;
     let (_, main) = page.split_once("<main")?;

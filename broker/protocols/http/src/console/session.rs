@@ -24,6 +24,8 @@ use super::broker::ConsoleBroker;
 use crate::client::Visitor;
 use crate::{Endpoint, Failure, Started};
 
+/// The purpose that session cookies are encrypted for, so that no other encrypted secret passes as
+/// one.
 const PURPOSE: &str = "console session";
 /// The session lifetime: one day.
 const SESSION_TTL_MS: u64 = 24 * 3_600_000;
@@ -39,6 +41,7 @@ pub(super) async fn require(
     let started = endpoint.started();
     let visitor = visitor.speaking(Protocol::Console);
     let headers = request.headers();
+
     let token = session_token(&started.session_key, headers, clock::now());
     let client = match &token {
         Some(token) => visitor.sign_in_as(token).await,
@@ -57,6 +60,7 @@ pub(super) async fn require(
         }
         Err(_) => return Redirect::to("/sign-in").into_response(),
     };
+
     let person = Person {
         name: client.identity().principal().name().to_owned(),
         is_read_only: headers.contains_key(READ_ONLY),
@@ -67,6 +71,7 @@ pub(super) async fn require(
     let has_notice = person.notice.is_some();
     let pages: Arc<dyn Pages> = Arc::new(ConsoleBroker::new(client, person, endpoint.history()));
     request.extensions_mut().insert(pages);
+
     let shows_notice = has_notice && request.method() == Method::GET;
     let mut response = next.run(request).await;
     if shows_notice {
@@ -75,8 +80,10 @@ pub(super) async fn require(
     response
 }
 
+/// The query of the sign-in page.
 #[derive(Deserialize)]
 pub(super) struct To {
+    /// The path to go to after signing in.
     #[serde(default)]
     to: String,
 }
@@ -85,13 +92,16 @@ pub(super) async fn show(Query(To { to }): Query<To>) -> Html<String> {
     sign_in_page(&to, None)
 }
 
+/// The form that the sign-in page submits.
 #[derive(Deserialize)]
 pub(super) struct SignIn {
+    /// The path to go to after signing in.
     #[serde(default)]
     to: String,
     token: String,
 }
 
+/// Verifies the submitted token, and starts a session by setting its cookie.
 pub(super) async fn sign_in(
     Extension(endpoint): Extension<Arc<Endpoint>>,
     Extension(visitor): Extension<Visitor>,
@@ -101,17 +111,18 @@ pub(super) async fn sign_in(
     let started = endpoint.started();
     let visitor = visitor.speaking(Protocol::Console);
     let token = token.trim();
-    let signed_in = match token {
-        "" => None,
-        token => visitor.sign_in_as(token).await.map(Some).or_else(|failure| {
+    let is_valid = !token.is_empty()
+        && match visitor.sign_in_as(token).await {
+            Ok(_) => true,
+            Err(failure) if failure.status() == StatusCode::UNAUTHORIZED => false,
             // Other errors mean that the token cannot be verified right now.
-            if failure.status() == StatusCode::UNAUTHORIZED { Ok(None) } else { Err(failure) }
-        })?,
-    };
-    if signed_in.is_none() {
+            Err(failure) => return Err(failure),
+        };
+    if !is_valid {
         let text = "Unknown token. It may have expired or belong to another broker.";
         return Ok((StatusCode::UNAUTHORIZED, sign_in_page(&to, Some(text))).into_response());
     }
+
     let until = clock::now().plus_ms(SESSION_TTL_MS);
     let sealed = started.session_key.seal(PURPOSE, &Secret::new(format!("{until} {token}")));
     let sealed = sealed.map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()))?;
@@ -119,6 +130,7 @@ pub(super) async fn sign_in(
     if let Some(broker) = started.service.brokers().iter().find(|broker| broker.is_self) {
         session = format!("{}.{session}", broker.id);
     }
+
     let cookie = cookie(&headers, &session, SESSION_TTL_MS / 1000, visitor.is_private());
     Ok(redirect(local_path(&to), &cookie))
 }
@@ -134,7 +146,8 @@ fn redirect(to: &str, cookie: &str) -> Response {
     (StatusCode::SEE_OTHER, [(LOCATION, to), (SET_COOKIE, cookie)]).into_response()
 }
 
-/// The cookie name includes the port, because browsers share cookies between all ports of a host.
+/// Returns the name of the session cookie. The name includes the port, because browsers share
+/// cookies between all ports of a host.
 fn cookie_name(headers: &HeaderMap) -> String {
     let host = headers.get(HOST).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let port = host.rsplit_once(':').map_or("", |(_, port)| port);
@@ -142,13 +155,15 @@ fn cookie_name(headers: &HeaderMap) -> String {
     format!("logmill-session-{}", if is_port { port } else { "" })
 }
 
+/// Returns the `Set-Cookie` value for a session that lasts `seconds`. `is_private` means that the
+/// request was encrypted in transit.
 fn cookie(headers: &HeaderMap, value: &str, seconds: u64, is_private: bool) -> String {
     let secure = if is_private { "; Secure" } else { "" };
     let name = cookie_name(headers);
     format!("{name}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}")
 }
 
-/// Restricts a redirect target to a path on this host.
+/// Returns the redirect target `to` if it is a path on this host, and `/` otherwise.
 fn local_path(to: &str) -> &str {
     let is_path = to.starts_with('/')
         && !to.starts_with("//")
@@ -157,7 +172,8 @@ fn local_path(to: &str) -> &str {
     if is_path { to } else { "/" }
 }
 
-/// The broker that has issued a session which this one cannot decrypt.
+/// Returns the broker that issued the request's session cookie, if this broker cannot decrypt the
+/// cookie. The request must then be forwarded there.
 pub(crate) fn session_broker(started: &Started, headers: &HeaderMap) -> Option<Resource> {
     let session = logmill_console::cookie(headers, &cookie_name(headers))?;
     let broker = session.split_once('.')?.0.parse().ok()?;
@@ -165,13 +181,15 @@ pub(crate) fn session_broker(started: &Started, headers: &HeaderMap) -> Option<R
     is_foreign.then_some(Resource::Broker(broker))
 }
 
-/// Returns the token of an unexpired session.
+/// Decrypts the request's session cookie, and returns the token in it. Returns `None` if there is
+/// no cookie, or if it is invalid or expired at `now`.
 fn session_token(key: &SecretsKey, headers: &HeaderMap, now: Timestamp) -> Option<String> {
     let session = logmill_console::cookie(headers, &cookie_name(headers))?;
     let sealed = BASE64_URL_SAFE_NO_PAD.decode(session.rsplit('.').next()?).ok()?.into();
     let opened = key.open(PURPOSE, &SealedSecret { key_id: key.id().to_owned(), sealed }).ok()?;
     let (until, token) = std::str::from_utf8(opened.expose()).ok()?.split_once(' ')?;
-    (Timestamp(until.parse().ok()?) > now).then(|| token.to_owned())
+    let until = Timestamp(until.parse().ok()?);
+    (until > now).then(|| token.to_owned())
 }
 
 #[cfg(test)]

@@ -20,10 +20,10 @@ pub(crate) const TEXT: &str = "text/plain";
 /// The name of the security scheme for tokens.
 pub(crate) const BEARER: &str = "bearer";
 
-/// An error code, and a sentence on when an operation returns it.
+/// An error code, and a sentence that says when an operation returns that code.
 pub(crate) type Cause = (ErrorCode, &'static str);
 
-/// The errors of every operation that takes a token.
+/// The errors that every operation with a token can return.
 pub(crate) const ACCESS_ERRORS: [Cause; 3] = [
     (ErrorCode::Unauthenticated, "The credentials are missing or invalid."),
     (
@@ -33,7 +33,8 @@ pub(crate) const ACCESS_ERRORS: [Cause; 3] = [
     (ErrorCode::ShuttingDown, "The broker is stopping."),
 ];
 
-/// The other errors of every operation on a topic or queue.
+/// The errors that every operation on a topic or queue can return, in addition to
+/// [`ACCESS_ERRORS`].
 const SHARD_ERRORS: [Cause; 6] = [
     (ErrorCode::BadRequest, "A parameter, a header or the body is invalid."),
     (ErrorCode::BadName, "The name in the path is invalid."),
@@ -94,7 +95,7 @@ pub(crate) fn header(name: &str, example: &str, text: &str) -> ParameterBuilder 
     query(name, string(), example, text).parameter_in(ParameterIn::Header)
 }
 
-/// Describes a body.
+/// Describes the body of a request or response by its schema and an optional example.
 pub(crate) fn content(schema: impl Into<RefOr<Schema>>, example: Option<Value>) -> Content {
     ContentBuilder::new().schema(Some(schema)).example(example).build()
 }
@@ -109,19 +110,20 @@ pub(crate) fn response_header(schema: impl Into<RefOr<Schema>>, text: &str) -> H
     HeaderBuilder::new().schema(Some(schema)).description(Some(text)).build()
 }
 
-/// Adds what all operations on a topic or queue have in common: the token and the errors. `causes` are
-/// the operation's own errors.
+/// Adds the token requirement and the error responses that all operations on a topic or queue have.
+/// `causes` are the operation's additional errors.
 pub(crate) fn guarded(operation: OperationBuilder, causes: &[Cause]) -> OperationBuilder {
     let causes = [&ACCESS_ERRORS[..], &SHARD_ERRORS[..], causes].concat();
     errors(operation, &causes).security(requires(BEARER))
 }
 
-/// Adds a response for each status that these errors have.
+/// Adds one error response to `operation` for each HTTP status among `causes`.
 pub(crate) fn errors(mut operation: OperationBuilder, causes: &[Cause]) -> OperationBuilder {
     let mut by_status = BTreeMap::<StatusCode, Vec<String>>::new();
     for (code, text) in causes {
         by_status.entry(status_for(*code)).or_default().push(format!("`{}`: {text}", code.name()));
     }
+
     for (status, texts) in by_status {
         let response = error_response(&texts.join("\n\n"));
         let response = match status {

@@ -1,4 +1,4 @@
-//! Assembles the document from the routes of all areas.
+//! Assembles the `OpenAPI` document from the routes of all parts of the HTTP API.
 
 use std::sync::LazyLock;
 
@@ -47,11 +47,13 @@ pub fn openapi() -> Value {
     let tags =
         TAGS.map(|(name, text)| TagBuilder::new().name(name).description(Some(text)).build());
     let mut document = OpenApiBuilder::new().info(info.build()).tags(Some(tags)).build();
+
     document.merge(records::routes().into_document());
     document.merge(queues::routes().into_document());
     document.merge(state::routes().into_document());
     document.merge(monitor::routes().into_document());
     document.merge(routes().schema::<ErrorBody>().into_document());
+
     let components = document.components.get_or_insert_default();
     components.schemas.extend(schemas::all().map(|(name, schema)| (name.to_owned(), schema)));
     components.add_security_scheme(BEARER, bearer_scheme());
@@ -69,6 +71,8 @@ fn bearer_scheme() -> SecurityScheme {
     SecurityScheme::Http(scheme.build())
 }
 
+/// Describes the security scheme of webhooks with the header `credential`. `others` are the other
+/// headers that the broker reads from such a request.
 fn webhook_scheme(
     credential: &str,
     others: impl IntoIterator<Item = &'static str>,
@@ -82,8 +86,8 @@ fn webhook_scheme(
     SecurityScheme::ApiKey(ApiKey::Header(key))
 }
 
-/// Returns the route of the document. It is public, since it is the same for every broker of a
-/// version.
+/// Returns the route that serves the `OpenAPI` document. The route is public, since the document is
+/// the same for every broker of a version.
 pub(crate) fn routes() -> Routes {
     let text = "Returns the OpenAPI 3.1 document of this API. It has no data of the broker.";
     let document = content(schemas::typed(Type::Object), None);

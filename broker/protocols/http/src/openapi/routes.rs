@@ -1,4 +1,4 @@
-//! A router that takes no route without its documentation.
+//! A router that requires each route to come with its `OpenAPI` documentation.
 
 use axum::Router;
 use axum::handler::Handler;
@@ -77,7 +77,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     }
 }
 
-/// The router adds the `Allow` header to this response.
+/// Returns the error for an unsupported method. The router adds the `Allow` header to the response.
 async fn reject_method(method: Method) -> Failure {
     let text = format!("method {method} is not allowed for this path; see the Allow header");
     Failure::new(StatusCode::METHOD_NOT_ALLOWED, Fault::bad_request(text))

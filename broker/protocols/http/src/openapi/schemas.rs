@@ -38,7 +38,7 @@ pub(super) fn all() -> [(&'static str, RefOr<Schema>); 9] {
     ]
 }
 
-/// Refers to a schema of this file.
+/// Returns a reference to the schema that [`all`] lists as `name`.
 pub(crate) fn named(name: &str) -> Ref {
     Ref::from_schema_name(name)
 }
@@ -52,7 +52,7 @@ pub(crate) fn typed(kind: Type) -> ObjectBuilder {
     ObjectBuilder::new().schema_type(kind)
 }
 
-/// Any value.
+/// The schema of any JSON value.
 pub(crate) fn any() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(SchemaType::AnyValue)
 }
@@ -61,12 +61,12 @@ pub(crate) fn string() -> ObjectBuilder {
     typed(Type::String)
 }
 
-/// An integer that is not negative.
+/// The schema of an integer that is not negative.
 pub(crate) fn integer() -> ObjectBuilder {
     typed(Type::Integer).minimum(Some(0_u32))
 }
 
-/// An offset or a time, for which generated clients need 64 bits.
+/// The schema of an offset or a time, for which generated clients need 64 bits.
 pub(crate) fn long() -> ObjectBuilder {
     integer().format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)))
 }
@@ -81,7 +81,8 @@ fn object(text: &str, required: &[&str]) -> ObjectBuilder {
     required.iter().fold(object, |object, name| object.required(*name))
 }
 
-/// A producer can set any `u64`, so this time may not fit into [`long`].
+/// The schema of a record's creation time. A producer can set any `u64`, so the time may not fit
+/// into [`long`].
 fn create_time() -> ObjectBuilder {
     integer().format(Some(SchemaFormat::Custom("uint64".to_owned())))
 }
@@ -97,7 +98,7 @@ fn duration() -> ObjectBuilder {
         .examples(["30s"])
 }
 
-/// `logmill_wire::BytesJson`.
+/// The schema of `logmill_wire::BytesJson`.
 fn bytes() -> OneOfBuilder {
     let encoded = object("Bytes that need not be UTF-8.", &["base64"])
         .property("base64", string().description(Some("The bytes in padded standard Base64.")));
@@ -108,7 +109,7 @@ fn bytes() -> OneOfBuilder {
         .examples([json!("hello"), json!({"base64": "/wA="})])
 }
 
-/// `logmill_wire::StateJson`.
+/// The schema of `logmill_wire::StateJson`.
 fn state_value() -> ObjectBuilder {
     let topic = "The lane's source topic. Absent for a stream module.";
     let partition = "The lane's partition. Absent for a stream module.";
@@ -162,7 +163,7 @@ fn with_content(object: ObjectBuilder) -> ObjectBuilder {
         .property("data_headers", array(integer()).description(Some(data)))
 }
 
-/// `logmill_wire::RecordJson`.
+/// The schema of `logmill_wire::RecordJson`.
 fn record() -> ObjectBuilder {
     let required =
         ["topic", "partition", "offset", "key", "value", "headers", "create_ts", "append_ts"];
@@ -190,7 +191,7 @@ pub(crate) fn record_example() -> serde_json::Value {
     })
 }
 
-/// What `logmill_wire::record_from_json` reads.
+/// The schema of a record to produce, as `logmill_wire::record_from_json` reads it.
 fn new_record() -> ObjectBuilder {
     let created = create_time()
         .schema_type(SchemaType::Array(vec![Type::Integer, Type::Null]))
@@ -210,7 +211,7 @@ fn leased_record() -> AllOfBuilder {
     AllOfBuilder::new().item(named(RECORD)).item(lease).description(Some(text))
 }
 
-/// `logmill_wire::ScheduleDescription`.
+/// The schema of `logmill_wire::ScheduleDescription`.
 fn scheduled() -> ObjectBuilder {
     let due = "When the record is due, in milliseconds since 1970.";
     let duplicate = "Present and true if an earlier request had the same idempotency key.";

@@ -1,4 +1,4 @@
-//! The documentation of the operations on queues.
+//! The `OpenAPI` documentation of the operations on queues.
 
 use logmill_model::format_duration;
 use logmill_model::limits::DEPLOYMENT_NAME_BYTES_MAX;

@@ -17,9 +17,9 @@ use serde_json::value::RawValue;
 use super::IDEMPOTENCY_KEY;
 use crate::Failure;
 
-/// The header that marks a binary-mode event.
+/// The HTTP header whose presence identifies a binary-mode event.
 pub(super) const VERSION: &str = "ce-specversion";
-/// Required attributes.
+/// The attributes that every event must have.
 const REQUIRED: [&str; 4] = ["id", "source", "specversion", "type"];
 const PARTITION_KEY: &str = "partitionkey";
 const DATA_CONTENT_TYPE: &str = "datacontenttype";
@@ -27,7 +27,7 @@ const DATA_CONTENT_TYPE: &str = "datacontenttype";
 /// The attributes of an event, as text.
 type Attributes<'a> = BTreeMap<Cow<'a, str>, String>;
 
-/// Whether a record header with this name, in any letter case, holds an attribute.
+/// Whether a record header with this name, in any letter case, holds a `CloudEvents` attribute.
 pub(super) fn is_attribute_header(name: &str) -> bool {
     name.get(..3).is_some_and(|prefix| prefix.eq_ignore_ascii_case("ce_"))
 }
@@ -59,8 +59,10 @@ pub(super) fn batch(body: &[u8]) -> Result<Vec<Record>, Failure> {
     events.into_iter().map(event).collect()
 }
 
+/// The members of a structured-mode event's JSON object, with unparsed values.
 type Members<'a> = BTreeMap<String, &'a RawValue>;
 
+/// Converts a structured-mode event to a record. Members that are `null` count as absent.
 fn event(mut members: Members<'_>) -> Result<Record, Failure> {
     members.retain(|_, value| value.get() != "null");
     let text = |value: &RawValue| serde_json::from_str::<String>(value.get()).ok();
@@ -69,6 +71,7 @@ fn event(mut members: Members<'_>) -> Result<Record, Failure> {
             return Err(bad(format!("attribute {name} must be a string")));
         }
     }
+
     let kind = members.remove(DATA_CONTENT_TYPE).and_then(text);
     let data = match (members.remove("data"), members.remove("data_base64")) {
         (None, None) => None,
@@ -86,8 +89,10 @@ fn event(mut members: Members<'_>) -> Result<Record, Failure> {
             return Err(bad("data and data_base64 are mutually exclusive".to_owned()));
         }
     };
+
     let kind = kind.map(Bytes::from);
     let kind = kind.or_else(|| data.as_ref().map(|_| Bytes::from_static(b"application/json")));
+
     let attribute = |(name, value): (String, &RawValue)| {
         let value = text(value).unwrap_or_else(|| value.get().to_owned());
         (name.into(), value)
@@ -100,6 +105,8 @@ fn is_json(kind: &str) -> bool {
     kind.ends_with("/json") || kind.ends_with("+json")
 }
 
+/// Validates the attributes of an event, and builds its record. `kind` is the media type of
+/// `value`.
 fn record(
     mut attributes: Attributes<'_>,
     kind: Option<Bytes>,
@@ -118,11 +125,14 @@ fn record(
     if let Some(name) = attributes.keys().find(|name| !is_name(name)) {
         return Err(bad(format!("attribute {name:?} must contain only a-z and 0-9")));
     }
+
     let key = attributes.remove(PARTITION_KEY).map(Bytes::from);
     let source = &attributes["source"];
-    // A valid source has no spaces. Any other needs its length, and a prefix that no valid one has.
+    // The idempotency key is `SOURCE ID`, which is unambiguous because a valid source has no
+    // spaces. A source with spaces is prefixed with a space and its length.
     let prefix = if source.contains(' ') { format!(" {} ", source.len()) } else { String::new() };
     let idempotency_key = format!("{prefix}{source} {}", attributes["id"]);
+
     let mut headers: Vec<Header> = attributes
         .into_iter()
         .map(|(name, value)| Header::new(format!("ce_{name}"), value))

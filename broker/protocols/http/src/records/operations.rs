@@ -1,4 +1,4 @@
-//! The documentation of the operations on records.
+//! The `OpenAPI` documentation of the operations that produce and read records.
 
 use logmill_model::limits::{TOPIC_NAME_BYTES_MAX, VALUE_BYTES_DEFAULT};
 use logmill_model::{DeliverAt, TTL_HEADER, as_ms, format_duration};
@@ -12,7 +12,9 @@ use super::posted::{TRACE, TRACE_STATE};
 use super::produce::{Produced, ProducedRecord, WARNING};
 use super::read::{END, NEXT};
 use super::{IDEMPOTENCY_KEY, TAG, cloud_events};
-use crate::limits::{HTTP_RECORDS_BYTES_MAX, HTTP_RESPONSE_RECORDS, HTTP_WAIT_MAX};
+use crate::limits::{
+    HTTP_RECORDS_BYTES_MAX, HTTP_RESPONSE_RECORDS_DEFAULT, HTTP_RESPONSE_RECORDS_MAX, HTTP_WAIT_MAX,
+};
 use crate::openapi::describe::{
     Cause, JSON, NDJSON, TEXT, content, guarded, header, operation, path, query, requires,
     response, response_header,
@@ -208,7 +210,8 @@ pub(super) fn read() -> OperationBuilder {
         .default(Some(json!("earliest")));
     let from = "Where to start: `earliest`, `latest`, an offset, `@` and an RFC 3339 time, or `-` \
                 and a duration before now.";
-    let (limit, default) = HTTP_RESPONSE_RECORDS;
+    let limit = HTTP_RESPONSE_RECORDS_MAX;
+    let default = HTTP_RESPONSE_RECORDS_DEFAULT;
     let max = format!("The maximum number of records. A larger value than {limit} means {limit}.");
     let wait = format!(
         "How long to wait if there is no record. A longer time is reduced to `{}`. By default, the \

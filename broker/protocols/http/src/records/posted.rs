@@ -10,7 +10,7 @@ use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap};
 use bytes::Bytes;
 use logmill_model::limits::COMMIT_BYTES;
 use logmill_model::{DeliverAt, Header, Pointer, Record, TTL_HEADER, Timestamp, strip_bom};
-use logmill_wire::record_from_json;
+use logmill_wire::{ErrorCode, Fault, record_from_json};
 
 use super::{IDEMPOTENCY_KEY, cloud_events, number, parameters};
 use crate::Failure;
@@ -29,17 +29,23 @@ pub(super) struct Posted {
     pub(super) partition: Option<u32>,
     /// Whether the body is a list, even one with a single record.
     pub(super) is_list: bool,
-    /// The warning for the first header in the query that is a control except for its case.
+    /// A warning if a header in the query differs from a control header, such as `ttl`, only in
+    /// letter case.
     pub(super) warning: Option<String>,
 }
 
-/// The body format.
+/// The format of a produce request's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
+    /// The value of a single record.
     Value,
+    /// NDJSON, with one record on each line.
     Lines,
+    /// A binary-mode `CloudEvent`: the attributes are headers, and the body is the data.
     Event,
+    /// A structured-mode `CloudEvent`, which is a JSON object.
     StructuredEvent,
+    /// A JSON array of structured-mode `CloudEvents`.
     Events,
 }
 
@@ -57,7 +63,8 @@ impl Form {
         }
     }
 
-    /// The maximum size of the body, for a topic that accepts values of this size.
+    /// The maximum size of a body in this format, for a topic that accepts values of up to
+    /// `value_bytes_max` bytes.
     pub(super) fn bytes_max(self, value_bytes_max: usize) -> usize {
         match self {
             Self::Value | Self::Event => value_bytes_max,
@@ -68,18 +75,20 @@ impl Form {
         }
     }
 
-    /// Whether there may be several records.
+    /// Whether a body in this format may hold several records.
     pub(super) fn is_list(self) -> bool {
         matches!(self, Self::Lines | Self::Events)
     }
 }
 
-/// The parameters of a query.
+/// The query parameters of a produce request.
 #[derive(Debug, Default)]
 pub(super) struct Parameters {
     partition: Option<u32>,
     key: Option<Bytes>,
+    /// A JSON pointer to the record key in the body.
     key_from: Option<Pointer>,
+    /// The headers to add to each record.
     pub(super) headers: Vec<Header>,
     pub(super) is_tombstone: bool,
 }
@@ -121,13 +130,15 @@ impl Parameters {
                 }
             }
         }
+
         if read.key.is_some() && read.key_from.is_some() {
             return Err(Failure::bad("key and key-from are mutually exclusive"));
         }
         Ok(read)
     }
 
-    /// Adds the request's control headers, and rejects headers that cannot be honored.
+    /// Adds the HTTP headers for a TTL and a delivery time to the record headers. Rejects a
+    /// compressed body, and a control header that is given twice.
     fn with_headers(mut self, headers: &HeaderMap) -> Result<Self, Failure> {
         if let Some(encoding) =
             headers.get(CONTENT_ENCODING).filter(|encoding| *encoding != "identity")
@@ -136,12 +147,14 @@ impl Parameters {
                 "content-encoding {encoding:?} is not supported; send the body uncompressed"
             )));
         }
+
         for name in Header::CONTROLS {
             let in_query = self.headers.iter().filter(|header| header.name == name).count();
             if in_query + headers.get_all(name).iter().count() > 1 {
                 return Err(Failure::bad(format!("duplicate header {name}")));
             }
         }
+
         for name in [TTL_HEADER, DeliverAt::HEADER] {
             self.headers.extend(
                 headers.get(name).map(|value| Header::new(name, value.as_bytes().to_vec())),
@@ -151,7 +164,8 @@ impl Parameters {
     }
 }
 
-/// The parameters of a request, with all control headers that it sets in its query or its own headers.
+/// Returns the query parameters of a request, with the control headers among its HTTP headers,
+/// including the idempotency key, added to the record headers.
 pub(super) fn options(headers: &HeaderMap, query: Option<&str>) -> Result<Parameters, Failure> {
     let mut found = Parameters::read(query)?.with_headers(headers)?;
     let key = headers.get(IDEMPOTENCY_KEY);
@@ -159,7 +173,9 @@ pub(super) fn options(headers: &HeaderMap, query: Option<&str>) -> Result<Parame
     Ok(found)
 }
 
-/// Parses a request. For a webhook delivery, `signed_key` may be the only source of its key.
+/// Parses the records of a produce request. `signed_key` is set for a webhook delivery to a topic
+/// that takes record keys from the signed body; any other source of a key is then rejected or
+/// ignored.
 pub(super) fn read(
     headers: &HeaderMap,
     query: Option<&str>,
@@ -188,6 +204,7 @@ pub(super) fn read(
     if records.is_empty() {
         return Err(Failure::bad("the request has no records"));
     }
+
     let idempotency_key =
         headers.get(IDEMPOTENCY_KEY).map(|value| Bytes::copy_from_slice(value.as_bytes()));
     if let Some(pointer) = signed_key
@@ -203,6 +220,7 @@ pub(super) fn read(
         Some(pointer) => extract_key(pointer, body)?,
         None => parameters.key.clone(),
     };
+
     let has_per_record_options = idempotency_key.is_some()
         || parameters.headers.iter().any(|header| header.name == IDEMPOTENCY_KEY)
         || key.is_some()
@@ -212,28 +230,34 @@ pub(super) fn read(
         let text = "a list must set keys, tombstones and idempotency keys on each record; remove them from the request";
         return Err(Failure::bad(text));
     }
+
     let trace = headers.get(TRACE).map(|value| Bytes::copy_from_slice(value.as_bytes()));
     let states = headers.get_all(TRACE_STATE).iter().map(|value| value.as_bytes());
     let state = Bytes::from(states.collect::<Vec<_>>().join(&b','));
-    let shared = parameters
+    let header_bytes: usize = parameters
         .headers
         .iter()
-        .map(|header| size_of::<Header>() + header.name.len() + header.value.len());
-    let shared =
-        shared.sum::<usize>() + trace.as_ref().map_or(0, |trace| trace.len() + state.len());
-    if shared * records.len() > COMMIT_BYTES {
+        .map(|header| size_of::<Header>() + header.name.len() + header.value.len())
+        .sum();
+    let trace_bytes = trace.as_ref().map_or(0, |trace| trace.len() + state.len());
+    if (header_bytes + trace_bytes) * records.len() > COMMIT_BYTES {
         return Err(Failure::bad(
             "the request's headers are too large to add to each record; send fewer records",
         ));
     }
+
     for record in &mut records {
-        record.key = key.clone().or_else(|| record.key.take().filter(|_| signed_key.is_none()));
+        if key.is_some() || signed_key.is_some() {
+            record.key.clone_from(&key);
+        }
         record.headers.extend(parameters.headers.iter().cloned());
         if let Some(key) = &idempotency_key {
             record.headers.retain(|header| header.name != IDEMPOTENCY_KEY);
             record.headers.push(Header::new(IDEMPOTENCY_KEY, key.clone()));
         }
-        if let Some(trace) = trace.as_ref().filter(|_| record.header(TRACE).is_none()) {
+        if let Some(trace) = &trace
+            && record.header(TRACE).is_none()
+        {
             record.headers.push(Header::new(TRACE, trace.clone()));
             if !state.is_empty() {
                 record.headers.push(Header::new(TRACE_STATE, state.clone()));
@@ -243,6 +267,7 @@ pub(super) fn read(
             record.create_ts = now;
         }
     }
+
     let warning = parameters.headers.iter().find_map(|header| Header::case_warning(&header.name));
     Ok(Posted { records, partition: parameters.partition, is_list: form.is_list(), warning })
 }
@@ -252,28 +277,29 @@ fn json_text(text: &[u8]) -> Result<&[u8], Failure> {
     strip_bom(text).map_err(|error| Failure::bad(format!("the body is {error}")))
 }
 
-/// Extracts the key at `pointer`. Returns `None` if it is missing or null, like the CLI.
+/// Extracts the record key at `pointer` from a JSON body. Returns `None` if the key is missing or
+/// null, as the command line does.
 fn extract_key(pointer: &Pointer, body: &[u8]) -> Result<Option<Bytes>, Failure> {
     let found =
         serde_json::from_slice(json_text(body)?).and_then(|document| pointer.bytes(document));
     found.map_err(|error| Failure::bad(format!("key-from requires a JSON body: {error}")))
 }
 
+/// Parses an NDJSON body into records, skipping blank lines.
 fn lines(body: &[u8]) -> Result<Vec<Record>, Failure> {
     let mut records = Vec::new();
     for (line, number) in body.split(|byte| *byte == b'\n').zip(1_u64..) {
         // Concatenated files have a byte order mark each.
         let line = json_text(line)?;
-        if !line.trim_ascii().is_empty() {
-            if records.len() == HTTP_LINES_MAX {
-                let text = format!("a request may have at most {HTTP_LINES_MAX} records");
-                return Err(
-                    logmill_wire::Fault::new(logmill_wire::ErrorCode::BatchTooLarge, text).into()
-                );
-            }
-            let bad = |error| Failure::bad(format!("line {number} is not a valid record: {error}"));
-            records.push(record_from_json(line).map_err(bad)?);
+        if line.trim_ascii().is_empty() {
+            continue;
         }
+        if records.len() == HTTP_LINES_MAX {
+            let text = format!("a request may have at most {HTTP_LINES_MAX} records");
+            return Err(Fault::new(ErrorCode::BatchTooLarge, text).into());
+        }
+        let bad = |error| Failure::bad(format!("line {number} is not a valid record: {error}"));
+        records.push(record_from_json(line).map_err(bad)?);
     }
     Ok(records)
 }

@@ -1,5 +1,9 @@
 //! `POST /topics/T/records`: appends the records in one commit and responds once they are durable.
+//!
+//! The sender is either a client with a token, an anonymous client, or a webhook *provider*, such
+//! as GitHub, whose signed request is called a *delivery*.
 
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::HeaderValue;
@@ -9,9 +13,11 @@ use axum::{Extension, Json};
 use bytes::Bytes;
 use logmill_model::limits::VALUE_BYTES_MAX;
 use logmill_model::{
-    DeliverAt, Header, Offset, Pointer, Record, RecordBatch, RecordRef, Right, Timestamp,
+    DeliverAt, Header, Offset, Pointer, Record, RecordBatch, RecordRef, Right, Timestamp, TopicName,
 };
-use logmill_service::{Batches, Permission, Published, Stored, TopicWriter, WriteOrder, ops};
+use logmill_service::{
+    Batches, Caller, MemoryPermit, Permission, Published, Stored, TopicWriter, WriteOrder, ops,
+};
 use logmill_wire::{ErrorCode, Fault, ScheduleRequest};
 use serde::Serialize;
 use tokio::sync::Semaphore;
@@ -26,13 +32,16 @@ use crate::client::Visitor;
 use crate::path::Path;
 use crate::signature::{Provider, is_signed, verify};
 
-/// The response header with a warning.
+/// The name of the response header that carries a warning about an accepted request.
 pub(super) const WARNING: &str = "logmill-warning";
-/// Bodies of up to this size are parsed on the reading task, since that takes microseconds.
+/// Bodies of up to this size are parsed on the request's own task, since that takes microseconds.
+/// Larger ones are parsed on a blocking thread.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
-/// Limits concurrent parsing of larger bodies, which takes several times their size in memory.
+/// Limits how many bodies above [`INLINE_BYTES_MAX`] are parsed at once, because parsing takes
+/// several times their size in memory.
 static PARSERS: Semaphore = Semaphore::const_new(2);
 
+/// Authenticates a produce request, decodes its records, and writes or schedules them.
 pub(super) async fn produce(
     Extension(visitor): Extension<Visitor>,
     Path(topic): Path<String>,
@@ -40,6 +49,7 @@ pub(super) async fn produce(
 ) -> Result<Response, Failure> {
     let topic = parse_topic(&topic)?;
     let (head, body) = request.into_parts();
+
     let has_token = !visitor.bearer_token(&head.headers)?.is_empty();
     // A token takes precedence over a signature, which a proxy may have added.
     let is_signed = !has_token && is_signed(&head.headers);
@@ -54,33 +64,25 @@ pub(super) async fn produce(
         (caller, Some(provider), received)
     } else {
         let caller = visitor.sign_in(&head.headers).await?;
-        caller.authorize("produce", &Permission::Topic(Right::Produce, &topic))?;
-        // Stops reading a body early that the topic would reject.
-        let definition = caller.writer(&topic)?.record();
-        let value_bytes_max =
-            definition.map_or(VALUE_BYTES_MAX, |topic| topic.policy.value_bytes_max());
-        let max = Form::from_headers(&head.headers).bytes_max(value_bytes_max);
-        let received = receive(body, max, caller.identity().requests()).await.map_err(
-            |failure| match failure.status() == StatusCode::PAYLOAD_TOO_LARGE {
-                true => failure.with_hint("it follows from the topic's max-record-size"),
-                false => failure,
-            },
-        )?;
+        let received = receive_from_client(&caller, &topic, &head, body).await?;
         (caller, None, received)
     };
+
     let shard = visitor.shard(Some(&topic))?;
     if !has_token && !is_signed {
         visitor.peer.authorize_unsigned(&shard, &topic)?;
     }
+
     let now = shard.now();
     let writer = caller.writer(&topic)?;
     let partitions = writer.partitions(None).await?;
     let definition = writer.record();
     let key_from = definition.as_ref().and_then(|topic| topic.webhook_key.clone());
-    let has_window = definition.is_none_or(|topic| topic.policy.dedupe_window_ms.is_some());
+    let has_dedupe_window = definition.is_none_or(|topic| topic.policy.dedupe_window_ms.is_some());
     // A provider may change the body when it repeats a delivery.
     let has_request_key = provider.is_none() && head.headers.contains_key(IDEMPOTENCY_KEY);
     let is_small = body.len() <= INLINE_BYTES_MAX;
+
     let decode = move || match provider {
         Some(provider) => {
             Decoded::from_webhook(provider, key_from.as_ref(), head, &body, partitions, now)
@@ -93,6 +95,7 @@ pub(super) async fn produce(
         let _permit = PARSERS.acquire().await;
         spawn_blocking(decode).await.map_err(|_| Fault::shutting_down())??
     };
+
     let warning = AppendHeaders(warning.map(|text| (WARNING, text)));
     let ack = |response: Response| match provider {
         Some(provider) if provider.needs_empty_ack => warning.into_response(),
@@ -107,20 +110,46 @@ pub(super) async fn produce(
         }
         Decoded::Handshake(response) => return Ok(response.into_response()),
     };
-    // The records were copied.
+
+    // The batches are copies, so charge their size instead of the body's.
     let bytes = batches.iter().map(|batch| batch.bytes().len()).sum();
     memory.shrink(bytes);
     memory.grow(bytes, 0).await;
+
     let sent = if has_request_key { batches.iter().next().cloned() } else { None };
     let stored = writer.write(batches, WriteOrder::Relaxed).await?.await?;
     if let (Some(sent), Stored::At(published)) = (sent, &stored) {
         Box::pin(reject_reused_key(&writer, &sent, published[0])).await?;
     }
-    Ok(ack(respond(topic.as_str(), stored, is_list, has_window)))
+    Ok(ack(respond(topic.as_str(), stored, is_list, has_dedupe_window)))
 }
 
-/// Fails if the only record of `sent` was dropped as the duplicate of a different one, as the IETF draft "The
-/// Idempotency-Key HTTP Header Field" requires. Headers are not compared, since a retry may have another trace.
+/// Checks that `caller` may produce to `topic`, and receives a body of the size that the topic allows.
+async fn receive_from_client(
+    caller: &Caller,
+    topic: &TopicName,
+    head: &Parts,
+    body: Body,
+) -> Result<(Bytes, MemoryPermit), Failure> {
+    caller.authorize("produce", &Permission::Topic(Right::Produce, topic))?;
+
+    // The limit stops the reading of a body that the topic would reject anyway.
+    let definition = caller.writer(topic)?.record();
+    let value_bytes_max =
+        definition.map_or(VALUE_BYTES_MAX, |topic| topic.policy.value_bytes_max());
+    let max = Form::from_headers(&head.headers).bytes_max(value_bytes_max);
+
+    match receive(body, max, caller.identity().requests()).await {
+        Err(failure) if failure.status() == StatusCode::PAYLOAD_TOO_LARGE => {
+            Err(failure.with_hint("it follows from the topic's max-record-size"))
+        }
+        received => received,
+    }
+}
+
+/// Fails if the only record of `sent` was dropped as the duplicate of a record with another key or
+/// value, as the IETF draft "The Idempotency-Key HTTP Header Field" requires. Headers are not
+/// compared, since a retry may have another trace context.
 async fn reject_reused_key(
     writer: &TopicWriter,
     sent: &RecordBatch,
@@ -134,6 +163,7 @@ async fn reject_reused_key(
     if records.iter().all(is_same) {
         return Ok(());
     }
+
     let Published { partition, offset, .. } = published;
     let text = format!(
         "this Idempotency-Key was used for a record with another key or value, at offset {offset} of partition {partition}; nothing was stored, so send this record with a new Idempotency-Key"
@@ -141,18 +171,18 @@ async fn reject_reused_key(
     Err(Fault::new(ErrorCode::IdempotencyKeyReused, text).into())
 }
 
-fn respond(topic: &str, stored: Stored, is_list: bool, has_window: bool) -> Response {
+/// Builds the response to a successful write. `is_list` means that the body was a list of records.
+fn respond(topic: &str, stored: Stored, is_list: bool, has_dedupe_window: bool) -> Response {
     let published = match stored {
         Stored::At(published) => published,
         Stored::Forwarded { records, has_arrived, .. } => {
             let status = if has_arrived { StatusCode::OK } else { StatusCode::ACCEPTED };
-            return (
-                status,
-                Json(Produced { topic, records, duplicates: (!has_window).then_some(0) }),
-            )
-                .into_response();
+            // Other shards do not report their duplicates, but without a window there are none.
+            let duplicates = if has_dedupe_window { None } else { Some(0) };
+            return (status, Json(Produced { topic, records, duplicates })).into_response();
         }
     };
+
     let duplicates = published.iter().filter(|record| record.append_ts.is_none()).count();
     match published[..] {
         [Published { partition, offset, .. }] if !is_list => {
@@ -194,24 +224,20 @@ pub(super) struct Produced<'a> {
     duplicates: Option<usize>,
 }
 
-/// The records of a request.
+/// The decoded content of a produce request.
 pub(super) enum Decoded {
-    Records {
-        batches: Batches,
-        is_list: bool,
-    },
-    /// A single record with a `deliver-at` header.
-    Delayed {
-        partition: Option<u32>,
-        record: Record,
-        deliver: DeliverAt,
-    },
-    /// No record: a webhook provider is checking the endpoint, and expects this response body.
+    /// Records to append now. `is_list` means that the body was a list, even if of one record.
+    Records { batches: Batches, is_list: bool },
+    /// A single record with a `deliver-at` header, which is scheduled instead of appended.
+    Delayed { partition: Option<u32>, record: Record, deliver: DeliverAt },
+    /// A webhook provider's check of the endpoint, which stores no record. Holds the response body
+    /// that the provider expects.
     Handshake(String),
 }
 
 impl Decoded {
-    /// Decodes an authenticated webhook delivery.
+    /// Decodes an authenticated webhook delivery, and returns it with a warning for the response,
+    /// if any. `key_from` points to the record key in the body.
     fn from_webhook(
         provider: &Provider,
         key_from: Option<&Pointer>,
@@ -226,13 +252,16 @@ impl Decoded {
         if let Some(id) = delivery.id {
             head.headers.insert(IDEMPOTENCY_KEY, id);
         }
-        // Also for a handshake, so that an invalid URL fails when it is configured.
+        // A handshake is parsed too, so that an invalid URL fails when the webhook is configured.
         let (decoded, warning) =
             Self::parse(&head, &delivery.value, delivery.headers, key_from, partitions, now)?;
         Ok((delivery.handshake.map_or(decoded, Self::Handshake), warning))
     }
 
-    /// Returns the records of a request, and a warning for the response.
+    /// Decodes a produce request, and returns it with a warning for the response, if any.
+    ///
+    /// For a webhook delivery, `signed` holds the provider's headers, which are put first in each
+    /// record, and `signed_key` points to the record key in the body.
     pub(super) fn parse(
         head: &Parts,
         body: &Bytes,
@@ -242,24 +271,29 @@ impl Decoded {
         now: Timestamp,
     ) -> Result<(Self, Option<String>), Failure> {
         let mut posted = posted::read(&head.headers, head.uri.query(), body, signed_key, now)?;
-        posted
-            .records
-            .iter_mut()
-            .for_each(|record| drop(record.headers.splice(0..0, signed.clone())));
-        if let ([record], false) = (&mut posted.records[..], posted.is_list)
+        for record in &mut posted.records {
+            record.headers.splice(0..0, signed.clone());
+        }
+
+        if !posted.is_list
+            && let [record] = &mut posted.records[..]
             && let Some(deliver) = DeliverAt::take_from_input(&mut record.headers)?
         {
             let delayed =
                 Self::Delayed { partition: posted.partition, record: record.clone(), deliver };
             return Ok((delayed, posted.warning));
         }
+
         let batches = Batches::new(&posted.records, posted.partition, partitions)?;
         Ok((Self::Records { batches, is_list: posted.is_list }, posted.warning))
     }
 }
 
-/// Rejects unsigned input that would hide the record of a webhook delivery, replace its value, or pass
-/// for the provider's metadata. The provider's retry would then be a duplicate. `id` is the delivery's ID.
+/// Rejects the parts of a webhook delivery that its signature does not cover, if they would hide
+/// the record, replace its value, or pass for the provider's metadata. `id` is the delivery's ID.
+///
+/// Otherwise, an attacker could replay a delivery with such changes, and the provider's own retry
+/// would be dropped as a duplicate.
 fn reject_unsigned_input(
     provider: &Provider,
     head: &Parts,
@@ -271,6 +305,7 @@ fn reject_unsigned_input(
         ))
     };
     let remove = "remove it, or use a token";
+
     let form = Form::from_headers(&head.headers);
     if form.is_list() {
         return Err(unsigned("the content type of a list", "send one record, or use a token"));
@@ -279,6 +314,7 @@ fn reject_unsigned_input(
         let advice = "send a structured CloudEvent, or use a token";
         return Err(unsigned("CloudEvents attributes as headers", advice));
     }
+
     let options = posted::options(&head.headers, head.uri.query())?;
     if options.is_tombstone {
         return Err(unsigned("tombstone", remove));

@@ -18,10 +18,12 @@ use super::{number, parameters, parse_topic};
 use crate::Failure;
 use crate::body::charged;
 use crate::client::Visitor;
-use crate::limits::{HTTP_RESPONSE_RECORDS, HTTP_WAIT_MAX};
+use crate::limits::{HTTP_RESPONSE_RECORDS_DEFAULT, HTTP_RESPONSE_RECORDS_MAX, HTTP_WAIT_MAX};
 use crate::path::Path;
 
+/// The response header with the offset at which the next read should start.
 pub(super) const NEXT: &str = "logmill-next-offset";
+/// The response header with the end offset of the partition.
 pub(super) const END: &str = "logmill-end-offset";
 
 /// The query parameters of a read.
@@ -35,15 +37,19 @@ struct ReadQuery {
 
 impl ReadQuery {
     fn read(query: Option<&str>) -> Result<Self, Failure> {
-        let from = StartPosition::Earliest;
-        let wait = Duration::ZERO;
-        let mut read = Self { partition: None, from, records_max: HTTP_RESPONSE_RECORDS.1, wait };
+        let mut read = Self {
+            partition: None,
+            from: StartPosition::Earliest,
+            records_max: HTTP_RESPONSE_RECORDS_DEFAULT,
+            wait: Duration::ZERO,
+        };
         for (name, value) in parameters(query)? {
             match &*name {
                 "partition" => read.partition = Some(number("partition", &value)?),
                 "from" => read.from = value.parse::<StartPosition>()?,
                 "max" => {
-                    read.records_max = number::<usize>("max", &value)?.min(HTTP_RESPONSE_RECORDS.0)
+                    read.records_max =
+                        number::<usize>("max", &value)?.min(HTTP_RESPONSE_RECORDS_MAX);
                 }
                 "wait" => {
                     let bad = || {
@@ -73,6 +79,7 @@ pub(super) async fn read(
     let caller = visitor.sign_in(&headers).await?;
     let topic = parse_topic(&topic)?;
     let params = ReadQuery::read(query.as_deref())?;
+
     let reader = caller.reader(&topic)?;
     let partitions = reader.partitions().await?;
     let partition = match params.partition {
@@ -84,12 +91,14 @@ pub(super) async fn read(
             return Err(Failure::bad(text));
         }
     };
+
     let reader = reader.for_partition(partition);
     let from = reader.offset(partition, params.from).await?;
     let deadline = Instant::now() + params.wait;
     let mut scan = Scan::new(from, params.records_max);
     let mut text = Vec::new();
     let mut memory = visitor.peer.responses.permit();
+
     loop {
         // Subscribe before reading, so that no append is missed.
         let mut end = reader.watch_end(partition)?;
@@ -106,11 +115,14 @@ pub(super) async fn read(
         if scan.records > 0 || params.records_max == 0 || Instant::now() >= deadline {
             break;
         }
+
         // A long poll holds no memory.
         memory.shrink(0);
-        // The next read reports a deleted topic, and the loop a timeout.
+        // The result is ignored: the next read reports a deleted topic, and the loop notices the
+        // deadline.
         let _ = reader.wait(timeout_at(deadline, end.changed())).await?;
     }
+
     memory.shrink(text.len());
     let offset = |offset: Offset| offset.0.to_string();
     let headers = [
@@ -131,7 +143,7 @@ mod tests {
             |query: &str| ReadQuery::read(Some(query)).map_err(|failure| format!("{failure:?}"));
         let all = read("partition=1&from=-5m&max=99999999&wait=1d").unwrap();
         let from = StartPosition::Ago(300_000);
-        let records_max = HTTP_RESPONSE_RECORDS.0;
+        let records_max = HTTP_RESPONSE_RECORDS_MAX;
         let wait = HTTP_WAIT_MAX;
         assert_eq!(all, ReadQuery { partition: Some(1), from, records_max, wait });
         for (bad, expected) in [

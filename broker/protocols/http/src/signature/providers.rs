@@ -11,7 +11,8 @@ pub(super) const ALL: &[Provider] =
 /// The record header with the type of the event.
 const EVENT: &str = "event";
 
-/// Returns the provider of a request to a topic with this scheme and key, and the key to use.
+/// Returns the provider that sent a request to a topic with this webhook `scheme` and `key`, and
+/// the key that verifies the request.
 pub(super) fn select(
     scheme: WebhookScheme,
     key: &Secret,
@@ -52,7 +53,8 @@ const GITHUB: Provider = Provider {
     needs_empty_ack: false,
 };
 
-/// Svix uses either prefix, depending on the sender's plan. Its libraries accept both.
+/// The headers with the delivery ID in Standard Webhooks. Svix uses either name, depending on the
+/// sender's plan, and its libraries accept both.
 const STANDARD_ID: Names = &["webhook-id", "svix-id"];
 const STANDARD: Provider = Provider {
     credential: &["webhook-signature", "svix-signature"],
@@ -92,8 +94,8 @@ const STRIPE: Provider = Provider {
     needs_empty_ack: false,
 };
 
-/// Not the event ID, which the deliveries of different subscriptions share. The names without `x-`
-/// are those of Shopify Events.
+/// The headers with Shopify's delivery ID. The event ID would not do, because the deliveries of
+/// different subscriptions share it. The name without `x-` is used by Shopify Events.
 const SHOPIFY_ID: Names = &["x-shopify-webhook-id", "shopify-webhook-id"];
 const SHOPIFY_TOPIC: Names = &["x-shopify-topic", "shopify-topic"];
 const SHOPIFY: Provider = Provider {
@@ -153,5 +155,5 @@ const GITLAB: Provider = Provider {
     needs_empty_ack: false,
 };
 
-/// With a signing token, GitLab follows Standard Webhooks.
+/// GitLab with a signing token, in which case it follows Standard Webhooks.
 const GITLAB_SIGNED: Provider = Provider { headers: GITLAB.headers, ..STANDARD };

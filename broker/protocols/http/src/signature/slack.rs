@@ -11,12 +11,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde_json::value::{RawValue, to_raw_value};
 
-/// The field with the app's deprecated verification token, which can authenticate requests.
+/// The field with the Slack app's deprecated verification token. It can authenticate requests, so
+/// it is not stored.
 const TOKEN: &str = "token";
 
 type Fields = BTreeMap<String, Box<RawValue>>;
 
-/// The top-level fields of a request, without the verification token. Values keep their bytes.
+/// The top-level fields of a Slack request, without the verification token. The values are kept as
+/// unparsed JSON.
 pub(super) struct Payload(Fields);
 
 impl Payload {
@@ -44,7 +46,7 @@ impl Payload {
         (self.text("ssl_check").as_deref() == Some("1")).then(String::new)
     }
 
-    /// Returns a field if it is a string.
+    /// Returns the value of the field `name` if it is a JSON string.
     fn text(&self, name: &str) -> Option<String> {
         serde_json::from_str(self.0.get(name)?.get()).ok()
     }

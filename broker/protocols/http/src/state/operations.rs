@@ -1,4 +1,4 @@
-//! The documentation of the operations on module state.
+//! The `OpenAPI` documentation of the operations on module state.
 
 use logmill_model::format_duration;
 use logmill_model::limits::DEPLOYMENT_NAME_BYTES_MAX;
@@ -65,7 +65,7 @@ pub(super) fn list() -> OperationBuilder {
     guarded(with_page(operation), &CAUSES)
 }
 
-/// Adds the parameters and the response that both operations have.
+/// Adds the parameters and the response that listing state and getting a key have in common.
 fn with_page(operation: OperationBuilder) -> OperationBuilder {
     let unkeyed = "Whether to read a stream module's values of the `lane-state` interface instead of \
                    its entries.";
