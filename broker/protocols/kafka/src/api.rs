@@ -1,4 +1,7 @@
-//! The supported APIs and versions, and request dispatch.
+//! The supported Kafka APIs and versions, and the dispatch of requests to their handlers.
+//!
+//! An *API key* is the number of a request type. A *flexible* version of an API uses varint lengths
+//! and tagged fields (KIP-482).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -18,15 +21,16 @@ const SASL_HANDSHAKE: i16 = 17;
 const DESCRIBE_CONFIGS: i16 = 32;
 const SASL_AUTHENTICATE: i16 = 36;
 
-/// The memory charged per array element of a request, including its part of the response.
+/// The memory that is charged to a client's budget for each array element of a request, including
+/// the element's part of the response.
 const ELEMENT_BYTES: usize = 512;
-/// Longer client IDs are truncated, because they become part of member IDs.
+/// The length to which client IDs are truncated, because they become part of group member IDs.
 const CLIENT_ID_BYTES_MAX: usize = 255;
 
 /// A request error that has no response and closes the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Rejected {
-    /// It cannot be decoded, or exceeds a limit.
+    /// The request cannot be decoded, or exceeds a limit.
     #[error(transparent)]
     Malformed(#[from] Malformed),
     /// The broker does not implement this request in this version.
@@ -42,9 +46,11 @@ pub enum Rejected {
     Unauthenticated(i16),
 }
 
+/// The fields of a request header that are needed to dispatch the request and to answer it.
 struct RequestHeader {
     key: i16,
     version: i16,
+    /// The correlation ID, which the response repeats.
     correlation: i32,
 }
 
@@ -54,6 +60,8 @@ impl RequestHeader {
     }
 }
 
+/// Defines `APIS`, `is_flexible` and `dispatch` from rows of the form `KEY handler MIN..=MAX,
+/// flexible FIRST_FLEXIBLE_VERSION;`. An API without a flexible version has 99 there.
 macro_rules! apis {
     ($($key:literal $name:ident $min:literal..=$max:literal, flexible $flexible:literal;)*) => {
         /// The supported versions of each API.
@@ -124,13 +132,18 @@ apis! {
     69 consumer_group_describe 0..=1, flexible 0;
 }
 
-/// Produce is not in the table because its response is deferred.
+/// The advertised versions of Produce, which is not in the `apis!` table because its response is
+/// deferred.
 const PRODUCE_VERSIONS: ApiVersion = ApiVersion { key: PRODUCE, min: 0, max: 11 };
+/// The first flexible version of Produce.
 const PRODUCE_FLEXIBLE: i16 = 9;
 
-/// The maximum size of requests without records or the assignments of a group.
+/// The maximum size of any request other than Produce and SyncGroup, which carry records and group
+/// assignments.
 const REQUEST_BYTES_MAX: usize = 1024 * 1024;
 
+/// Parses a request's header, checks its version, its size and the client's authentication, and
+/// dispatches the request.
 async fn handle(session: &mut Session, request: Bytes) -> Result<ResponseFuture, Rejected> {
     let size = request.len();
     if std::mem::take(&mut session.expects_raw_credentials) && !is_request(&request) {
@@ -138,6 +151,7 @@ async fn handle(session: &mut Session, request: Bytes) -> Result<ResponseFuture,
         let bytes = requests::raw_credentials(session, &request).await?;
         return Ok(ready(Frame { bytes, memory: None }));
     }
+
     let mut reader = Reader { bytes: request, elements: 0, version: 0, is_flexible: false };
     let key = i16::read(&mut reader)?;
     let version = i16::read(&mut reader)?;
@@ -145,23 +159,28 @@ async fn handle(session: &mut Session, request: Bytes) -> Result<ResponseFuture,
     session.client = Option::<String>::read(&mut reader)?.unwrap_or_default();
     session.client.truncate(session.client.floor_char_boundary(CLIENT_ID_BYTES_MAX));
     reader.version = version;
+
     if key == API_VERSIONS {
         return Ok(ready(Frame { bytes: api_versions(&header), memory: None }));
     }
+
     let versions = std::iter::once(&PRODUCE_VERSIONS).chain(APIS).find(|api| api.key == key);
     let versions = versions.ok_or_else(|| header.unsupported())?;
     if size > REQUEST_BYTES_MAX && ![PRODUCE, SYNC_GROUP].contains(&key) {
         return Err(Malformed("too large").into());
     }
-    if !(versions.min..=versions.max).contains(&version) || key == PRODUCE && version < 3 {
+    let is_old_produce = key == PRODUCE && version < 3;
+    if !(versions.min..=versions.max).contains(&version) || is_old_produce {
         return Err(header.unsupported());
     }
+
     // Metadata reveals nothing before authentication, but its errors show users what is missing.
     if !session.is_authenticated() && ![SASL_HANDSHAKE, SASL_AUTHENTICATE, METADATA].contains(&key)
     {
         session.peer.authentication_failed(&session.home);
         return Err(Rejected::Unauthenticated(key));
     }
+
     reader.is_flexible = has_tags(key, version);
     reader.skip_tags()?;
     dispatch(session, header, reader).await
@@ -180,6 +199,7 @@ async fn decode<T: Field>(
         if header.key == DESCRIBE_CONFIGS { KAFKA_CONFIGS_BYTES } else { ELEMENT_BYTES };
     session.request_bytes = counter.elements * element_bytes;
     session.release_response().await;
+
     T::read(&mut reader)
 }
 
@@ -196,16 +216,19 @@ async fn produce(
     }))
 }
 
+/// Whether this version of an API, including Produce, is flexible and so has tagged fields.
 fn has_tags(key: i16, version: i16) -> bool {
     if key == PRODUCE { version >= PRODUCE_FLEXIBLE } else { is_flexible(key, version) }
 }
 
-/// Distinguishes a SaslAuthenticate request from raw credentials by its API key.
+/// Whether a frame is a SaslAuthenticate request rather than raw credentials, judging by its API
+/// key.
 fn is_request(request: &[u8]) -> bool {
     request.starts_with(&SASL_AUTHENTICATE.to_be_bytes())
 }
 
-/// Lists the supported versions. Responds with version 0 if the request's version is unknown.
+/// Encodes the response to ApiVersions. If the request's own version is unknown, the response uses
+/// version 0 and reports an error.
 fn api_versions(header: &RequestHeader) -> Bytes {
     const VERSIONS: ApiVersion = ApiVersion { key: API_VERSIONS, min: 0, max: 3 };
     let is_known = (VERSIONS.min..=VERSIONS.max).contains(&header.version);
@@ -215,6 +238,7 @@ fn api_versions(header: &RequestHeader) -> Bytes {
     apis.sort_by_key(|api| api.key);
     let error = if is_known { NONE } else { UNSUPPORTED_VERSION };
     let response = ApiVersionsResponse { error, apis, throttle_ms: 0 };
+
     // This response header never has tagged fields, so that old clients can read it.
     let mut writer = begin(header, version, version >= 3);
     response.write(&mut writer);
@@ -229,7 +253,7 @@ fn begin(header: &RequestHeader, version: i16, is_flexible: bool) -> Writer {
     Writer { bytes, version, is_flexible }
 }
 
-/// Fills in the length prefix.
+/// Finishes a response that [`begin`] started, by filling in its length prefix.
 fn finish(mut writer: Writer) -> Bytes {
     let length = u32::try_from(writer.bytes.len() - 4).unwrap_or(u32::MAX);
     writer.bytes[..4].copy_from_slice(&length.to_be_bytes());
@@ -250,8 +274,10 @@ fn ready(frame: Frame) -> ResponseFuture {
 }
 
 impl Session {
-    /// Handles a request without its length prefix. When this returns, the records are sequenced,
-    /// but the response may complete later. Responses must be sent in request order.
+    /// Handles a request, given without its length prefix.
+    ///
+    /// When this returns, any produced records have their place in the order of the log, but the
+    /// response may complete later. Responses must be sent in request order.
     ///
     /// # Errors
     /// [`Rejected`] if the request has no response. The connection must then be closed.

@@ -1,6 +1,7 @@
 //! API names for log messages. Source: <https://kafka.apache.org/protocol#protocol_api_keys>.
 
-/// In the order of their API keys, from 0.
+/// The names of Kafka's APIs, separated by whitespace, in the order of their API keys starting at
+/// 0.
 const NAMES: &str = "
     Produce Fetch ListOffsets Metadata LeaderAndIsr StopReplica UpdateMetadata ControlledShutdown
     OffsetCommit OffsetFetch FindCoordinator JoinGroup Heartbeat LeaveGroup SyncGroup DescribeGroups

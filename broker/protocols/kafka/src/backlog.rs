@@ -1,10 +1,13 @@
-//! Remembers in which partitions a connection is behind, so that a backlog drains evenly.
+//! Remembers in which partitions a consumer's connection is behind, so that its backlog drains
+//! evenly.
 //!
-//! A response holds only a few partitions. Java's client lists them in a fixed order, and relies on
-//! Kafka's fetch sessions to rotate it. So the partition that was served longest ago goes first.
+//! A fetch response has room for only a few partitions. Kafka's Java client lists its partitions in
+//! a fixed order, and relies on fetch sessions, which this broker lacks, to rotate that order. So
+//! the partition that was served longest ago goes first.
 //!
-//! That client also omits partitions whose records it has buffered, and has one fetch in flight. If that
-//! fetch waited for the remaining, drained partitions, the backlog would wait too. So it ends early.
+//! The Java client also omits partitions whose records it has buffered, and has only one fetch in
+//! flight. If that fetch waited for new records in the remaining, drained partitions, the backlog
+//! would wait too. So such a fetch ends early.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasher as _;
@@ -12,16 +15,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The maximum number of remembered partitions. Beyond it, the rotation starts again.
+/// The maximum number of partitions that a [`Backlog`] remembers. When it is full, it forgets them
+/// all.
 const PARTITIONS_MAX: usize = 3500;
-/// The shortest wait of a fetch that omits a backlog.
+/// The lower bound of the shortened wait of a fetch that omits a partition with a backlog.
 const WAIT_MIN: Duration = Duration::from_millis(1);
 
-/// The hash of a partition. A collision affects only order and waiting.
+/// A hash of a topic name and partition number. A collision affects only the order in which
+/// partitions are served, and how long a fetch waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Key(u64);
 
-/// When each partition that had more records was last served.
+/// The partitions in which a connection is behind, each with the time when it was last served.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog(HashMap<Key, Instant>);
 
@@ -30,12 +35,14 @@ impl Backlog {
         Key(self.0.hasher().hash_one((topic, partition)))
     }
 
-    /// Partitions are served in the order of this value.
+    /// When a partition with a backlog was last served, or `None` if it has no backlog. A fetch
+    /// serves partitions in ascending order of this value.
     pub(crate) fn served_at(&self, key: Key) -> Option<Instant> {
         self.0.get(&key).copied()
     }
 
-    /// Notes that a response has records of a partition.
+    /// Notes that a response has records of the partition `key`. `has_more` means that further
+    /// records remain in the partition.
     pub(crate) fn record(&mut self, key: Key, has_more: bool, now: Instant) {
         self.0.remove(&key);
         if has_more {
@@ -46,8 +53,11 @@ impl Backlog {
         }
     }
 
-    /// How long a fetch of these partitions may wait, if it omits one with a backlog. The limit grows
-    /// while that partition stays omitted, because it may be paused or assigned to another consumer.
+    /// Returns how long a fetch of the `requested` partitions may wait, or `None` if the fetch
+    /// omits no partition with a backlog.
+    ///
+    /// The limit grows while a partition stays omitted, because it may be paused or assigned to
+    /// another consumer.
     pub(crate) fn wait_max(
         &self,
         requested: impl Iterator<Item = Key>,

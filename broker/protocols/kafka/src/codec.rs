@@ -10,10 +10,10 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 #[error("malformed request: {0}")]
 pub struct Malformed(pub(crate) &'static str);
 
-/// The maximum number of elements in all arrays of a request. An element can take a hundred times
-/// more memory than encoded bytes.
+/// The maximum total number of elements in the arrays of a request. A decoded element can take a
+/// hundred times more memory than its encoding.
 const ELEMENTS_MAX: usize = 65_536;
-/// An upper bound for the encoded size of a length.
+/// An upper bound for the encoded size of a length prefix, in bytes.
 const LENGTH_BYTES_MAX: usize = 5;
 
 const TRUNCATED: Malformed = Malformed("unexpected end of input");
@@ -22,7 +22,7 @@ const TRUNCATED: Malformed = Malformed("unexpected end of input");
 #[derive(Debug, Clone)]
 pub(crate) struct Reader {
     pub(crate) bytes: Bytes,
-    /// The number of array elements so far.
+    /// The number of array elements that have been decoded so far.
     pub(crate) elements: usize,
     pub(crate) version: i16,
     pub(crate) is_flexible: bool,
@@ -36,14 +36,23 @@ pub(crate) struct Writer {
     pub(crate) is_flexible: bool,
 }
 
-/// An encodable part of a message.
+/// A value in a Kafka message, which can be decoded and encoded.
 pub(crate) trait Field: Sized {
     fn read(from: &mut Reader) -> Result<Self, Malformed>;
     fn write(&self, to: &mut Writer);
-    /// An upper bound for its encoded size in any version, in bytes.
+    /// An upper bound for the value's encoded size in any version, in bytes.
     fn encoded_max(&self) -> usize {
         size_of::<Self>()
     }
+}
+
+/// The width of a length prefix in non-flexible versions.
+#[derive(Debug, Clone, Copy)]
+enum LengthWidth {
+    /// 16 bits, for strings.
+    Short,
+    /// 32 bits, for byte strings and arrays.
+    Long,
 }
 
 /// Defines message structs. A version range in brackets limits a field to those versions; in others
@@ -94,13 +103,13 @@ impl Reader {
     }
 
     /// Reads the length of a string, byte string or array. Returns `None` for null.
-    fn length(&mut self, is_string: bool) -> Result<Option<usize>, Malformed> {
+    fn length(&mut self, width: LengthWidth) -> Result<Option<usize>, Malformed> {
         if self.is_flexible {
             return Ok(self.varint()?.checked_sub(1).map(|length| length as usize));
         }
-        let length = match is_string {
-            true => self.bytes.try_get_i16().map(i32::from),
-            false => self.bytes.try_get_i32(),
+        let length = match width {
+            LengthWidth::Short => self.bytes.try_get_i16().map(i32::from),
+            LengthWidth::Long => self.bytes.try_get_i32(),
         };
         match length.map_err(|_| TRUNCATED)? {
             -1 => Ok(None),
@@ -114,6 +123,7 @@ impl Reader {
         if length > self.bytes.len() { Err(TRUNCATED) } else { Ok(self.bytes.split_to(length)) }
     }
 
+    /// Skips the tagged fields at the end of a structure, in flexible versions.
     pub(crate) fn skip_tags(&mut self) -> Result<(), Malformed> {
         if self.is_flexible {
             for _ in 0..self.varint()? {
@@ -127,7 +137,8 @@ impl Reader {
 }
 
 impl Writer {
-    fn length(&mut self, length: Option<usize>, is_string: bool) {
+    /// Writes the length of a string, byte string or array. `None` stands for null.
+    fn length(&mut self, length: Option<usize>, width: LengthWidth) {
         if self.is_flexible {
             let mut value = length.map_or(0, |length| length + 1);
             while value >= 0x80 {
@@ -135,16 +146,21 @@ impl Writer {
                 value >>= 7;
             }
             self.bytes.put_u8(value as u8);
-        } else if is_string {
-            self.bytes
-                .put_i16(length.map_or(-1, |length| i16::try_from(length).unwrap_or(i16::MAX)));
-        } else {
-            self.bytes
-                .put_i32(length.map_or(-1, |length| i32::try_from(length).unwrap_or(i32::MAX)));
+            return;
+        }
+        match width {
+            LengthWidth::Short => {
+                let length = length.map_or(-1, |length| i16::try_from(length).unwrap_or(i16::MAX));
+                self.bytes.put_i16(length);
+            }
+            LengthWidth::Long => {
+                let length = length.map_or(-1, |length| i32::try_from(length).unwrap_or(i32::MAX));
+                self.bytes.put_i32(length);
+            }
         }
     }
 
-    /// Writes an empty set of tagged fields.
+    /// Ends a structure with an empty set of tagged fields, in flexible versions.
     pub(crate) fn end_tags(&mut self) {
         if self.is_flexible {
             self.bytes.put_u8(0);
@@ -152,6 +168,8 @@ impl Writer {
     }
 }
 
+/// Implements [`Field`] for big-endian integer types, given each type with its `Buf` and `BufMut`
+/// methods.
 macro_rules! numbers {
     ($($type:ident $get:ident $put:ident)*) => {$(
         impl Field for $type {
@@ -165,8 +183,13 @@ macro_rules! numbers {
         }
     )*};
 }
-numbers! { i8 try_get_i8 put_i8 i16 try_get_i16 put_i16 i32 try_get_i32 put_i32 i64 try_get_i64 put_i64
-u128 try_get_u128 put_u128 }
+numbers! {
+    i8 try_get_i8 put_i8
+    i16 try_get_i16 put_i16
+    i32 try_get_i32 put_i32
+    i64 try_get_i64 put_i64
+    u128 try_get_u128 put_u128
+}
 
 impl Field for bool {
     fn read(from: &mut Reader) -> Result<Self, Malformed> {
@@ -184,7 +207,7 @@ impl Field for Option<String> {
     }
 
     fn read(from: &mut Reader) -> Result<Self, Malformed> {
-        let Some(length) = from.length(true)? else { return Ok(None) };
+        let Some(length) = from.length(LengthWidth::Short)? else { return Ok(None) };
         let text = String::from_utf8(from.take(length)?.into());
         text.map(Some).map_err(|_| Malformed("a string is not valid UTF-8"))
     }
@@ -192,7 +215,7 @@ impl Field for Option<String> {
     fn write(&self, to: &mut Writer) {
         match self {
             Some(text) => text.write(to),
-            None => to.length(None, true),
+            None => to.length(None, LengthWidth::Short),
         }
     }
 }
@@ -203,11 +226,11 @@ impl Field for Option<Bytes> {
     }
 
     fn read(from: &mut Reader) -> Result<Self, Malformed> {
-        from.length(false)?.map(|length| from.take(length)).transpose()
+        from.length(LengthWidth::Long)?.map(|length| from.take(length)).transpose()
     }
 
     fn write(&self, to: &mut Writer) {
-        to.length(self.as_ref().map(Bytes::len), false);
+        to.length(self.as_ref().map(Bytes::len), LengthWidth::Long);
         to.bytes.put_slice(self.as_deref().unwrap_or_default());
     }
 }
@@ -218,7 +241,7 @@ impl<T: Field> Field for Option<Vec<T>> {
     }
 
     fn read(from: &mut Reader) -> Result<Self, Malformed> {
-        let Some(count) = from.length(false)? else { return Ok(None) };
+        let Some(count) = from.length(LengthWidth::Long)? else { return Ok(None) };
         // Each element takes at least one byte.
         if count > from.bytes.len() {
             return Err(TRUNCATED);
@@ -231,12 +254,13 @@ impl<T: Field> Field for Option<Vec<T>> {
     }
 
     fn write(&self, to: &mut Writer) {
-        to.length(self.as_ref().map(Vec::len), false);
+        to.length(self.as_ref().map(Vec::len), LengthWidth::Long);
         self.iter().flatten().for_each(|element| element.write(to));
     }
 }
 
-/// Fields that are never null: null reads as empty.
+/// Implements [`Field`] for length-prefixed types that are never written as null. A null in the
+/// input is read as an empty value.
 macro_rules! not_null {
     ($([$($parameter:tt)*] $type:ty)*) => {$(
         impl$($parameter)* Field for $type {
@@ -259,25 +283,33 @@ not_null! { [] String [] Bytes [<T: Field>] Vec<T> }
 
 /// A non-null, length-prefixed value.
 trait Present {
-    fn length(&self) -> (usize, bool);
+    const WIDTH: LengthWidth;
+
+    /// The value of the length prefix: a number of bytes, or of array elements.
+    fn length(&self) -> usize;
+
+    /// Writes the content that follows the length prefix.
     fn content(&self, to: &mut Writer);
+
+    /// An upper bound for the encoded size of the content, in bytes.
     fn content_max(&self) -> usize {
-        self.length().0
+        self.length()
     }
 }
 
-fn write_present(value: &impl Present, to: &mut Writer) {
-    let (length, is_string) = value.length();
-    to.length(Some(length), is_string);
+fn write_present<T: Present>(value: &T, to: &mut Writer) {
+    to.length(Some(value.length()), T::WIDTH);
     value.content(to);
 }
 
-/// Longer strings are truncated, because non-flexible versions have 16-bit lengths.
+/// The length to which strings are truncated, because non-flexible versions have 16-bit lengths.
 const TEXT_BYTES_MAX: usize = 0x7fff;
 
 impl Present for String {
-    fn length(&self) -> (usize, bool) {
-        (self.floor_char_boundary(TEXT_BYTES_MAX), true)
+    const WIDTH: LengthWidth = LengthWidth::Short;
+
+    fn length(&self) -> usize {
+        self.floor_char_boundary(TEXT_BYTES_MAX)
     }
 
     fn content(&self, to: &mut Writer) {
@@ -286,8 +318,10 @@ impl Present for String {
 }
 
 impl Present for Bytes {
-    fn length(&self) -> (usize, bool) {
-        (self.len(), false)
+    const WIDTH: LengthWidth = LengthWidth::Long;
+
+    fn length(&self) -> usize {
+        self.len()
     }
 
     fn content(&self, to: &mut Writer) {
@@ -296,12 +330,14 @@ impl Present for Bytes {
 }
 
 impl<T: Field> Present for Vec<T> {
+    const WIDTH: LengthWidth = LengthWidth::Long;
+
     fn content_max(&self) -> usize {
         self.iter().map(Field::encoded_max).sum()
     }
 
-    fn length(&self) -> (usize, bool) {
-        (self.len(), false)
+    fn length(&self) -> usize {
+        self.len()
     }
 
     fn content(&self, to: &mut Writer) {

@@ -1,4 +1,4 @@
-//! Kafka error codes, and the mapping from Logmill's.
+//! Kafka's error codes, and the mapping to them from Logmill's errors.
 
 use logmill_model::Error as ModelError;
 use logmill_service::{ErrorCode, Fault, MemberError, metrics};
@@ -63,13 +63,13 @@ const PRODUCER_FENCED: i16 = 90;
 pub(crate) const UNKNOWN_TOPIC_ID: i16 = 100;
 pub(crate) const TRANSACTIONAL_ID_NOT_FOUND: i16 = 105;
 
-/// Counts a fault, and maps it to the Kafka error code for a topic request.
+/// Counts a fault in the metrics, and maps it to the Kafka error code for a topic request.
 pub(crate) fn code(fault: Fault) -> i16 {
     metrics::fault(fault.code);
     topic_error_code(fault.code)
 }
 
-/// Returns the Kafka error code that a topic request reports for one of Logmill's.
+/// Maps one of Logmill's error codes to the Kafka error code that a request about a topic reports.
 #[must_use]
 pub fn topic_error_code(code: ErrorCode) -> i16 {
     use ErrorCode as E;
@@ -123,8 +123,9 @@ pub fn topic_error_code(code: ErrorCode) -> i16 {
     }
 }
 
-/// Maps a fault to the Kafka error code for a fetch or an offset lookup. During a failover, consumers
-/// must refresh their metadata; they would pass a timeout on to the application.
+/// Maps a fault to the Kafka error code for a fetch or an offset lookup. A failover is reported as
+/// `NOT_LEADER_OR_FOLLOWER`, so that consumers refresh their metadata; they would pass a timeout on
+/// to the application.
 pub(crate) fn read_code(fault: Fault) -> i16 {
     let is_failover =
         matches!(fault.code, ErrorCode::ShuttingDown | ErrorCode::Unavailable | ErrorCode::Unknown);
@@ -143,8 +144,8 @@ pub(crate) fn group_code(fault: Fault) -> i16 {
     }
 }
 
-/// Maps a fault to the Kafka error code for a transaction coordinator request. Older versions of these
-/// requests lack `PRODUCER_FENCED`.
+/// Maps a fault to the Kafka error code for a transaction coordinator request. `has_fenced` says
+/// whether the request's version knows the code `PRODUCER_FENCED`.
 pub(crate) fn transaction_code(fault: Fault, has_fenced: bool) -> i16 {
     match fault.code {
         // The previous transaction, a moving topic or another shard is not ready. Clients retry soon.
@@ -167,7 +168,8 @@ pub(crate) fn transaction_code(fault: Fault, has_fenced: bool) -> i16 {
 /// A Kafka error code and its message.
 pub(crate) type ApiError = (i16, Option<String>);
 
-/// Returns a fault converter for an API that reports invalid input with its own code.
+/// Returns a function that converts a fault to a Kafka error with a message. It reports invalid
+/// input with the code `invalid`, instead of `INVALID_REQUEST`.
 pub(crate) fn reject(invalid: i16) -> impl Fn(Fault) -> ApiError {
     move |fault| match code(fault.clone()) {
         INVALID_REQUEST => (invalid, Some(fault.text)),

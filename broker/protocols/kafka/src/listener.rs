@@ -1,4 +1,8 @@
-//! Kafka connections, their limits, and frames. An unauthenticated client may send only small requests.
+//! Accepts Kafka connections, reads their requests and sends their responses, within limits on
+//! size, time and memory. An unauthenticated client may send only small requests.
+//!
+//! A *frame* is one length-prefixed request. After authentication, three futures serve a connection
+//! as a pipeline: `read`, `handle` and `write`.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -21,14 +25,16 @@ use crate::Rejected;
 use crate::limits::{self, FRAME_DEADLINE};
 use crate::session::{ResponseFuture, Session, split_host};
 
-/// How much of a frame is read at once.
+/// The most bytes of a frame that are read, and charged to the client's memory budget, in one step.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Saves two system calls for each small pipelined request. Larger reads bypass the buffer.
+/// The size of a connection's read buffer, which saves two system calls for each small pipelined
+/// request. Larger reads bypass the buffer.
 const READ_BUFFER_BYTES: usize = 4 * 1024;
 /// How long a request may run after its client disconnects. Blocked requests are then canceled.
 const DISCONNECT_GRACE: Duration = Duration::from_millis(500);
 
-/// The advertised host and port. `None` uses the connection's local address.
+/// The host and port that the broker advertises to clients. `None` means the local address of each
+/// connection.
 pub(crate) type Advertised = Option<(String, u16)>;
 
 /// Why the broker closed a connection.
@@ -56,7 +62,7 @@ enum Closed {
     Stalled,
 }
 
-/// Accepts connections until the process stops.
+/// Returns a future that accepts and serves Kafka connections until the broker stops.
 pub fn serve(
     service: Arc<Service>,
     listener: TcpListener,
@@ -72,8 +78,9 @@ pub fn serve(
     Box::pin(tcp::listen(service, protocol, listener, tls, move |client| route(client, advertised)))
 }
 
-/// Serves a client, or relays it to a broker that has a shard. The connection reaches all shards of that
-/// broker, and Metadata lists the owners of the others.
+/// Serves a client if this broker has a shard, and otherwise relays its connection to a broker that
+/// has one. A connection reaches all shards of the broker that serves it, and Metadata responses
+/// list the owners of the other shards.
 async fn route(client: TcpClient, advertised: Advertised) -> Result<(), Closed> {
     let TcpClient { service, mut stream, origin, visitor, local } = client;
     // Where clients reach this broker.
@@ -84,6 +91,7 @@ async fn route(client: TcpClient, advertised: Advertised) -> Result<(), Closed> 
             own.and_then(|broker| split_host(&broker.address.kafka?)).unwrap_or_default()
         }
     };
+
     let route = visitor.step(service.locate(&Resource::Any, Protocol::Kafka, origin)).await?;
     let mut owner = match route.map_err(Closed::Fault)? {
         Route::Local(shard) => {
@@ -92,6 +100,7 @@ async fn route(client: TcpClient, advertised: Advertised) -> Result<(), Closed> 
         }
         Route::Remote(Tunnel { stream, .. }) => stream,
     };
+
     // The owner authenticates the client, and closes the tunnel if that fails.
     let (mut from_client, mut to_client) = tokio::io::split(&mut stream);
     let (mut from_owner, mut to_owner) = tokio::io::split(&mut owner);
@@ -119,18 +128,22 @@ async fn serve_client(
     let Peer { service, responses: response_memory, .. } = session.peer.clone();
     let home = Arc::clone(&session.home);
     let caller = session.caller.subscribe();
+
     if session.is_authenticated()
         && visitor.admit(&service, session.caller().identity().account()).is_err()
     {
-        // Anonymous clients have used their slots, but this one may have a token.
+        // The connection limit for anonymous clients is reached, but this client may still present
+        // a token.
         session.caller.send_replace(None);
     }
     visitor.step(Box::pin(authenticate(&mut stream, &mut session))).await??;
     visitor.admit(&service, session.caller().identity().account())?;
+
     let (reader, writer) = tokio::io::split(stream);
     let (frames, received) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
     let (responses, ready) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
     let disconnected = SetOnce::new();
+
     let read = async {
         let end = tokio::select! {
             end = read(BufReader::with_capacity(READ_BUFFER_BYTES, reader), &caller, frames) => end,
@@ -175,20 +188,18 @@ async fn authenticate(
     Err(Closed::TooManyRequests)
 }
 
-/// Moves the connection's slot to each token with which the client authenticates. Returns when that fails,
-/// or when the token is no longer accepted.
+/// Counts the connection against the connection limit of each token with which the client
+/// authenticates. Returns the reason to close the connection when that limit is reached, or when
+/// the token is no longer accepted.
 async fn follow_token(mut caller: watch::Receiver<Option<Caller>>, visitor: &Visitor) -> Closed {
     loop {
-        let now = caller.borrow_and_update().clone();
+        let current = caller.borrow_and_update().clone();
         let ended = async {
-            match &now {
-                Some(caller) => match visitor
-                    .admit(&caller.identity().peer().service, caller.identity().account())
-                {
-                    Ok(()) => Closed::Fault(caller.identity().revoked().await),
-                    Err(error) => error.into(),
-                },
-                None => std::future::pending().await,
+            let Some(current) = &current else { return std::future::pending().await };
+            let identity = current.identity();
+            match visitor.admit(&identity.peer().service, identity.account()) {
+                Ok(()) => Closed::Fault(identity.revoked().await),
+                Err(error) => error.into(),
             }
         };
         tokio::select! {
@@ -199,10 +210,11 @@ async fn follow_token(mut caller: watch::Receiver<Option<Caller>>, visitor: &Vis
     }
 }
 
-/// A request, and the memory it holds until its response is ready.
+/// The bytes of a request, and the memory permit that it holds until its response is ready.
 type Frame = (Bytes, MemoryPermit);
 
-/// Reads requests until the client disconnects.
+/// Reads requests and passes them to `frames`, until the client disconnects or is idle for too
+/// long.
 async fn read(
     mut reader: impl AsyncRead + Unpin,
     caller: &watch::Receiver<Option<Caller>>,
@@ -215,11 +227,13 @@ async fn read(
             Err(_) | Ok(Err(_)) => return Ok(()),
             Ok(Ok(_)) => {}
         }
+
         let length = u32::from_be_bytes(length) as usize;
         if length > limits::KAFKA_REQUEST_BYTES_MAX {
             let max = limits::KAFKA_REQUEST_BYTES_MAX;
             return Err(Closed::RequestTooLarge { length, max });
         }
+
         let permit = caller.borrow().as_ref().map(|caller| caller.identity().requests().permit());
         let permit = permit.expect("an admitted client has authenticated");
         let Some(frame) = read_frame(&mut reader, length, permit).await? else {
@@ -232,7 +246,8 @@ async fn read(
     }
 }
 
-/// Reads one request, acquiring memory as it arrives. Returns `None` on disconnect.
+/// Reads a request of `length` bytes, growing `permit` as the bytes arrive. Returns `None` if the
+/// client disconnects.
 async fn read_frame(
     reader: &mut (impl AsyncRead + Unpin),
     length: usize,
@@ -244,6 +259,7 @@ async fn read_frame(
         let next = (bytes.len() + CHUNK_BYTES).min(length);
         permit.grow(next, length - next).await;
         bytes.reserve(next - bytes.len());
+
         let mut part = (&mut *reader).take((next - bytes.len()) as u64);
         tokio::select! {
             read = deadline.wait(part.read_buf(&mut bytes)) => match read {
@@ -257,7 +273,8 @@ async fn read_frame(
     Ok(Some((bytes.freeze(), permit)))
 }
 
-/// Handles requests in order. Responses may complete later.
+/// Handles the requests from `frames` in order, and passes their responses, which may complete
+/// later, to `responses`.
 async fn handle(
     mut session: Session,
     mut frames: mpsc::Receiver<Frame>,

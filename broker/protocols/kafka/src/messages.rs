@@ -1,4 +1,6 @@
 //! Message schemas from the Kafka protocol specification. Unused fields are decoded and ignored.
+//!
+//! A range in brackets after a field's name gives the API versions that have the field.
 
 use bytes::Bytes;
 
@@ -254,7 +256,8 @@ messages! {
     CreateAclsResponse { throttle_ms: i32, results: Vec<CreatedAcl>, }
     CreatedAcl { error: i16, text: Option<String>, }
     DeleteAclsResponse { throttle_ms: i32, results: Vec<DeletedAcls>, }
-    /// `deleted` is always empty, so its elements have no schema here.
+    /// The result of one filter of DeleteAcls. `deleted` is always empty, so its elements have no
+    /// schema here.
     DeletedAcls { error: i16, text: Option<String>, deleted: Vec<i8>, }
 
     ConsumerGroupHeartbeatRequest {
@@ -263,14 +266,16 @@ messages! {
         owned: Option<Vec<OwnedPartitions>>,
     }
     OwnedPartitions { topic: u128, partitions: Vec<i32>, }
-    /// `assignment` is always null, which takes one byte.
+    /// The response to ConsumerGroupHeartbeat. `assignment` is always null, which is encoded as one
+    /// byte.
     ConsumerGroupHeartbeatResponse {
         throttle_ms: i32, error: i16, text: Option<String>, member: Option<String>, epoch: i32, interval_ms: i32,
         assignment: i8,
     }
     ConsumerGroupDescribeRequest { groups: Vec<String>, operations: bool, }
     ConsumerGroupDescribeResponse { throttle_ms: i32, groups: Vec<ConsumerGroup>, }
-    /// `members` is always empty, so its elements have no schema here.
+    /// A group in the response to ConsumerGroupDescribe. `members` is always empty, so its elements
+    /// have no schema here.
     ConsumerGroup {
         error: i16, text: Option<String>, group: String, state: String, epoch: i32, assignment_epoch: i32,
         assignor: String, members: Vec<i8>, operations: i32,

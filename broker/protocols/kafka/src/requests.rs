@@ -1,5 +1,5 @@
-//! Request handlers, one file per area. All receive the API version, because some semantics depend
-//! on it.
+//! The handlers of Kafka requests, one file per area. Handlers receive the API version, because
+//! some semantics depend on it.
 
 mod acls;
 mod cluster;
@@ -44,26 +44,31 @@ use crate::error::{ApiError, NONE};
 use crate::messages::TopicResult;
 use crate::records::signed;
 
-/// The leader epoch in responses: Logmill has none.
+/// The value that means "unknown" in the leader epoch fields of responses. Logmill has no leader
+/// epochs.
 const NO_EPOCH: i32 = -1;
-/// The authorized operations in responses, unless the client requests them.
+/// The value of an authorized-operations field in a response, if the client did not request the
+/// field.
 const NO_OPERATIONS: i32 = i32::MIN;
 
-/// Converts a partition index. A negative one is later reported as an unknown partition.
+/// Converts a Kafka partition index to a partition number. A negative index becomes `u32::MAX`,
+/// which is later reported as an unknown partition.
 fn index(partition: i32) -> u32 {
     u32::try_from(partition).unwrap_or(u32::MAX)
 }
 
-/// Gives the error of a request to those of its partitions that have none of their own.
+/// If a request failed as a whole, sets its error code on each partition that has no error yet.
 fn complete(topics: &mut [TopicResult], result: Result<(), i16>) {
-    if let Err(error) = result {
-        let all = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-        all.filter(|partition| partition.error == NONE)
-            .for_each(|partition| partition.error = error);
+    let Err(error) = result else { return };
+    for partition in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+        if partition.error == NONE {
+            partition.error = error;
+        }
     }
 }
 
-/// The protocol has no way to confirm an impact.
+/// Returns the mode of an administrative change. A real change is forced, because the Kafka
+/// protocol has no way to ask the user for confirmation.
 fn mode(is_dry_run: bool) -> Mode {
     if is_dry_run { Mode::DryRun } else { Mode::Force }
 }

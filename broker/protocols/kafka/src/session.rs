@@ -15,7 +15,8 @@ use crate::requests::Retries;
 
 /// The broker ID of a standalone broker.
 const BROKER: i32 = 1;
-/// Requests that need less memory, such as heartbeats, never wait for the budget.
+/// Requests that need at most this much memory, such as heartbeats, are not charged to the client's
+/// memory budget, so they never wait for it.
 const UNCHARGED_BYTES_MAX: usize = 2048;
 
 /// A broker of the cluster.
@@ -29,7 +30,7 @@ pub(crate) struct Node {
     pub port: u16,
     /// Whether this is the local broker.
     pub is_self: bool,
-    /// The shards that it owns.
+    /// The shards that the broker owns.
     pub shards: BTreeSet<ShardId>,
 }
 
@@ -44,39 +45,49 @@ pub struct Frame {
     pub memory: Option<MemoryPermit>,
 }
 
-/// A client connection.
+/// The protocol state of one Kafka connection, which maps request bytes to response bytes.
 pub struct Session {
+    /// The client as the service sees it: its address and memory budgets.
     pub(crate) peer: Peer,
-    /// A shard that is served here for as long as the connection lasts.
+    /// A shard that this broker serves for as long as the connection lasts. Used to authenticate
+    /// the client.
     pub(crate) home: Arc<Shard>,
-    /// None until the client has authenticated.
+    /// The authenticated client. `None` until the client has authenticated, unless anonymous access
+    /// is enabled.
     pub(crate) caller: watch::Sender<Option<Caller>>,
-    /// Whether the client has authenticated with a token. Its principal then cannot change.
+    /// Whether the client has authenticated with a token. If so, reauthentication cannot change its
+    /// principal.
     pub(crate) has_token: bool,
     /// The host and port at which clients reach the broker.
     pub(crate) address: (String, u16),
     /// The client ID from the latest request.
     pub(crate) client: String,
-    /// The memory of the current request after decoding, in bytes.
+    /// The estimated memory that the current request takes after decoding, in bytes.
     pub(crate) request_bytes: usize,
-    /// The memory for the current request and its response.
+    /// The memory permit for the current request and its response. `None` if they need too little
+    /// to be charged.
     pub(crate) reserved: Option<MemoryPermit>,
-    /// Whether the next frame holds raw credentials, as after SaslHandshake v0.
+    /// Whether the next frame holds SASL credentials without a request header, as it does after
+    /// SaslHandshake v0.
     pub(crate) expects_raw_credentials: bool,
     /// The partitions in which the client is behind.
     pub(crate) backlog: Backlog,
-    /// Shared with the pending responses to produce requests.
+    /// The partitions whose produced batches the client must retry. Shared with the pending
+    /// responses to Produce requests.
     pub(crate) retries: Arc<Mutex<Retries>>,
-    /// The route-only topics whose fetches were logged.
+    /// The topics that store no records, and whose fetches on this connection have already been
+    /// logged as a warning.
     pub(crate) route_only_topics: BTreeSet<String>,
-    /// The SCRAM mechanism that the client has selected; None for PLAIN.
+    /// The hash of the SCRAM mechanism that the client has selected. `None` means SASL PLAIN.
     pub(crate) scram: Option<ScramHash>,
-    /// Set between the client's two SCRAM messages.
+    /// The SCRAM authentication in progress, between the client's first and final message.
     pub(crate) scram_exchange: Option<Box<ScramExchange>>,
 }
 
 impl Session {
-    /// Starts with anonymous access, if that is enabled. `address` is where the client reaches the broker.
+    /// Creates the session of a new connection, with anonymous access if that is enabled. `home` is
+    /// a shard that this broker serves, and `address` is the host and port at which the client
+    /// reaches the broker.
     #[must_use]
     pub fn new(peer: Peer, home: Arc<Shard>, address: (String, u16)) -> Self {
         Self {
@@ -107,8 +118,8 @@ impl Session {
         self.caller.borrow().is_some()
     }
 
-    /// Waits for the memory of the current request and a response of this size. Handshakes are small
-    /// and use none of the budget of authenticated clients.
+    /// Waits until the client's memory budget covers the current request and a response of
+    /// `response_bytes`. Requests before authentication are small, and are not charged.
     pub(crate) async fn reserve(&mut self, response_bytes: usize) {
         let bytes = self.request_bytes + response_bytes;
         if bytes > UNCHARGED_BYTES_MAX && self.is_authenticated() {
@@ -119,7 +130,8 @@ impl Session {
         }
     }
 
-    /// Like [`reserve`](Self::reserve), for a response whose records have yet to be read.
+    /// Reserves memory like [`reserve`](Self::reserve), for a response whose records have yet to be
+    /// read.
     pub(crate) async fn reserve_for_read(&mut self, response_bytes: usize) {
         let bytes = self.request_bytes + response_bytes;
         if bytes > UNCHARGED_BYTES_MAX {
@@ -134,14 +146,15 @@ impl Session {
         }
     }
 
-    /// Keeps only the memory of the current request.
+    /// Releases the memory that was reserved for a response, and reserves only that of the current
+    /// request.
     pub(crate) async fn release_response(&mut self) {
         self.reserved = None;
         self.reserve(0).await;
     }
 
-    /// Returns all brokers. A standalone broker advertises the address that the client used.
-    /// Unauthenticated clients see no other brokers.
+    /// Returns the brokers to advertise to the client. A standalone broker, and any broker to an
+    /// unauthenticated client, lists only itself, at the address that the client used.
     pub(crate) fn nodes(&self) -> Vec<Node> {
         let node = |broker: BrokerView| {
             let (host, port) = split_host(broker.address.kafka.as_deref()?)?;
@@ -157,13 +170,15 @@ impl Session {
         if self.is_authenticated() && nodes.iter().any(|node| node.is_self) {
             return nodes;
         }
+
         let (host, port) = self.address.clone();
         let shards = BTreeSet::from([self.home.id()]);
         vec![Node { id: BROKER, host, port, is_self: true, shards }]
     }
 }
 
-/// Splits `HOST:PORT`.
+/// Splits `HOST:PORT`, and removes the brackets of an IPv6 host. Returns `None` if the host is
+/// empty or the port is invalid.
 pub fn split_host(text: &str) -> Option<(String, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let host = host.trim_start_matches('[').trim_end_matches(']');

@@ -13,15 +13,16 @@ const SNAPPY: i16 = 2;
 const LZ4: i16 = 3;
 const ZSTD: i16 = 4;
 
-/// Output must stay within 1.2 times that of producers, which use level 6. Lower levels miss distant repeats:
-/// on large JSON documents, level 5 yields 1.08 times their bytes, and level 2 yields 1.7 times.
+/// The gzip level for fetch responses, whose size must stay within 1.2 times that of the producers'
+/// batches at level 6. Lower levels miss distant repeats: on large JSON documents, level 5 yields
+/// 1.08 times the producers' bytes, and level 2 yields 1.7 times.
 const GZIP_LEVEL: u32 = 5;
 
-/// Java clients prefix Snappy blocks with this magic and two 4-byte versions. Each block starts
-/// with its length.
+/// The magic bytes with which Java clients start Snappy data. Two 4-byte versions follow, and then
+/// blocks that each start with their length.
 const SNAPPY_STREAM: &[u8] = b"\x82SNAPPY\0";
 
-/// The codec in a batch's attributes.
+/// Returns the codec for the compression bits of a batch's attributes.
 pub(super) fn codec(method: i16) -> KafkaCodec {
     match method {
         GZIP => KafkaCodec::Gzip,
@@ -32,8 +33,9 @@ pub(super) fn codec(method: i16) -> KafkaCodec {
     }
 }
 
-/// Compresses at a fast level, since each fetch repeats it. Returns the bits for the batch's attributes and the
-/// bytes, or None if the records stay uncompressed.
+/// Compresses the records of a batch at a fast level, since each fetch repeats the work. Returns
+/// the compression bits for the batch's attributes and the compressed bytes, or `None` if the
+/// records stay uncompressed.
 pub(super) fn compress(codec: KafkaCodec, bytes: &[u8]) -> Option<(i16, Vec<u8>)> {
     match codec {
         KafkaCodec::Uncompressed => None,
@@ -56,7 +58,8 @@ pub(super) fn compress(codec: KafkaCodec, bytes: &[u8]) -> Option<(i16, Vec<u8>)
     }
 }
 
-/// Decompresses with the codec from the batch's attributes.
+/// Decompresses the records of a batch to at most `bytes_max` bytes. `method` is the compression
+/// bits of the batch's attributes.
 pub(super) fn decompress(method: i16, bytes: Bytes, bytes_max: usize) -> Result<Bytes, BadBatch> {
     let compressed = &bytes[..];
     match method {
@@ -87,6 +90,7 @@ fn snappy(compressed: &[u8], bytes_max: usize) -> Result<Bytes, BadBatch> {
         snappy_block(compressed, bytes_max, &mut read)?;
         return Ok(read.into());
     };
+
     let mut read = Vec::new();
     let mut blocks = blocks.get(8..).ok_or(CORRUPT)?;
     while let Some((length, rest)) = blocks.split_first_chunk::<4>() {

@@ -1,4 +1,5 @@
-//! Shows the grants of tokens as ACLs and as authorized operations.
+//! Shows the grants of Logmill's tokens as Kafka ACLs and as Kafka's authorized operations. The
+//! view is read-only.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,8 @@ use crate::messages::{
 };
 use crate::session::Session;
 
-/// Matches every resource type, pattern type, operation or permission.
+/// In an ACL filter, the value that matches every resource type, pattern type, operation or
+/// permission.
 const ANY: i8 = 1;
 
 // Resource types.
@@ -40,19 +42,22 @@ const DESCRIBE_CONFIGS: i8 = 10;
 const ALTER_CONFIGS: i8 = 11;
 const IDEMPOTENT_WRITE: i8 = 12;
 
-/// The only permission of a grant.
+/// The ACL permission type `ALLOW`. All ACLs have it, since grants cannot deny.
 const ALLOW: i8 = 3;
 
 const READ_ONLY: &str = "ACLs are a read-only view of the grants of tokens; change them with `logmill token create`, `logmill token alter` or `logmill token revoke`";
 
-/// The authorized operations on a group that the client may describe: one right covers all three.
+/// The bit set of authorized operations on a group that the client may describe. One right covers
+/// reading, deleting and describing a group.
 pub(super) const GROUP_OPERATIONS: i32 = (1 << READ) | (1 << DELETE) | (1 << DESCRIBE);
 
+/// Returns the bit set of `operations` if `is_allowed`, and otherwise 0.
 fn bits(is_allowed: bool, operations: &[i8]) -> i32 {
     operations.iter().map(|operation| i32::from(is_allowed) << *operation).sum()
 }
 
-/// The authorized operations on a topic that the client may describe.
+/// Returns the bit set of operations that `rights` allow on a topic, which the client is known to
+/// be allowed to describe.
 pub(super) fn topic_operations(rights: &Rights, topic: &str) -> i32 {
     let allows = |right| rights.allows_name(right, ResourceKind::Topic, topic);
     bits(true, &[DESCRIBE, DESCRIBE_CONFIGS])
@@ -61,7 +66,7 @@ pub(super) fn topic_operations(rights: &Rights, topic: &str) -> i32 {
         | bits(allows(Right::Admin), &[CREATE, DELETE, ALTER, ALTER_CONFIGS])
 }
 
-/// The authorized operations on the cluster.
+/// Returns the bit set of operations that `rights` allow on the cluster.
 pub(super) fn cluster_operations(rights: &Rights) -> i32 {
     bits(true, &[DESCRIBE_CONFIGS])
         | bits(rights.is_administrator(), &[DESCRIBE])
@@ -69,9 +74,18 @@ pub(super) fn cluster_operations(rights: &Rights) -> i32 {
         | bits(rights.has(Right::Produce), &[IDEMPOTENT_WRITE])
 }
 
-/// The resource type, pattern and operation of each ACL of a token.
-fn entries(rights: &Rights) -> Vec<(i8, TopicPattern, i8)> {
-    let mut entries: Vec<(i8, TopicPattern, i8)> = Vec::new();
+/// One ACL of a token, which allows an operation on the resources that match a pattern.
+#[derive(PartialEq, Eq)]
+struct Entry {
+    /// The resource type, such as [`TOPIC`].
+    resource: i8,
+    pattern: TopicPattern,
+    operation: i8,
+}
+
+/// Returns the ACLs that correspond to a token's rights.
+fn entries(rights: &Rights) -> Vec<Entry> {
+    let mut entries = Vec::new();
     for (right, operation) in [
         (Right::Admin, ALL),
         (Right::Consume, READ),
@@ -79,11 +93,13 @@ fn entries(rights: &Rights) -> Vec<(i8, TopicPattern, i8)> {
         (Right::Deploy, DESCRIBE),
     ] {
         for pattern in rights.patterns(right, ResourceKind::Topic) {
-            if !entries.contains(&(TOPIC, pattern.clone(), ALL)) {
-                entries.push((TOPIC, pattern.clone(), operation));
+            let all = Entry { resource: TOPIC, pattern: pattern.clone(), operation: ALL };
+            if !entries.contains(&all) {
+                entries.push(Entry { operation, ..all });
             }
         }
     }
+
     for (right, kind, resource, operation) in [
         (Right::Consume, ResourceKind::Group, GROUP, READ),
         (Right::Produce, ResourceKind::Producer, TRANSACTIONAL_ID, WRITE),
@@ -94,16 +110,24 @@ fn entries(rights: &Rights) -> Vec<(i8, TopicPattern, i8)> {
             if patterns.is_empty() {
                 patterns.push(TopicPattern::all());
             }
-            entries.extend(patterns.into_iter().map(|pattern| (resource, pattern, operation)));
+            entries.extend(patterns.into_iter().map(|pattern| Entry {
+                resource,
+                pattern,
+                operation,
+            }));
         }
     }
-    if rights.is_administrator() {
-        entries.extend("kafka-cluster".parse().ok().map(|name: TopicPattern| (CLUSTER, name, ALL)));
+
+    if rights.is_administrator()
+        && let Ok(pattern) = "kafka-cluster".parse()
+    {
+        entries.push(Entry { resource: CLUSTER, pattern, operation: ALL });
     }
     entries
 }
 
-/// Returns Kafka's name and pattern type. A pattern that Kafka cannot express is shown as a literal.
+/// Converts a pattern to Kafka's resource name and pattern type. A pattern that Kafka cannot
+/// express is shown as a literal.
 fn resource_name(pattern: &TopicPattern) -> (&str, i8) {
     match pattern.as_str().strip_suffix('*') {
         Some(prefix) if !prefix.is_empty() && !prefix.contains('*') => (prefix, PREFIXED),
@@ -111,8 +135,9 @@ fn resource_name(pattern: &TopicPattern) -> (&str, i8) {
     }
 }
 
-fn selects(filter: &AclFilter, principal: &str, entry: &(i8, TopicPattern, i8)) -> bool {
-    let (resource, pattern, operation) = entry;
+/// Whether `filter` matches the ACL `entry` of `principal`.
+fn selects(filter: &AclFilter, principal: &str, entry: &Entry) -> bool {
+    let Entry { resource, pattern, operation } = entry;
     let (name, pattern_type) = resource_name(pattern);
     let has_name = filter.name.as_deref().is_none_or(|wanted| match filter.pattern_type {
         MATCH => pattern.matches(wanted),
@@ -140,6 +165,7 @@ pub(crate) async fn describe_acls(
     }
 }
 
+/// Returns the ACLs of all unexpired tokens that match `filter`, grouped by resource.
 async fn find(session: &Session, filter: &AclFilter) -> Result<Vec<AclResource>, ApiError> {
     let reject = |fault: Fault| match error::code(fault.clone()) {
         TOPIC_AUTHORIZATION_FAILED => (CLUSTER_AUTHORIZATION_FAILED, Some(fault.text)),
@@ -150,20 +176,23 @@ async fn find(session: &Session, filter: &AclFilter) -> Result<Vec<AclResource>,
     if filter.resource.min(filter.pattern_type).min(filter.operation).min(filter.permission) < ANY {
         return Err((INVALID_REQUEST, Some("the filter contains UNKNOWN elements".to_owned())));
     }
+
     let mut tokens = caller.call(ops::TokenLs).await.map_err(reject)?;
     let now = clock::now();
     tokens.retain(|token| token.expires_ts.is_none_or(|end| now < end));
+
     let mut found = BTreeMap::<(i8, String, i8), BTreeSet<(String, i8)>>::new();
     for token in tokens {
         let principal = format!("User:{}", token.name);
         let mut selected = entries(&token.rights);
         selected.retain(|entry| selects(filter, &principal, entry));
-        for (resource, pattern, operation) in selected {
+        for Entry { resource, pattern, operation } in selected {
             let (name, pattern_type) = resource_name(&pattern);
             let acls = found.entry((resource, name.to_owned(), pattern_type)).or_default();
             acls.insert((principal.clone(), operation));
         }
     }
+
     let acl = |(principal, operation): (String, i8)| Acl {
         principal,
         host: "*".to_owned(),

@@ -1,12 +1,11 @@
-//! Broker and topic metadata.
+//! Handles the requests for the metadata of brokers and topics: Metadata, FindCoordinator and
+//! DescribeCluster.
 
-use logmill_model::TransactionalId;
-use logmill_service::Resource;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use logmill_model::{Right, ShardId, TopicName};
-use logmill_service::{Caller, Permission, TopicPlacement};
+use logmill_model::{Right, ShardId, TopicName, TransactionalId};
+use logmill_service::{Caller, Permission, Resource, TopicPlacement};
 use tokio::time::Instant;
 
 use super::{NO_EPOCH, NO_OPERATIONS, acls};
@@ -21,20 +20,23 @@ use crate::messages::{
 };
 use crate::session::{self, Session};
 
-/// How long to wait for a new topic of another shard to become visible here.
+/// How long to wait for a topic that another shard has just created to become visible on this
+/// broker.
 const PROPAGATION_WAIT: Duration = Duration::from_millis(1500);
-/// The memory for the metadata of a partition before it is encoded.
+/// The memory that is charged to a client's budget for each partition of a Metadata response,
+/// before it is encoded.
 const PARTITION_BYTES: usize = 160;
 
 /// The first version of Metadata that looks up topics by ID.
 const LOOKUP_BY_ID: i16 = 12;
 
-/// A topic of a Metadata response.
+/// The result of looking up one topic of a Metadata request.
 struct Lookup {
-    /// None if the ID is unknown.
+    /// The topic's name. `None` if the topic was requested by an unknown ID.
     name: Option<String>,
-    /// Zero if the name is unknown.
+    /// The topic's UUID. Zero if the topic was requested by an unknown name.
     id: u128,
+    /// The shards of the topic's partitions, or the Kafka error code.
     place: Result<TopicPlacement, i16>,
 }
 
@@ -44,12 +46,14 @@ impl Lookup {
     }
 }
 
-/// Returns a topic's UUID, which is the same in all shards and differs from that of a deleted namesake.
+/// Returns a topic's Kafka UUID, which is the same in all shards and differs from that of a deleted
+/// topic with the same name.
 pub(super) fn topic_id(place: &TopicPlacement) -> u128 {
     u128::from(place.id) << 64 | u128::from(place.id)
 }
 
-/// The topics that a client may describe. Others count as unknown, so that IDs reveal nothing.
+/// Returns the topics that a client may describe, by UUID. Other topics count as unknown, so that
+/// their IDs reveal nothing.
 pub(super) fn topics_by_id(caller: &Caller) -> BTreeMap<u128, (TopicName, TopicPlacement)> {
     caller.metadata().topics().into_iter().map(|topic| (topic_id(&topic.1), topic)).collect()
 }
@@ -59,6 +63,7 @@ pub(crate) async fn metadata(
     version: i16,
     request: MetadataRequest,
 ) -> MetadataResponse {
+    // `None` requests all topics, as does an empty list in version 0.
     let lookups = match request.topics.filter(|names| version > 0 || !names.is_empty()) {
         None if !session.is_authenticated() => {
             session.peer.authentication_failed(&session.home);
@@ -68,9 +73,11 @@ pub(crate) async fn metadata(
         // Before version 4, missing topics are always created.
         Some(topics) => look_up(session, version, topics, version < 4 || request.creates).await,
     };
+
     let found = lookups.iter().flat_map(|lookup| &lookup.place);
     let partitions: usize = found.map(|place| place.partitions as usize).sum();
     session.reserve(partitions * PARTITION_BYTES).await;
+
     let nodes = session.nodes();
     let caller = session.is_authenticated().then(|| session.caller());
     let describe = |Lookup { name, id, place }: Lookup| {
@@ -87,6 +94,7 @@ pub(crate) async fn metadata(
         TopicMetadata { error, name, id, is_internal: false, partitions, operations }
     };
     let topics = lookups.into_iter().map(describe).collect();
+
     let node = |node: session::Node| Node {
         id: node.id,
         host: node.host,
@@ -111,7 +119,8 @@ fn cluster_operations(session: &Session, is_requested: bool) -> i32 {
     }
 }
 
-/// Looks up each requested name and ID once.
+/// Looks up each distinct name and ID in `topics`. `creates` means that a missing topic is created,
+/// if the broker allows that.
 async fn look_up(
     session: &Session,
     version: i16,
@@ -126,12 +135,14 @@ async fn look_up(
             _ => ids.insert(id),
         };
     }
+
     let mut lookups = Vec::new();
     let until = Instant::now() + PROPAGATION_WAIT;
     for name in names {
         let place = locate(session, &name, creates, until).await;
         lookups.push(Lookup { name: Some(name), id: place.as_ref().map_or(0, topic_id), place });
     }
+
     if ids.is_empty() {
         return lookups;
     }
@@ -151,7 +162,8 @@ async fn look_up(
     lookups
 }
 
-/// Returns a topic's placement, or the error code.
+/// Returns the placement of the topic `name`, or the Kafka error code. Waits up to `until` for a
+/// new topic to become visible.
 async fn locate(
     session: &Session,
     name: &str,
@@ -167,7 +179,7 @@ async fn locate(
     place.map_err(|fault| if fault.retryable { LEADER_NOT_AVAILABLE } else { error::code(fault) })
 }
 
-/// Returns the ID of the broker that owns a shard, or −1.
+/// Returns the ID of the broker that owns `shard`, or −1 if it has no known owner.
 fn owner(nodes: &[session::Node], shard: ShardId) -> i32 {
     nodes.iter().find(|node| node.shards.contains(&shard)).map_or(-1, |node| node.id)
 }
@@ -203,6 +215,7 @@ pub(crate) async fn find_coordinator(
         port: -1,
         ..FindCoordinatorResponse::default()
     };
+
     let caller = session.caller();
     let authorized = match (request.kind, request.key.parse::<TransactionalId>()) {
         (GROUP, _) => caller.authorize("group.join", &Permission::AnyTopic(Right::Consume)),
@@ -223,10 +236,11 @@ pub(crate) async fn find_coordinator(
         };
         return reject(error, &text);
     }
-    let mut nodes = session.nodes().into_iter();
-    let Some(session::Node { id, host, port, .. }) = nodes
-        .find(|node| node.shards.contains(&session.peer.service.shard_for(&Resource::Controller)))
-    else {
+
+    let coordinator_shard = session.peer.service.shard_for(&Resource::Controller);
+    let coordinator =
+        session.nodes().into_iter().find(|node| node.shards.contains(&coordinator_shard));
+    let Some(session::Node { id, host, port, .. }) = coordinator else {
         return reject(COORDINATOR_NOT_AVAILABLE, "no broker is currently the coordinator");
     };
     let port = port.into();

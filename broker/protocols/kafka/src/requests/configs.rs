@@ -24,29 +24,38 @@ use crate::messages::{
 };
 use crate::session::Session;
 
+// Resource types.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
-/// Config sources: set on the topic, set on the broker, or the default.
+
+// Config sources: set on the topic, set on the broker, or the default.
 const FROM_TOPIC: i8 = 1;
 const FROM_BROKER: i8 = 4;
 const FROM_DEFAULT: i8 = 5;
-/// Config types.
+
+/// Kafka's config type `STRING`, which is reported for every config.
 const TEXT: i8 = 2;
 
-/// Kafka's default of `max.message.bytes`: 1 MiB, and the offset and length of a batch.
+/// Kafka's default of `max.message.bytes`: 1 MiB, plus 12 bytes for the offset and length of a
+/// batch.
 const MESSAGE_BYTES_DEFAULT: u64 = 1_048_588;
 
-/// IncrementalAlterConfigs operations.
+// The operations of IncrementalAlterConfigs.
 pub(super) const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// Cleanup as Kafka models it: the limits exist independently of whether they apply.
+/// A topic's cleanup settings as Kafka models them: the retention limits can be set even while
+/// `cleanup.policy` lacks `delete`, so that they do not apply.
 struct Cleanup {
+    /// Whether `cleanup.policy` includes `compact`.
     compacts: bool,
+    /// Whether `cleanup.policy` includes `delete`.
     deletes: bool,
+    /// `retention.ms`. `None` means unlimited.
     time_ms: Option<u64>,
+    /// `retention.bytes`. `None` means unlimited.
     bytes: Option<u64>,
 }
 
@@ -73,16 +82,21 @@ impl From<&TopicPolicy> for Cleanup {
 }
 
 impl Cleanup {
+    /// Returns `policy` with these cleanup settings.
     fn apply(self, policy: TopicPolicy) -> TopicPolicy {
         let Self { compacts, deletes, time_ms, bytes } = self;
+        let kafka_cleanup = match (compacts, deletes) {
+            (false, _) => None,
+            (true, true) => Some(KafkaCleanup::CompactAndDelete),
+            (true, false) => {
+                Some(KafkaCleanup::Compact { inactive_time_ms: time_ms, inactive_bytes: bytes })
+            }
+        };
         TopicPolicy {
             compact: compacts,
-            retention_time_ms: time_ms.filter(|_| deletes),
-            retention_bytes: bytes.filter(|_| deletes),
-            kafka_cleanup: compacts.then_some(match deletes {
-                true => KafkaCleanup::CompactAndDelete,
-                false => KafkaCleanup::Compact { inactive_time_ms: time_ms, inactive_bytes: bytes },
-            }),
+            retention_time_ms: if deletes { time_ms } else { None },
+            retention_bytes: if deletes { bytes } else { None },
+            kafka_cleanup,
             ..policy
         }
     }
@@ -93,9 +107,10 @@ pub(super) fn allows_deletion(policy: &TopicPolicy) -> bool {
     Cleanup::from(policy).deletes
 }
 
-/// The name, value and source of a config.
+/// The name, the value and the source, such as [`FROM_TOPIC`], of a Kafka config.
 type Config = (&'static str, String, i8);
 
+/// Returns all Kafka configs of a topic with this policy and these other settings.
 pub(super) fn to_configs(policy: &TopicPolicy, settings: &KafkaSettings) -> Vec<Config> {
     // Clients parse a limit as a signed number, but other protocols can set a larger one.
     let unlimited = |limit: Option<u64>| limit.map_or(-1, signed).to_string();
@@ -115,6 +130,7 @@ pub(super) fn to_configs(policy: &TopicPolicy, settings: &KafkaSettings) -> Vec<
             policy.max_record_bytes.is_some(),
         ),
     ];
+
     let others = settings.effective().map(|(name, value, is_set)| (name, value.to_owned(), is_set));
     let source = |is_set: bool| if is_set { FROM_TOPIC } else { FROM_DEFAULT };
     let all = of_policy.into_iter().chain(others);
@@ -143,7 +159,7 @@ fn broker_name(topic_config: &str) -> Option<&'static str> {
     })
 }
 
-/// The settings of this broker, and the defaults of new topics.
+/// Returns this broker's settings, and the defaults of new topics, as Kafka broker configs.
 fn broker_configs(session: &Session) -> Vec<Config> {
     let source = |is_default: bool| if is_default { FROM_DEFAULT } else { FROM_BROKER };
     let partitions = session.caller().metadata().default_partitions();
@@ -156,6 +172,7 @@ fn broker_configs(session: &Session) -> Vec<Config> {
         configs
             .extend(["broker.id", "node.id"].map(|name| (name, node.id.to_string(), FROM_BROKER)));
     }
+
     let fixed = [
         ("connections.max.idle.ms", KAFKA_IDLE_TIMEOUT.as_millis().to_string()),
         ("default.replication.factor", "1".to_owned()),
@@ -169,6 +186,7 @@ fn broker_configs(session: &Session) -> Vec<Config> {
         ("transactional.id.expiration.ms", PRODUCER_IDLE_MS.to_string()),
     ];
     configs.extend(fixed.map(|(name, value)| (name, value, FROM_DEFAULT)));
+
     let defaults = to_configs(&TopicPolicy::default(), &KafkaSettings::default()).into_iter();
     configs.extend(
         defaults.filter_map(|(name, value, source)| Some((broker_name(name)?, value, source))),
@@ -180,8 +198,10 @@ pub(super) fn invalid_config(error: logmill_model::Error) -> ApiError {
     (INVALID_CONFIG, Some(error.to_string()))
 }
 
-/// Applies config changes, each a name, an operation and a value, to a policy. Setting `None` resets a value.
-/// Those that are not part of the policy are added to `others`, unchecked.
+/// Applies changes of Kafka configs to `policy`, and returns the validated result.
+///
+/// Each change is a name, an operation such as [`SET`], and a value; setting `None` resets a
+/// config. Changes of configs that are not part of the policy are added to `others`, unchecked.
 pub(super) fn apply_configs<'a>(
     mut policy: TopicPolicy,
     others: &mut KafkaChange,
@@ -199,6 +219,7 @@ pub(super) fn apply_configs<'a>(
                 return Err((INVALID_CONFIG, Some(text)));
             }
         };
+
         let invalid = |expected: &str| {
             (
                 INVALID_CONFIG,
@@ -213,6 +234,7 @@ pub(super) fn apply_configs<'a>(
                 _ => Err(invalid("a number from 0 to 9223372036854775807, or -1")),
             },
         };
+
         match name {
             "cleanup.policy" => {
                 let parts = || value.unwrap_or("delete").split(',').map(str::trim);
@@ -300,9 +322,15 @@ pub(crate) async fn alter_configs(
     for resource in request.resources {
         let configs: Vec<_> =
             resource.configs.into_iter().map(|config| (config.name, SET, config.value)).collect();
-        // Omitted configs are reset.
         let attempt = |caller| {
-            alter(caller, resource.kind, &resource.name, true, &configs, request.is_dry_run)
+            alter(
+                caller,
+                resource.kind,
+                &resource.name,
+                Omitted::Reset,
+                &configs,
+                request.is_dry_run,
+            )
         };
         let altered = session.caller().retry_on_conflict(attempt).await;
         let (error, text) = altered.err().unwrap_or((NONE, None));
@@ -321,7 +349,14 @@ pub(crate) async fn incremental_alter_configs(
         let change = |config: ConfigOperation| (config.name, config.operation, config.value);
         let changes: Vec<_> = resource.configs.into_iter().map(change).collect();
         let attempt = |caller| {
-            alter(caller, resource.kind, &resource.name, false, &changes, request.is_dry_run)
+            alter(
+                caller,
+                resource.kind,
+                &resource.name,
+                Omitted::Kept,
+                &changes,
+                request.is_dry_run,
+            )
         };
         let altered = session.caller().retry_on_conflict(attempt).await;
         let (error, text) = altered.err().unwrap_or((NONE, None));
@@ -330,11 +365,21 @@ pub(crate) async fn incremental_alter_configs(
     AlterConfigsResponse { throttle_ms: 0, resources }
 }
 
+/// What happens to the configs that a request does not name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Omitted {
+    /// They are reset to their defaults, as in AlterConfigs.
+    Reset,
+    /// They keep their values, as in IncrementalAlterConfigs.
+    Kept,
+}
+
+/// Changes the configs of the resource `name` of type `kind`, which must be a topic.
 async fn alter(
     caller: Caller,
     kind: i8,
     name: &str,
-    resets: bool,
+    omitted: Omitted,
     configs: &[(String, i8, Option<String>)],
     is_dry_run: bool,
 ) -> Result<(), ApiError> {
@@ -345,24 +390,29 @@ async fn alter(
     caller
         .authorize("topic.alter", &Permission::Topic(Right::Admin, &topic))
         .map_err(reject(INVALID_CONFIG))?;
+
     let (before, _) = settings(&caller, &topic)?;
-    let (base, mut kafka_settings) = match resets {
-        true => {
+    let (base, mut kafka_settings) = match omitted {
+        Omitted::Reset => {
             let before = TopicPolicy { max_record_bytes: None, ..before };
             (Cleanup::from(&TopicPolicy::default()).apply(before), KafkaSettings::reset())
         }
-        false => (before, KafkaChange::new()),
+        Omitted::Kept => (before, KafkaChange::new()),
     };
-    let is_named = |wanted: &str| resets || configs.iter().any(|(name, ..)| name == wanted);
+    let is_named =
+        |wanted: &str| omitted == Omitted::Reset || configs.iter().any(|(name, ..)| name == wanted);
     let configs =
         configs.iter().map(|(name, operation, value)| (&name[..], *operation, value.as_deref()));
     let policy = apply_configs(base, &mut kafka_settings, configs)?;
+
     let change = policy_change(before, policy, is_named);
     let alter = ops::TopicAlter { change, kafka_settings, ..ops::TopicAlter::new(topic) };
     caller.metadata().change(alter.into(), mode(is_dry_run)).await.map_err(reject(INVALID_CONFIG))
 }
 
-/// Returns only what a request names or affects, because setting its retention makes a topic independent of its queue.
+/// Returns the change from the policy `before` to `after`, with only the settings that the request
+/// names or affects. Others are left out, because setting a topic's retention makes the topic
+/// independent of its queue.
 fn policy_change(
     before: TopicPolicy,
     after: TopicPolicy,
@@ -370,18 +420,28 @@ fn policy_change(
 ) -> PolicyChange {
     let all = after.as_change();
     let sets_cleanup = is_named("cleanup.policy");
-    // This activates or deactivates both limits.
+    // Adding or removing `delete` activates or deactivates both limits.
     let sets_limits = Cleanup::from(&before).deletes != Cleanup::from(&after).deletes;
     let sets_time = sets_limits || is_named("retention.ms");
     let sets_bytes = sets_limits || is_named("retention.bytes");
-    PolicyChange {
-        retention_time_ms: all.retention_time_ms.filter(|_| sets_time),
-        retention_bytes: all.retention_bytes.filter(|_| sets_bytes),
-        compact: all.compact.filter(|_| sets_cleanup),
-        max_record_bytes: all.max_record_bytes.filter(|_| is_named("max.message.bytes")),
-        kafka_cleanup: all.kafka_cleanup.filter(|_| sets_time || sets_bytes || sets_cleanup),
-        ..PolicyChange::default()
+
+    let mut change = PolicyChange::default();
+    if sets_time {
+        change.retention_time_ms = all.retention_time_ms;
     }
+    if sets_bytes {
+        change.retention_bytes = all.retention_bytes;
+    }
+    if sets_cleanup {
+        change.compact = all.compact;
+    }
+    if sets_time || sets_bytes || sets_cleanup {
+        change.kafka_cleanup = all.kafka_cleanup;
+    }
+    if is_named("max.message.bytes") {
+        change.max_record_bytes = all.max_record_bytes;
+    }
+    change
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! Reads records, and finds offsets by time.
+//! Handles Fetch, which reads records, and ListOffsets, which finds offsets by time.
+//!
+//! To *translate* a stored batch means to convert it to Kafka's format. An *empty batch* only fills
+//! offsets, because its records were aborted or removed. A *route-only* topic passes its records on
+//! to other topics and stores none.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -31,24 +35,29 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 const TRANSLATED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The first version of Fetch whose clients can read Zstandard.
 const ZSTD_VERSION: i16 = 10;
-/// The version of Fetch that kafka-go uses. It delivers control records to the application.
+/// The version of Fetch that identifies the kafka-go client, which delivers control records to the
+/// application.
 const KAFKA_GO_VERSION: i16 = 10;
-/// The size of a read that continues after empty batches. It counts toward [`TRANSLATED_BYTES_MAX`].
+/// The size of each further read with which a fetch skips a run of empty batches. Each such read
+/// counts toward [`TRANSLATED_BYTES_MAX`].
 const SKIP_BYTES: usize = 1024 * 1024;
-/// The maximum time that a request scans for timestamps. The client's retry continues the scan.
+/// The maximum time that a ListOffsets request scans for timestamps. The client's retry continues
+/// the scan.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(10);
 /// The maximum time to wait for new records.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The maximum number of route-only topics that are logged for a connection.
+/// The maximum number of route-only topics for which a warning is logged on one connection.
 const ROUTE_ONLY_WARNINGS_MAX: usize = 16;
 
-/// The polling interval while waiting for `min_bytes`.
+/// The pause between the reads of a fetch that waits for `min_bytes` to accumulate.
 const GATHER_WAIT: Duration = Duration::from_millis(20);
 
+/// The special time with which ListOffsets asks for the end of a partition.
 const LATEST: i64 = -1;
+/// The special time with which ListOffsets asks for the start of a partition.
 const EARLIEST: i64 = -2;
-/// The record with the highest timestamp.
+/// The special time with which ListOffsets asks for the record with the highest timestamp.
 const MAX_TIMESTAMP: i64 = -3;
 
 static TRANSLATOR: Translator = Translator::new();
@@ -56,10 +65,11 @@ static TRANSLATOR: Translator = Translator::new();
 /// How the batches of a topic are written for a client.
 #[derive(Clone, Copy)]
 struct Format {
-    /// None: the codec of each batch's producer.
+    /// The topic's compression codec. `None` keeps the codec that each batch was produced with.
     codec: Option<KafkaCodec>,
     uses_append_time: bool,
     is_route_only: bool,
+    /// The version of the Fetch request.
     version: i16,
     isolation: Isolation,
 }
@@ -78,7 +88,8 @@ impl Format {
         if self.isolation == Isolation::Committed { chunk.stable_end } else { chunk.end }
     }
 
-    /// The work of translating a batch, in bytes of an uncompressed one.
+    /// Estimates the work of translating `batch`, as the size in bytes of an uncompressed batch
+    /// that takes as long.
     fn cost(self, batch: &RecordBatch) -> usize {
         let bytes = batch.records_bytes();
         match (batch.codec(), self.encoding(batch).codec) {
@@ -89,12 +100,12 @@ impl Format {
     }
 }
 
-/// A topic that is open for a fetch, or its error code.
+/// A topic that is open for a fetch, or the Kafka error code with which opening it failed.
 type Source = Result<(TopicReader, Format), i16>;
 
-/// A partition of a request.
+/// A partition that a Fetch request asks for.
 struct Wanted<'a> {
-    /// Its position in the request.
+    /// The position of the partition in the request, counted across all topics.
     position: usize,
     key: Key,
     source: &'a Source,
@@ -102,6 +113,7 @@ struct Wanted<'a> {
 }
 
 impl Wanted<'_> {
+    /// Whether the partition has records at or after the requested offset.
     fn has_records(&self) -> bool {
         let Ok((reader, format)) = self.source else { return false };
         let end = reader.end(index(self.partition.partition), format.isolation);
@@ -109,16 +121,16 @@ impl Wanted<'_> {
     }
 }
 
-/// What a response holds, and what it has room for.
+/// The running totals of a fetch response: what it holds, and what it has room for.
 #[derive(Clone, Copy, Default)]
 struct Tally {
     /// Whether the token's quota allows reading.
     is_ready: bool,
-    /// The remaining bytes, as sent.
+    /// How many more encoded bytes the response has room for.
     left: usize,
-    /// The bytes of batches, as sent.
+    /// The encoded size of the batches in the response, in bytes.
     sent: usize,
-    /// The bytes of records, uncompressed.
+    /// The uncompressed size of the records that were translated for the response, in bytes.
     translated: usize,
     /// The bytes that count toward `min_bytes`. As in Kafka, a partition with more records than fit
     /// counts with its limit.
@@ -129,6 +141,8 @@ struct Tally {
 /// The response for a partition, and whether records remain after those in it.
 type Served = (FetchedPartition, bool);
 
+/// Reads the requested partitions, again and again until the response has `min_bytes` or the wait
+/// is over.
 pub(crate) async fn fetch(
     session: &mut Session,
     version: i16,
@@ -142,6 +156,7 @@ pub(crate) async fn fetch(
         .iter()
         .map(|topic| source(&caller, &topic.name, version, isolation(request.isolation)))
         .collect();
+
     let mut wanted = Vec::new();
     for (topic, source) in request.topics.iter().zip(&sources) {
         if source.as_ref().is_ok_and(|(_, format)| format.is_route_only) {
@@ -154,16 +169,20 @@ pub(crate) async fn fetch(
     }
     wanted.sort_by_cached_key(|one| session.backlog.served_at(one.key));
     let bytes_wanted: usize = wanted.iter().map(|one| size(one.partition.max_bytes)).sum();
+
     let now = Instant::now();
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(WAIT_MAX);
     let shorter = session.backlog.wait_max(wanted.iter().map(|one| one.key), now);
-    let until = now + shorter.filter(|_| bytes_min <= 1).map_or(wait, |shorter| shorter.min(wait));
+    let until = match shorter {
+        Some(shorter) if bytes_min <= 1 => now + shorter.min(wait),
+        _ => now + wait,
+    };
+
     // A throttled fetch returns no records, so that the client does not time out.
-    let is_ready =
-        timeout_at(now + wait.max(GATHER_WAIT), caller.identity().meter().ready_to_read())
-            .await
-            .is_ok();
+    let quota = caller.identity().meter().ready_to_read();
+    let is_ready = timeout_at(now + wait.max(GATHER_WAIT), quota).await.is_ok();
     let bytes_max = if is_ready { bytes_max } else { 0 };
+
     let (served, tally) = loop {
         // Subscribe before reading, so that no record is missed.
         let mut ends = watch_ends(&wanted);
@@ -177,10 +196,12 @@ pub(crate) async fn fetch(
             served
                 .push(result.unwrap_or_else(|code| (partition_error(one.partition, code), false)));
         }
+
         match tally.sent {
             0 => session.release_response().await,
             sent => session.reserve(sent).await,
         }
+
         let is_failed = served.iter().any(|(response, _)| response.error != NONE);
         let is_done = tally.available >= bytes_min || is_failed || !is_ready || ends.is_empty();
         if is_done
@@ -194,7 +215,9 @@ pub(crate) async fn fetch(
             sleep_until(until.min(Instant::now() + GATHER_WAIT)).await;
         }
     };
+
     caller.identity().meter().record_sent(tally.records, tally.sent);
+
     let mut responses = Vec::new();
     let now = Instant::now();
     for (one, (response, has_more)) in wanted.iter().zip(served) {
@@ -203,6 +226,8 @@ pub(crate) async fn fetch(
         }
         responses.push((one.position, response));
     }
+
+    // The response lists the partitions in the order of the request.
     responses.sort_unstable_by_key(|(position, _)| *position);
     let mut responses = responses.into_iter().map(|(_, response)| response);
     let topics = request.topics.iter().map(|topic| FetchedTopic {
@@ -212,8 +237,9 @@ pub(crate) async fn fetch(
     FetchResponse { topics: topics.collect(), ..FetchResponse::default() }
 }
 
-/// Logs the first fetch of a route-only topic. An error would also stop the consumers that match the topic by
-/// a pattern: Java's client throws for every fetch error that it does not silently retry.
+/// Logs a warning for a connection's first fetch of a route-only topic. The fetch does not fail,
+/// since an error would also stop the consumers that match the topic by a pattern: Java's client
+/// throws for every fetch error that it does not silently retry.
 fn warn_route_only(session: &mut Session, topic: &str) {
     let logged = &mut session.route_only_topics;
     if logged.len() < ROUTE_ONLY_WARNINGS_MAX && logged.insert(topic.to_owned()) {
@@ -225,7 +251,7 @@ fn warn_route_only(session: &mut Session, topic: &str) {
     }
 }
 
-/// Converts a byte limit. A negative one allows nothing.
+/// Converts a byte limit of a request to `usize`. A negative limit becomes zero.
 fn size(bytes: i32) -> usize {
     usize::try_from(bytes).unwrap_or(0)
 }
@@ -260,7 +286,7 @@ fn watch_ends(wanted: &[Wanted<'_>]) -> Vec<watch::Receiver<Offset>> {
     ends.collect()
 }
 
-/// Waits until a partition has new records, or was deleted.
+/// Waits until any of the watched partitions has new records, or was deleted.
 async fn any_changed(ends: &mut [watch::Receiver<Offset>]) {
     type Change<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
     let changed =
@@ -281,14 +307,18 @@ async fn read(
     tally: &mut Tally,
 ) -> Result<Served, i16> {
     let (reader, format) = source.as_ref().map_err(|code| *code)?;
-    let (format, mut before) = (*format, *tally);
+    let format = *format;
+    let mut before = *tally;
     let offset = Offset(u64::try_from(partition.offset).map_err(|_| OFFSET_OUT_OF_RANGE)?);
     let limit = size(partition.max_bytes).min(before.left);
     // The first batch is sent regardless of size, so that consumers always make progress.
     let bytes_max = if before.is_ready && before.sent == 0 { limit.max(1) } else { limit };
+
     let number = index(partition.partition);
     let chunk = reader.read_isolated(number, offset, bytes_max, format.isolation).await;
     let mut chunk = chunk.map_err(error::read_code)?;
+
+    // Skip a run of empty batches, so that the consumer needs no round trips for them.
     while before.translated < TRANSLATED_BYTES_MAX
         && let Some(next) = after_empty_batches(&chunk, format)
     {
@@ -300,6 +330,7 @@ async fn read(
         }
         chunk = following;
     }
+
     if let Some(large) = chunk.batches.iter().find(|stored| stored.batch.is_large()) {
         session.reserve(before.sent + before.left + large.batch.records_bytes()).await;
     }
@@ -309,6 +340,7 @@ async fn read(
     let translated = TRANSLATOR.run(is_inline, move || translate(&chunk, format, limit, before));
     let (bytes, has_more, after) = translated.await.map_err(error::read_code)??;
     *tally = after;
+
     let response = FetchedPartition {
         partition: partition.partition,
         error: NONE,
@@ -328,17 +360,19 @@ fn is_empty(envelope: &Envelope, batch: &RecordBatch) -> bool {
     batch.record_count() == 0 && !envelope.transaction.is_some_and(TransactionRole::is_marker)
 }
 
-/// The offset after a chunk that has only empty batches, if more batches follow.
+/// Returns the offset at which to continue reading, if `chunk` has only empty batches and more
+/// batches follow it.
 fn after_empty_batches(chunk: &PartitionChunk, format: Format) -> Option<Offset> {
     let next = chunk.batches.last()?.envelope.end_offset();
     let are_empty = chunk.batches.iter().all(|stored| is_empty(&stored.envelope, &stored.batch));
     (are_empty && next < format.end(chunk)).then_some(next)
 }
 
-/// Writes the batches that fit into `limit` bytes. Returns them, whether records remain after them, and
-/// the new tally.
+/// Translates the batches of `chunk` that fit into `limit` bytes. Returns their encoding, whether
+/// records remain after them, and the updated tally.
 ///
-/// Empty batches are omitted. If there are no others, the last one is written, so that the consumer advances.
+/// Empty batches are omitted. If the chunk has no others, the last one is written, so that the
+/// consumer advances.
 fn translate(
     chunk: &PartitionChunk,
     format: Format,
@@ -360,6 +394,7 @@ fn translate(
             Err(_) if !bytes.is_empty() => break,
             Err(_) => return Err(error::CORRUPT_MESSAGE),
         };
+
         let length = bytes.len();
         // A client that stays before the partition's last batch misses no record.
         let allows_empty = format.version == KAFKA_GO_VERSION
@@ -369,6 +404,7 @@ fn translate(
         records::write_batch(&mut bytes, &stored.envelope, &plain, encoding);
         tally.translated += plain.bytes().len();
         is_full = bytes.len() >= tally.left || tally.translated >= TRANSLATED_BYTES_MAX;
+
         if bytes.len() > limit && tally.sent + length > 0 {
             bytes.truncate(length);
             has_more = true;
@@ -380,6 +416,7 @@ fn translate(
             break;
         }
     }
+
     tally.sent += bytes.len();
     tally.available += match (is_full, has_more) {
         (true, _) => RESPONSE_BYTES_MAX,
@@ -388,6 +425,7 @@ fn translate(
     };
     // The remaining partitions of a full response are not read.
     tally.left = if is_full { 0 } else { tally.left - bytes.len() };
+
     // The buffer has also held uncompressed records, but only its length is charged as memory.
     let is_sparse = bytes.capacity() > 2 * bytes.len();
     let bytes = if is_sparse { Bytes::copy_from_slice(&bytes) } else { bytes.freeze() };
@@ -424,8 +462,10 @@ pub(crate) async fn list_offsets(
                 }
                 Err(error) => Err(*error),
             };
-            let (error, (offset, time)) =
-                offset.map_or_else(|error| (error, (-1, -1)), |found| (NONE, found));
+            let (error, offset, time) = match offset {
+                Ok((offset, time)) => (NONE, offset, time),
+                Err(error) => (error, -1, -1),
+            };
             listed.push(ListedPartition { partition, error, time, offset, leader_epoch: NO_EPOCH });
         }
         topics.push(ListedTopic { name, partitions: listed });
@@ -433,7 +473,8 @@ pub(crate) async fn list_offsets(
     ListOffsetsResponse { throttle_ms: 0, topics }
 }
 
-/// The offset for a time, and the timestamp of its record; −1 for each that does not exist.
+/// Returns the offset for `time`, which is a timestamp or a special value such as [`LATEST`], and
+/// the timestamp of the record at that offset. Either is −1 if it does not exist.
 async fn find_offset(
     reader: &TopicReader,
     partition: i32,
@@ -456,6 +497,7 @@ async fn find_offset(
             u64::try_from(time).map_err(|_| UNSUPPORTED_FOR_MESSAGE_FORMAT)?,
         )),
     };
+
     let uses_append_time = reader.fetch_format().map_err(error::read_code)?.uses_append_time;
     let lookup = TimeLookup { partition, target, uses_append_time, until };
     let found = reader.find_time(lookup).await.map_err(error::read_code)?;

@@ -1,4 +1,4 @@
-//! Consumer group membership.
+//! Handles the requests that join, leave, list, describe and delete consumer groups.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -24,6 +24,7 @@ pub(super) fn parse_group(name: &str) -> Result<GroupName, i16> {
     name.parse().map_err(|_| INVALID_GROUP_ID)
 }
 
+/// Opens the group `name` for the client. `operation` names the request in the authorization check.
 pub(super) fn open_group(
     session: &Session,
     operation: &'static str,
@@ -32,8 +33,9 @@ pub(super) fn open_group(
     session.caller().groups().open(operation, parse_group(name)?).map_err(error::group_code)
 }
 
-/// Maps a member's error to its code. A static member learns that it was fenced; otherwise it and its
-/// replacement would rejoin forever.
+/// Maps the error of a group member's request to a Kafka error code. A static member, which has an
+/// `instance` ID, is told if it was replaced; otherwise it and its replacement would rejoin
+/// forever.
 pub(super) fn member_error(group: &Group, instance: Option<&str>, error: GroupError) -> i16 {
     match error {
         GroupError::Member(MemberError::Unknown)
@@ -75,6 +77,7 @@ pub(crate) async fn join_group(
         rebalance: if version == 0 { session_time } else { duration(request.rebalance_ms) },
         requires_member_id: version >= 4,
     };
+
     let joined = match open_group(session, "group.join", &request.group) {
         Ok(group) => group.join(join).await.map_err(|error| {
             let member = match &error {
@@ -85,6 +88,7 @@ pub(crate) async fn join_group(
         }),
         Err(error) => Err((error, request.member)),
     };
+
     match joined {
         Ok(Joined {
             member,
@@ -97,7 +101,8 @@ pub(crate) async fn join_group(
             ..
         }) => {
             let skip_assignment = replaced_leader.is_some();
-            // Before KIP-814, a leader skips the assignment only if it takes itself for a follower.
+            // Before KIP-814, a leader skips the assignment only if it believes that it is a
+            // follower.
             let (leader, members) = match replaced_leader {
                 Some(replaced) if version < 9 => (replaced, Vec::new()),
                 _ => (leader, members),
@@ -168,14 +173,13 @@ pub(crate) async fn leave_group(
         Ok(group) => group,
         Err(error) => return LeaveGroupResponse { error, ..LeaveGroupResponse::default() },
     };
-    let leaving: Vec<_> = match version {
-        ..3 => vec![(request.member.as_str(), None)],
-        _ => request
-            .members
-            .iter()
-            .map(|leaving| (leaving.member.as_str(), leaving.instance.as_deref()))
-            .collect(),
+    let leaving: Vec<_> = if version < 3 {
+        vec![(request.member.as_str(), None)]
+    } else {
+        let members = request.members.iter();
+        members.map(|leaving| (leaving.member.as_str(), leaving.instance.as_deref())).collect()
     };
+
     let results = match group.leave(&leaving).await {
         Ok(results) => results,
         Err(error) => {
@@ -183,6 +187,7 @@ pub(crate) async fn leave_group(
             return LeaveGroupResponse { error, ..LeaveGroupResponse::default() };
         }
     };
+
     let mut errors =
         results.iter().map(|left| left.as_ref().err().map_or(NONE, error::member_code));
     if version < 3 {
@@ -222,6 +227,7 @@ pub(crate) async fn list_groups(
             };
         }
     };
+
     let passes = |filter: &[String], value: &str| {
         filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
     };
@@ -243,10 +249,10 @@ pub(crate) async fn describe_groups(
     // Deduplicate: a repeated name would multiply the member metadata.
     let mut seen = HashSet::new();
     for name in request.groups.iter().filter(|name| seen.insert(*name)) {
-        let found = async {
-            caller.groups().describe(&parse_group(name)?).await.map_err(error::group_code)
-        }
-        .await;
+        let found = match parse_group(name) {
+            Ok(group) => caller.groups().describe(&group).await.map_err(error::group_code),
+            Err(error) => Err(error),
+        };
         let is_reported = request.operations && found.is_ok();
         let base = DescribedGroup {
             group: name.clone(),

@@ -1,4 +1,5 @@
-//! The sizes of this broker's partitions. Each shard appears as a log directory.
+//! Handles DescribeLogDirs, which reports the sizes of this broker's partitions. Each shard appears
+//! as a log directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,7 @@ use crate::session::Session;
 /// The requested partitions by topic.
 type Selection = BTreeMap<String, BTreeSet<u32>>;
 
-/// The size of a volume that is not reported.
+/// The value that stands for an unknown total or usable size of a log directory's volume.
 const UNKNOWN_BYTES: i64 = -1;
 
 pub(crate) async fn describe_log_dirs(
@@ -32,6 +33,7 @@ pub(crate) async fn describe_log_dirs(
         }
         selection
     });
+
     let mut dirs = Vec::new();
     for shard in session.peer.service.local_shards() {
         let id = shard.id();
@@ -54,7 +56,8 @@ pub(crate) async fn describe_log_dirs(
     DescribeLogDirsResponse { throttle_ms: 0, error: NONE, dirs }
 }
 
-/// Returns the selected partitions that a shard has, if any. `None` selects all.
+/// Returns the sizes of the partitions of `topic` that are in `shard` and in `selection`, or `None`
+/// if there are none. A `selection` of `None` selects all partitions.
 fn sizes(
     topic: &TopicDescription,
     shard: ShardId,
@@ -69,6 +72,7 @@ fn sizes(
         (shards.is_empty() || shards[number as usize % shards.len()] == shard)
             && selected.is_none_or(|numbers| numbers.contains(&number))
     };
+
     let listed = topic.partitions.iter().filter(|partition| is_listed(partition.partition));
     let partitions: Vec<_> = listed
         .map(|partition| LogDirPartition {

@@ -1,4 +1,4 @@
-//! Committed offsets of consumer groups.
+//! Handles the requests that commit, fetch and delete the offsets of consumer groups.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::messages::{
 };
 use crate::session::Session;
 
-/// The maximum size of an offset's metadata.
+/// The maximum size of the metadata string that a consumer commits with an offset.
 const METADATA_BYTES_MAX: usize = 4096;
 
 pub(crate) async fn offset_commit(
@@ -28,9 +28,11 @@ pub(crate) async fn offset_commit(
     mut request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
     if version < 6 {
-        let partitions = request.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-        partitions.for_each(|partition| partition.leader_epoch = NO_EPOCH);
+        for partition in request.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+            partition.leader_epoch = NO_EPOCH;
+        }
     }
+
     let group = open_group(session, "group.commit", &request.group);
     let (offsets, mut topics) =
         check_offsets(group.as_ref().map_err(|error| *error), request.topics);
@@ -60,6 +62,7 @@ pub(crate) async fn txn_offset_commit(
         (request.producer, request.epoch),
     )
     .and_then(|opened| Ok((opened, open_group(session, "group.commit", &request.group)?)));
+
     let convert = |TxnOffsetCommitPartition { partition, offset, leader_epoch, metadata }| {
         let leader_epoch = if version < 2 { NO_EPOCH } else { leader_epoch };
         OffsetCommitPartition { partition, offset, leader_epoch, commit_ts: -1, metadata }
@@ -67,6 +70,7 @@ pub(crate) async fn txn_offset_commit(
     let requested = request.topics.into_iter().map(|TxnOffsetCommitTopic { name, partitions }| {
         OffsetCommitTopic { name, partitions: partitions.into_iter().map(convert).collect() }
     });
+
     let group = opened.as_ref().map(|(_, group)| group).map_err(|error| *error);
     let (offsets, mut topics) = check_offsets(group, requested.collect());
     if let Ok(((transaction, producer), group)) = opened {
@@ -80,7 +84,8 @@ pub(crate) async fn txn_offset_commit(
     TxnOffsetCommitResponse { throttle_ms: 0, topics }
 }
 
-/// Returns the valid offsets of a request, and the result of each so far.
+/// Validates the offsets of a commit request. Returns the valid ones, and a result for each
+/// partition, which has an error if its offset is invalid or `group` could not be opened.
 fn check_offsets(
     group: Result<&Group, i16>,
     requested: Vec<OffsetCommitTopic>,
@@ -106,6 +111,7 @@ fn check_offsets(
     (offsets, topics)
 }
 
+/// Validates one offset to commit, for a topic with this number of `partitions`.
 fn validate(
     partitions: u32,
     topic: TopicName,
@@ -119,7 +125,7 @@ fn validate(
     if metadata.len() > METADATA_BYTES_MAX {
         return Err(OFFSET_METADATA_TOO_LARGE);
     }
-    // Clients reset an offset with a negative one.
+    // Clients delete a committed offset by committing a negative one.
     let offset = u64::try_from(committed.offset).ok().map(Offset);
     let leader_epoch = u32::try_from(committed.leader_epoch).ok();
     Ok(CommittedOffset {
@@ -140,6 +146,7 @@ pub(crate) async fn offset_fetch(
             Ok(committed) => (NONE, committed),
             Err(error) => (error, BTreeMap::new()),
         };
+
     let wanted = request.topics.unwrap_or_else(|| {
         let mut topics = BTreeMap::<String, Vec<i32>>::new();
         for (topic, partition) in committed.keys() {
@@ -147,29 +154,23 @@ pub(crate) async fn offset_fetch(
         }
         topics.into_iter().map(|(name, partitions)| TopicPartitions { name, partitions }).collect()
     });
+
     let topics = wanted.into_iter().map(|TopicPartitions { name, partitions }| {
         let topic = name.parse::<TopicName>().ok();
         let fetched = |partition| {
             let found =
                 topic.as_ref().and_then(|topic| committed.get_mut(&(topic.clone(), partition)));
-            let error =
-                if matches!(found, Some(None)) { error::UNSTABLE_OFFSET_COMMIT } else { error };
-            let found = found.and_then(Option::as_mut);
-            OffsetFetchedPartition {
-                partition,
-                offset: found
-                    .as_ref()
-                    .and_then(|entry| entry.offset)
-                    .map_or(-1, |offset| signed(offset.0)),
-                leader_epoch: found
-                    .as_ref()
-                    .and_then(|entry| entry.leader_epoch)
-                    .map_or(NO_EPOCH, u32::cast_signed),
-                // Moved, so that repeating a partition does not multiply it.
-                metadata: Some(
-                    found.map(|offset| std::mem::take(&mut offset.metadata)).unwrap_or_default(),
-                ),
-                error,
+            match found {
+                Some(Some(entry)) => OffsetFetchedPartition {
+                    partition,
+                    offset: entry.offset.map_or(-1, |offset| signed(offset.0)),
+                    leader_epoch: entry.leader_epoch.map_or(NO_EPOCH, u32::cast_signed),
+                    // Moved, so that repeating a partition does not multiply the metadata.
+                    metadata: Some(std::mem::take(&mut entry.metadata)),
+                    error,
+                },
+                Some(None) => without_offset(partition, error::UNSTABLE_OFFSET_COMMIT),
+                None => without_offset(partition, error),
             }
         };
         let partitions = partitions.into_iter().map(fetched).collect();
@@ -178,19 +179,32 @@ pub(crate) async fn offset_fetch(
     OffsetFetchResponse { throttle_ms: 0, topics: topics.collect(), error }
 }
 
-/// Returns a group's committed offsets for the topics that the client may consume. If they must be stable,
-/// those that an open transaction may change are None.
+/// Returns the OffsetFetch result of a partition for which no offset is reported.
+fn without_offset(partition: i32, error: i16) -> OffsetFetchedPartition {
+    OffsetFetchedPartition {
+        partition,
+        offset: -1,
+        leader_epoch: NO_EPOCH,
+        metadata: Some(String::new()),
+        error,
+    }
+}
+
+/// Returns a group's committed offsets by topic and partition, for the topics that the client may
+/// consume. If `requires_stable`, an offset that an open transaction may change is `None`.
 async fn committed(
     session: &Session,
     group: &str,
     requires_stable: bool,
 ) -> Result<BTreeMap<(TopicName, i32), Option<CommittedOffset>>, i16> {
     let group = open_group(session, "group.offsets", group)?;
-    let pending = match requires_stable {
-        true => group.pending_offsets().await.map_err(error::group_code)?,
-        false => Vec::new(),
+    let pending = if requires_stable {
+        group.pending_offsets().await.map_err(error::group_code)?
+    } else {
+        Vec::new()
     };
     let offsets = group.offsets().await.map_err(error::group_code)?.into_iter();
+
     let key =
         |partition: &TopicPartition| (partition.topic.clone(), partition.partition.cast_signed());
     let mut all: BTreeMap<_, _> =
@@ -224,8 +238,10 @@ async fn delete_offsets(
             }));
         }
     }
+
     let delete = ops::GroupDeleteOffsets { group: parse_group(&request.group)?, partitions };
     let subscribed = session.caller().call(delete).await.map_err(error::group_code)?;
+
     let group = open_group(session, "group.delete_offsets", &request.group)?;
     let report = |OffsetDeleteTopic { name, partitions }| {
         let topic = name.parse::<TopicName>().map_err(|_| error::INVALID_TOPIC);

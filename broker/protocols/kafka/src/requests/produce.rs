@@ -1,4 +1,4 @@
-//! Produces batches. Each partition of a request is a separate commit.
+//! Handles Produce requests. Each partition of a request is a separate commit.
 
 mod retries;
 mod rules;
@@ -24,11 +24,11 @@ use crate::session::Session;
 
 static TRANSLATOR: Translator = Translator::new();
 
-/// The result of a batch: durable, or an error with its text.
+/// The result of one partition's batch: its acknowledgment once it is durable, or a Kafka error.
 type Outcome = Result<Ack, ApiError>;
 
-/// Sequences the batches. The returned future yields the response once they are durable, or `None`
-/// for `acks=0`.
+/// Submits the batches of a Produce request to the log, in order. The returned future yields the
+/// response once they are durable, or `None` for `acks=0`.
 pub(crate) async fn produce(
     session: &mut Session,
     request: ProduceRequest,
@@ -37,14 +37,16 @@ pub(crate) async fn produce(
     let mut pending = Vec::new();
     let mut errors_left = RECORD_ERRORS_MAX;
     for ProduceTopic { name, partitions } in request.topics {
-        let topic = transaction.as_ref().map_err(|error| *error).and_then(|_| match name.parse() {
+        let topic = match (&transaction, name.parse()) {
+            (Err(error), _) => Err(*error),
             _ if !(-1..=1).contains(&request.acks) => Err(error::INVALID_REQUIRED_ACKS),
-            Ok(topic) => session.caller().writer(&topic).map_err(error::code),
-            Err(_) => Err(error::INVALID_TOPIC),
-        });
+            (Ok(_), Ok(topic)) => session.caller().writer(&topic).map_err(error::code),
+            (Ok(_), Err(_)) => Err(error::INVALID_TOPIC),
+        };
         let transaction = transaction.as_ref().ok().and_then(Option::as_ref);
         let record = topic.as_ref().ok().and_then(TopicWriter::record);
         let rules = record.as_deref().map(Rules::from).unwrap_or_default();
+
         let mut appends = Vec::new();
         for ProducePartition { partition, records } in partitions {
             let mut invalid = Vec::new();
@@ -62,6 +64,7 @@ pub(crate) async fn produce(
         }
         pending.push((name, rules, appends));
     }
+
     let retries = Arc::clone(&session.retries);
     async move {
         let mut topics = Vec::new();
@@ -82,6 +85,7 @@ pub(crate) async fn produce(
     }
 }
 
+/// Parses a transactional ID, and checks that the client may use it.
 fn authorize(session: &Session, id: &str) -> Result<TransactionalId, i16> {
     let id = id.parse().map_err(|_| error::INVALID_REQUEST)?;
     let authorized = session.caller().authorize("produce", &Permission::Transaction(&id));
@@ -104,6 +108,7 @@ fn partition_response(partition: i32, rules: Rules, outcome: Outcome) -> Produce
     }
 }
 
+/// Translates a Kafka batch to Logmill's format, and checks it against the topic's rules.
 fn translate(records: &Bytes, rules: Rules, now: Timestamp) -> Result<Produced, Violation> {
     let produced = read_batch(records, now)
         .map_err(|bad| ((error::batch_code(&bad), Some(bad.to_string())), Vec::new()))?;
@@ -111,7 +116,8 @@ fn translate(records: &Bytes, rules: Rules, now: Timestamp) -> Result<Produced, 
     Ok(produced)
 }
 
-/// Sets `invalid` to the records that break the topic's rules.
+/// Translates one partition's batch and submits it to the log. The returned future resolves once
+/// the batch is durable. If records break the topic's rules, fails and lists them in `invalid`.
 async fn append(
     writer: &TopicWriter,
     transaction: Option<&TransactionalId>,
@@ -131,12 +137,16 @@ async fn append(
         *invalid = records;
         error
     })?;
+
     let producer =
         producer.map(|stamp| ProducerStamp { epoch: stamp.epoch + KAFKA_EPOCHS, ..stamp });
-    let transaction = match is_transactional {
-        true => Some(transaction.ok_or((error::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, None))?),
-        false => None,
+    let transaction = if is_transactional {
+        Some(transaction.ok_or((error::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, None))?)
+    } else {
+        None
     };
+
+    // If the batch was split, each part continues the sequence numbers of the previous one.
     let mut next = producer;
     let part = |batch: RecordBatch| {
         let producer = next;
@@ -150,8 +160,10 @@ async fn append(
         transaction: transaction.cloned(),
         ..Default::default()
     };
+
     let durable = writer.append(request).await.map_err(&failed)?;
-    Ok(
-        async move { durable.await.map_err(failed)?.into_iter().next().ok_or((error::UNKNOWN, None)) },
-    )
+    Ok(async move {
+        let acks = durable.await.map_err(failed)?;
+        acks.into_iter().next().ok_or((error::UNKNOWN, None))
+    })
 }

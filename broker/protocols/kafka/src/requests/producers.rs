@@ -19,11 +19,14 @@ use crate::messages::{
 use crate::records::client_epoch;
 use crate::session::Session;
 
-/// DescribeProducers rejects the remaining partitions once it has described this many partitions or producers.
+/// The number of partitions in a DescribeProducers response after which the remaining partitions
+/// are rejected.
 const PARTITIONS_MAX: usize = 1000;
+/// The number of producers in a DescribeProducers response after which the remaining partitions are
+/// rejected.
 const PRODUCERS_MAX: usize = 100_000;
 
-/// Kafka's states. The last two never occur here.
+/// The names of Kafka's transaction states. The last two never occur in Logmill.
 const STATES: [&str; 8] = [
     "Empty",
     "Ongoing",
@@ -84,7 +87,8 @@ pub(crate) async fn describe_producers(
     DescribeProducersResponse { throttle_ms: 0, topics }
 }
 
-/// None for the forwarder of another shard, whose ID has the highest bit set.
+/// Describes a producer of a partition for DescribeProducers. Returns `None` for the internal
+/// producer that forwards records from another shard, whose ID has the highest bit set.
 fn producer_state(active: ActiveProducer) -> Option<ProducerState> {
     let ActiveProducer { producer, last, transaction_start } = active;
     // Kafka's sequences have 31 bits.
@@ -105,29 +109,33 @@ pub(crate) async fn describe_transactions(
     request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
     let mut transactions = Vec::new();
-    // Each ID once, so that the response is no larger than the coordinator's state.
+    // Describe each ID only once, so that the response is no larger than the coordinator's state.
     for id in BTreeSet::from_iter(request.ids) {
         let found = match open(session, "transaction.describe", &id) {
             Ok(transaction) => transaction.describe().await.map_err(error::group_code),
             Err(error) => Err(error),
         };
-        transactions.push(
-            match found.and_then(|record| record.ok_or(error::TRANSACTIONAL_ID_NOT_FOUND)) {
-                Ok(record) => described(id, &record),
-                Err(error) => DescribedTransaction { error, id, ..DescribedTransaction::default() },
-            },
-        );
+        transactions.push(match found {
+            Ok(Some(record)) => described(id, &record),
+            Ok(None) => not_described(id, error::TRANSACTIONAL_ID_NOT_FOUND),
+            Err(error) => not_described(id, error),
+        });
     }
     DescribeTransactionsResponse { throttle_ms: 0, transactions }
 }
 
+fn not_described(id: String, error: i16) -> DescribedTransaction {
+    DescribedTransaction { error, id, ..DescribedTransaction::default() }
+}
+
 fn described(id: String, record: &TransactionRecord) -> DescribedTransaction {
-    let is_active = !record.is_idle();
-    let topics =
-        record.partitions.iter().filter(|_| is_active).map(|(topic, partitions)| TopicPartitions {
+    let mut topics = Vec::new();
+    if !record.is_idle() {
+        topics.extend(record.partitions.iter().map(|(topic, partitions)| TopicPartitions {
             name: topic.to_string(),
             partitions: partitions.iter().copied().map(u32::cast_signed).collect(),
-        });
+        }));
+    }
     DescribedTransaction {
         error: NONE,
         id,
@@ -136,7 +144,7 @@ fn described(id: String, record: &TransactionRecord) -> DescribedTransaction {
         start_time: if record.state == Empty { -1 } else { signed(record.started_ts.0) },
         producer: signed(record.producer.id),
         epoch: client_epoch(record.producer.epoch),
-        topics: topics.collect(),
+        topics,
     }
 }
 
@@ -147,7 +155,7 @@ pub(crate) async fn list_transactions(
 ) -> ListTransactionsResponse {
     let states = BTreeSet::from_iter(request.states);
     let producers = BTreeSet::from_iter(request.producers);
-    let older_than_ms = u64::try_from(request.older_than_ms).ok().filter(|_| version >= 1);
+    let older_than_ms = if version >= 1 { u64::try_from(request.older_than_ms).ok() } else { None };
     let select = |id: &TransactionalId, record: &TransactionRecord, age_ms: u64| {
         let state = state_name(record.state);
         let producer = signed(record.producer.id);
@@ -160,6 +168,7 @@ pub(crate) async fn list_transactions(
             state: state.to_owned(),
         })
     };
+
     let (error, transactions) = match session.caller().transactions().list(select).await {
         Ok(transactions) => (NONE, transactions),
         Err(fault) => (error::group_code(fault), Vec::new()),

@@ -12,13 +12,14 @@ use crate::messages::{
 };
 use crate::session::Session;
 
+/// The supported SASL mechanisms, each with its hash function if it is a SCRAM mechanism.
 const MECHANISMS: [(&str, Option<ScramHash>); 3] = [
     ("PLAIN", None),
     ("SCRAM-SHA-256", Some(ScramHash::Sha256)),
     ("SCRAM-SHA-512", Some(ScramHash::Sha512)),
 ];
 
-/// A failed authentication. The client receives its text.
+/// The reason why SASL authentication failed. The client receives the error's text.
 #[derive(Debug, thiserror::Error)]
 enum SaslError {
     #[error("unknown token; use a token's name as the username and its secret as the password")]
@@ -59,7 +60,8 @@ pub(crate) async fn sasl_authenticate(
     }
 }
 
-/// Handles a message without a request header (SaslHandshake v0). The response has only a length prefix.
+/// Handles a SASL message that has no request header, as clients send it after SaslHandshake v0.
+/// Returns the reply with only a length prefix.
 pub(crate) async fn raw_credentials(
     session: &mut Session,
     credentials: &[u8],
@@ -70,13 +72,14 @@ pub(crate) async fn raw_credentials(
     Ok([&length[..], reply.as_bytes()].concat().into())
 }
 
-/// Handles a message of the selected mechanism. Returns the reply.
+/// Handles one message of the client's selected SASL mechanism, and returns the reply.
 async fn step(session: &mut Session, message: &[u8]) -> Result<String, SaslError> {
     let message = std::str::from_utf8(message).unwrap_or_default();
     let Some(hash) = session.scram else {
         return plain(session, message).await.map(|()| String::new());
     };
-    // A challenge allows one attempt.
+
+    // The exchange is taken, so that a challenge allows only one attempt.
     let Some(exchange) = session.scram_exchange.take() else {
         let exchange =
             session.peer.begin_scram(&session.home, hash, message).map_err(SaslError::Scram)?;
@@ -84,6 +87,7 @@ async fn step(session: &mut Session, message: &[u8]) -> Result<String, SaslError
         session.scram_exchange = Some(Box::new(exchange));
         return Ok(challenge);
     };
+
     let finished = session.peer.finish_scram(&session.home, &exchange, message).await;
     let (caller, reply) = finished.map_err(|fault| {
         let name = exchange.name();
@@ -99,19 +103,23 @@ async fn step(session: &mut Session, message: &[u8]) -> Result<String, SaslError
 fn set_caller(session: &Session, caller: Caller) -> Result<(), SaslError> {
     if session.has_token {
         let previous = session.caller();
-        let (from, to) = (previous.identity().principal(), caller.identity().principal());
+        let from = previous.identity().principal();
+        let to = caller.identity().principal();
         // A named token may have the same name as the operator.
         if discriminant(from) != discriminant(to) || from.name() != to.name() {
             session.peer.authentication_failed(&session.home);
-            let (from, to) = (from.name().to_owned(), to.name().to_owned());
-            return Err(SaslError::OtherPrincipal { from, to });
+            return Err(SaslError::OtherPrincipal {
+                from: from.name().to_owned(),
+                to: to.name().to_owned(),
+            });
         }
     }
     session.caller.send_replace(Some(caller));
     Ok(())
 }
 
-/// Verifies an optional authorization identity, a name and a secret, separated by NUL bytes.
+/// Authenticates a SASL PLAIN message: an authorization identity, which is ignored, a name and a
+/// secret, separated by NUL bytes.
 async fn plain(session: &mut Session, message: &str) -> Result<(), SaslError> {
     let mut parts = message.split('\0').skip(1);
     let (Some(name), Some(token)) = (parts.next(), parts.next()) else {

@@ -22,11 +22,13 @@ use crate::messages::{
 };
 use crate::session::Session;
 
-/// How long a request waits for new topics of other brokers to become visible here.
+/// How long a request waits for topics that another broker has just created to become visible on
+/// this broker.
 const VISIBILITY_WAIT: Duration = Duration::from_millis(1500);
-/// The offset that deletes all records of a partition.
+/// The special offset with which DeleteRecords deletes all records of a partition.
 const HIGH_WATERMARK: i64 = -1;
 
+/// Returns the error code and message to report for `done`; the code is `NONE` on success.
 fn result(done: Result<(), ApiError>) -> ApiError {
     done.err().unwrap_or((NONE, None))
 }
@@ -50,12 +52,14 @@ pub(crate) async fn create_topics(
     if lists_configs {
         session.reserve(request.topics.len() * KAFKA_CONFIGS_BYTES).await;
     }
+
     let repeated = repeated(request.topics.iter().map(|topic| topic.name.as_str()));
     let mut topics = Vec::new();
     for topic in &request.topics {
-        let created = match repeated.contains(topic.name.as_str()) {
-            true => fail(INVALID_REQUEST, "the request names the topic more than once"),
-            false => create(session, topic, request.is_dry_run).await,
+        let created = if repeated.contains(topic.name.as_str()) {
+            fail(INVALID_REQUEST, "the request names the topic more than once")
+        } else {
+            create(session, topic, request.is_dry_run).await
         };
         let mut created = created.unwrap_or_else(|(error, text)| CreatedTopic {
             name: topic.name.clone(),
@@ -65,10 +69,13 @@ pub(crate) async fn create_topics(
             replicas: -1,
             ..CreatedTopic::default()
         });
-        created.configs = created.configs.filter(|_| lists_configs);
+        if !lists_configs {
+            created.configs = None;
+        }
         topics.push(created);
     }
-    // The client may use a topic at once, although another shard has created it.
+
+    // Wait for the new topics, since the client may use one at once even if another shard created it.
     if !request.is_dry_run {
         let until = Instant::now() + VISIBILITY_WAIT;
         for topic in &mut topics {
@@ -83,7 +90,8 @@ pub(crate) async fn create_topics(
     CreateTopicsResponse { throttle_ms: 0, topics }
 }
 
-/// Validates the replicas of partitions as Kafka does. The cluster still chooses their brokers.
+/// Validates the replica assignments of partitions as Kafka does. The assignments are otherwise
+/// ignored: the cluster chooses the brokers.
 fn check_replicas<'a>(
     session: &Session,
     assignments: impl Iterator<Item = &'a [i32]>,
@@ -113,7 +121,8 @@ fn check_count(partitions: u32) -> Result<u32, ApiError> {
     fail(INVALID_PARTITIONS, format!("a topic must have from 1 to {PARTITIONS_MAX} partitions"))
 }
 
-/// The partition count of a new topic. Any positive replication factor is accepted.
+/// Validates the partitions and replicas that CreateTopics requests for a topic, and returns its
+/// partition count. Any positive replication factor is accepted.
 fn partition_count(session: &Session, topic: &CreateTopic) -> Result<u32, ApiError> {
     if topic.assignments.is_empty() {
         if topic.replicas == 0 || topic.replicas < -1 {
@@ -125,6 +134,7 @@ fn partition_count(session: &Session, topic: &CreateTopic) -> Result<u32, ApiErr
             partitions => index(partitions),
         });
     }
+
     if topic.partitions != -1 || topic.replicas != -1 {
         let text = "with an assignment, the partition count and the replication factor must be -1";
         return fail(INVALID_REQUEST, text);
@@ -140,7 +150,8 @@ fn partition_count(session: &Session, topic: &CreateTopic) -> Result<u32, ApiErr
     check_count(index(count))
 }
 
-/// Returns the response without the topic's ID.
+/// Creates one topic of a CreateTopics request. Returns its part of the response, still without the
+/// topic's ID.
 async fn create(
     session: &Session,
     topic: &CreateTopic,
@@ -153,6 +164,7 @@ async fn create(
     let policy = apply_configs(TopicPolicy::default(), &mut kafka_settings, configs)?;
     let settings = KafkaSettings::default().changed(&kafka_settings).map_err(invalid_config)?;
     let partitions = partition_count(session, topic)?;
+
     let configs =
         to_configs(&policy, &settings).into_iter().map(|(name, value, source)| CreatedConfig {
             name: name.to_owned(),
@@ -167,6 +179,7 @@ async fn create(
         configs: Some(configs.collect()),
         ..CreatedTopic::default()
     };
+
     let create =
         ops::TopicCreate { kafka_settings, ..ops::TopicCreate::new(name, partitions, policy) };
     session
@@ -188,6 +201,7 @@ pub(crate) async fn delete_topics(
     let known = if has_ids { topics_by_id(&caller) } else { BTreeMap::new() };
     let mut requested = request.topics;
     requested.extend(request.names.into_iter().map(|name| DeleteTopic { name: Some(name), id: 0 }));
+
     let mut topics = Vec::new();
     for DeleteTopic { mut name, id } in requested {
         let found = match (&name, id) {
@@ -208,7 +222,7 @@ pub(crate) async fn delete_topics(
     DeleteTopicsResponse { throttle_ms: 0, topics }
 }
 
-/// Deletes a topic, which must have this ID unless that is 0.
+/// Deletes `topic`. Unless `id` is 0, fails if the topic has another UUID.
 async fn delete(caller: Caller, topic: &TopicName, id: u128) -> Result<(), ApiError> {
     if id != 0 && !caller.metadata().topic(topic).is_ok_and(|place| topic_id(&place) == id) {
         return Err(unknown_id());
@@ -221,7 +235,8 @@ fn unknown_id() -> ApiError {
     (error::UNKNOWN_TOPIC_ID, Some("no topic has this ID".to_owned()))
 }
 
-/// Checks that records may be deleted from a topic. One that is only compacted must keep all its keys.
+/// Parses a topic name, and checks that the client may delete records from that topic. A topic
+/// whose `cleanup.policy` is only `compact` must keep all its keys.
 fn trimmable_topic(session: &Session, name: &str) -> Result<TopicName, i16> {
     let topic = parse_topic(name).map_err(|(error, _)| error)?;
     let caller = session.caller();
@@ -258,8 +273,10 @@ pub(crate) async fn delete_records(
                 (Ok(_), Err(_)) => Err(error::OFFSET_OUT_OF_RANGE),
                 (Err(error), _) => Err(*error),
             };
-            let (start, error) =
-                start.map_or_else(|error| (-1, error), |offset| (signed(offset.0), NONE));
+            let (start, error) = match start {
+                Ok(offset) => (signed(offset.0), NONE),
+                Err(error) => (-1, error),
+            };
             partitions.push(TrimmedPartition { partition: requested.partition, start, error });
         }
         topics.push(TrimmedTopic { name: topic_request.name, partitions });
@@ -276,13 +293,11 @@ pub(crate) async fn create_partitions(
     let until = Instant::now() + VISIBILITY_WAIT;
     let mut topics = Vec::new();
     for requested in &request.topics {
-        let added = match repeated.contains(requested.name.as_str()) {
-            true => fail(INVALID_REQUEST, "the request names the topic more than once"),
-            false => {
-                let attempt =
-                    |caller| extend(session, caller, requested, request.is_dry_run, until);
-                session.caller().retry_on_conflict(attempt).await
-            }
+        let added = if repeated.contains(requested.name.as_str()) {
+            fail(INVALID_REQUEST, "the request names the topic more than once")
+        } else {
+            let attempt = |caller| extend(session, caller, requested, request.is_dry_run, until);
+            session.caller().retry_on_conflict(attempt).await
         };
         let (error, text) = result(added);
         topics.push(PartitionsResult { name: requested.name.clone(), error, text });
@@ -290,6 +305,8 @@ pub(crate) async fn create_partitions(
     CreatePartitionsResponse { throttle_ms: 0, topics }
 }
 
+/// Adds partitions to one topic of a CreatePartitions request. Waits up to `until` for a new topic
+/// to become visible.
 async fn extend(
     session: &Session,
     caller: Caller,
@@ -306,6 +323,7 @@ async fn extend(
         .find_topic(&topic, false, until)
         .await
         .map_err(reject(INVALID_REQUEST))?;
+
     let partitions = check_count(index(requested.partitions))?;
     if partitions <= place.partitions {
         let text = format!("topic {topic} already has {} partitions", place.partitions);
@@ -318,7 +336,9 @@ async fn extend(
         }
         check_replicas(session, assignments.iter().map(|each| each.brokers.as_slice()))?;
     }
-    // Kafka remaps keys too, but has no deployments that rely on them.
+
+    // Keys move to other partitions in Kafka too, so that impact is accepted. An impact on
+    // deployments, which Kafka does not have, still needs confirmation.
     let accepted = [ImpactKey { kind: ImpactKind::RemapsKeys, resource: topic.to_string() }].into();
     let mode = if is_dry_run { Mode::DryRun } else { Mode::Apply { accepted } };
     let alter =

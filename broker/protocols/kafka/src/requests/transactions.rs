@@ -1,4 +1,5 @@
-//! Producer IDs and transactions. `offsets.rs` has TxnOffsetCommit.
+//! Handles the requests for producer IDs and transactions, except TxnOffsetCommit, which is in
+//! `offsets.rs`.
 
 use logmill_model::limits::KAFKA_EPOCHS;
 use logmill_model::{ProducerIdentity, TopicName};
@@ -16,9 +17,12 @@ use crate::messages::{
 use crate::records::client_epoch;
 use crate::session::Session;
 
-/// The first version with `PRODUCER_FENCED`, except in InitProducerId.
+/// The first version of AddPartitionsToTxn, AddOffsetsToTxn and EndTxn that knows the error code
+/// `PRODUCER_FENCED`.
 const FENCED_VERSION: i16 = 2;
 
+/// Opens the transactional ID `id` for the client. `operation` names the request in the
+/// authorization check.
 pub(super) fn open(
     session: &Session,
     operation: &'static str,
@@ -32,6 +36,7 @@ pub(super) fn open(
         .map_err(|fault| transaction_code(fault, false))
 }
 
+/// Converts a Kafka producer ID and epoch to Logmill's. Returns `None` if either is negative.
 fn identity(id: i64, epoch: i16) -> Option<ProducerIdentity> {
     Some(ProducerIdentity {
         id: id.try_into().ok()?,
@@ -39,7 +44,8 @@ fn identity(id: i64, epoch: i16) -> Option<ProducerIdentity> {
     })
 }
 
-/// Opens a transactional ID for the request of its producer.
+/// Opens a transactional ID like [`open`], and also converts the producer ID and epoch that the
+/// request gives.
 pub(super) fn open_as(
     session: &Session,
     operation: &'static str,
@@ -62,6 +68,7 @@ pub(crate) async fn init_producer_id(
     InitProducerIdResponse { throttle_ms: 0, error, producer, epoch }
 }
 
+/// Registers an idempotent producer, or a transactional one if the request has a transactional ID.
 async fn register(
     session: &Session,
     version: i16,
@@ -74,6 +81,7 @@ async fn register(
             _ => error::code(fault),
         });
     };
+
     let transaction = open(session, "transaction.register", &id)?;
     let own = match (request.producer, request.epoch) {
         _ if version < 3 => None,
@@ -86,7 +94,7 @@ async fn register(
     })
 }
 
-/// Adds all partitions or none.
+/// Handles AddPartitionsToTxn, which adds either all of its partitions to the transaction, or none.
 pub(crate) async fn add_partitions_to_txn(
     session: &mut Session,
     version: i16,
@@ -98,6 +106,7 @@ pub(crate) async fn add_partitions_to_txn(
         &request.transaction,
         (request.producer, request.epoch),
     );
+
     let mut valid = Vec::new();
     let mut topics = Vec::new();
     for TopicPartitions { name, partitions } in request.topics {
@@ -119,6 +128,7 @@ pub(crate) async fn add_partitions_to_txn(
         };
         topics.push(TopicResult { partitions: partitions.into_iter().map(check).collect(), name });
     }
+
     let is_valid =
         topics.iter().flat_map(|topic| &topic.partitions).all(|result| result.error == NONE);
     let added = match opened {

@@ -7,8 +7,8 @@ use tokio::task::spawn_blocking;
 /// Uncompressed records of up to this size are translated on the connection's task, since that takes
 /// microseconds.
 pub(super) const INLINE_BYTES_MAX: usize = 64 * 1024;
-/// The maximum number of other translations that a translator runs at once. Each may decompress to the size
-/// of a commit.
+/// The maximum number of translations that a [`Translator`] runs on blocking threads at once. Each
+/// may decompress a batch to the size of a commit.
 const CONCURRENT_MAX: usize = 4;
 
 /// Limits concurrent translations. Produce and Fetch each have their own, so that neither waits for the other.

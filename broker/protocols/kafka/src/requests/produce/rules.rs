@@ -1,4 +1,4 @@
-//! What the settings of a topic require of produced batches.
+//! The rules that a topic's settings impose on the batches of Kafka producers.
 
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
@@ -10,28 +10,34 @@ use crate::messages::RecordError;
 /// The maximum number of invalid records that a response identifies.
 pub(super) const RECORD_ERRORS_MAX: usize = 1024;
 
-/// The rules of a topic. The default is that of a topic without settings.
+/// The rules that a topic imposes on produced batches. The default is that of a topic without
+/// settings.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Rules {
+    /// Whether records get the broker's append time as their timestamp.
     pub(super) uses_append_time: bool,
-    /// None also for the highest setting, which would otherwise not admit the largest record.
+    /// The maximum size of a batch as sent. `None` if the topic sets no limit, or the highest
+    /// possible one, which as a limit on batches would not admit the largest record.
     bytes_max: Option<usize>,
+    /// Whether each record must have a key, because the topic is compacted.
     needs_keys: bool,
-    /// How far a timestamp may be behind the broker's clock.
+    /// How far a record's timestamp may be behind the broker's clock. `None` means no limit.
     before_ms: Option<u64>,
-    /// How far it may be ahead.
+    /// How far a record's timestamp may be ahead of the broker's clock. `None` means no limit.
     after_ms: Option<u64>,
 }
 
-/// A rejected batch, and the records that caused that, if any.
+/// The error of a rejected batch, and the records that caused it, if any.
 pub(super) type Violation = (ApiError, Vec<RecordError>);
 
 impl From<&TopicRecord> for Rules {
     fn from(topic: &TopicRecord) -> Self {
         let uses_append_time = topic.uses_append_time();
         let limit = |name: &str| {
-            let limit_ms = topic.kafka_settings.get::<u64>(name);
-            limit_ms.filter(|ms| !uses_append_time && *ms < i64::MAX.unsigned_abs())
+            if uses_append_time {
+                return None;
+            }
+            topic.kafka_settings.get::<u64>(name).filter(|ms| *ms < i64::MAX.unsigned_abs())
         };
         let difference_ms = limit("message.timestamp.difference.max.ms");
         let bytes_max = topic.policy.max_record_bytes.map(|_| topic.policy.value_bytes_max());
@@ -46,7 +52,8 @@ impl From<&TopicRecord> for Rules {
 }
 
 impl Rules {
-    /// Checks the size of a batch as it was sent: as in Kafka, a limit that is set also applies to that.
+    /// Checks the size of a batch as it was sent. As in Kafka, a topic's size limit applies to the
+    /// whole batch.
     pub(super) fn check_size(self, bytes: usize) -> Result<(), ApiError> {
         let max = self.bytes_max.unwrap_or(BATCH_BYTES_MAX);
         if bytes <= max {
@@ -56,11 +63,12 @@ impl Rules {
         Err((MESSAGE_TOO_LARGE, Some(text)))
     }
 
-    /// Checks the keys and timestamps in the parts of a batch.
+    /// Checks the keys and timestamps of a Kafka batch, which was translated into `parts`.
     pub(super) fn check(self, parts: &[RecordBatch], now: Timestamp) -> Result<(), Violation> {
         if !self.needs_keys && self.before_ms.or(self.after_ms).is_none() {
             return Ok(());
         }
+
         let earliest = now.0.saturating_sub(self.before_ms.unwrap_or(u64::MAX));
         let latest = now.0.saturating_add(self.after_ms.unwrap_or(u64::MAX));
         let mut error = None;
@@ -88,6 +96,7 @@ impl Rules {
                 }
             }
         }
+
         match error {
             Some((code, text)) => Err(((code, Some(text.to_owned())), invalid)),
             None => Ok(()),
