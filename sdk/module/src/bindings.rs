@@ -25,7 +25,7 @@ pub mod logmill {
             #[derive(Clone)]
             pub struct Header {
                 pub name: _rt::String,
-                /// None is a null value, which only Kafka clients can distinguish from an empty one.
+                /// The header's value. None is a null value, which only Kafka clients can distinguish from an empty one.
                 pub value: Option<_rt::Vec<u8>>,
             }
             impl ::core::fmt::Debug for Header {
@@ -63,10 +63,10 @@ pub mod logmill {
             pub struct Message {
                 pub topic: _rt::String,
                 pub partition: u32,
-                /// None for a router, which is called before the record is appended.
+                /// The record's offset in its partition. None for a router, which is called before the record is appended.
                 pub offset: Option<u64>,
                 pub key: Option<_rt::Vec<u8>>,
-                /// None in a tombstone.
+                /// The record's value. None is a tombstone.
                 pub value: Option<_rt::Vec<u8>>,
                 pub headers: _rt::Vec<Header>,
                 /// When the producer created the record.
@@ -96,7 +96,7 @@ pub mod logmill {
             #[repr(C)]
             #[derive(Clone, Copy)]
             pub struct Attempt {
-                /// 1 for the first attempt. Waiting for the response to `http.fetch` does not begin a new attempt.
+                /// The attempt's number, starting at 1. Waiting for the response to `http.fetch` does not begin a new attempt.
                 pub number: u32,
                 /// Whether the deployment's attempts are used up if this one fails.
                 pub is_last: bool,
@@ -119,13 +119,13 @@ pub mod logmill {
             /// attempt as `invalid-output`.
             #[derive(Clone)]
             pub struct Output {
-                /// An alias or topic that the deployment grants with `--out`, or none if it grants exactly one. Any other name fails the
-                /// attempt as `not-granted`.
+                /// The topic to write to: an alias or topic that the deployment grants with `--out`, or none if it grants exactly one. Any
+                /// other name fails the attempt as `not-granted`.
                 pub topic: Option<_rt::String>,
                 pub key: Option<_rt::Vec<u8>>,
-                /// At most 16 MiB. None is a tombstone.
+                /// The output's value, of at most 16 MiB. None is a tombstone.
                 pub value: Option<_rt::Vec<u8>>,
-                /// Headers never delay, expire or deduplicate the output; the fields below do. Names that begin with `dlq-` or
+                /// The output's headers. They never delay, expire or deduplicate it; the fields below do. Names that begin with `dlq-` or
                 /// `logmill-` are reserved for the broker.
                 pub headers: _rt::Vec<Header>,
                 /// The output's create time. None uses `deliver-at` if that is set, and otherwise the time of the input.
@@ -135,7 +135,8 @@ pub mod logmill {
                 /// The output's time to live, in milliseconds. Queues and modules skip it once it has expired. It is not inherited from
                 /// the input.
                 pub ttl_ms: Option<u64>,
-                /// A topic with a dedupe window stores only the first record with this key. It must not be empty.
+                /// The output's idempotency key, which must not be empty. A topic with a dedupe window stores only the first record with
+                /// this key.
                 pub idempotency_key: Option<_rt::Vec<u8>>,
             }
             impl ::core::fmt::Debug for Output {
@@ -524,6 +525,7 @@ pub mod logmill {
             static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
             use super::super::super::_rt;
             #[allow(unused_unsafe, clippy::all)]
+            /// Returns the value that is stored under a name, or none if there is none.
             #[allow(async_fn_in_trait)]
             pub fn get(name: &str) -> Option<_rt::Vec<u8>> {
                 unsafe {
@@ -577,6 +579,7 @@ pub mod logmill {
                 }
             }
             #[allow(unused_unsafe, clippy::all)]
+            /// Stores a value under a name, in place of any earlier one.
             #[allow(async_fn_in_trait)]
             pub fn set(name: &str, value: &[u8]) -> () {
                 unsafe {
@@ -605,6 +608,7 @@ pub mod logmill {
                 }
             }
             #[allow(unused_unsafe, clippy::all)]
+            /// Removes the value that is stored under a name, if there is one.
             #[allow(async_fn_in_trait)]
             pub fn delete(name: &str) -> () {
                 unsafe {
@@ -736,6 +740,7 @@ pub mod logmill {
                         .finish()
                 }
             }
+            /// The value of a request's header.
             #[derive(Clone)]
             pub enum HeaderValue {
                 Text(_rt::String),
@@ -756,12 +761,13 @@ pub mod logmill {
                     }
                 }
             }
+            /// An HTTP request that the broker sends for the module.
             #[derive(Clone)]
             pub struct Request {
                 pub method: _rt::String,
                 pub url: _rt::String,
-                /// The broker sets `host`, `content-length`, `idempotency-key` and the headers of the connection. Those names, and names
-                /// that begin with `http-` or `proxy-`, are rejected.
+                /// The request's headers. The broker sets `host`, `content-length`, `idempotency-key` and the headers of the connection.
+                /// Those names, and names that begin with `http-` or `proxy-`, are rejected.
                 pub headers: _rt::Vec<(_rt::String, HeaderValue)>,
                 pub body: _rt::Vec<u8>,
             }
@@ -782,7 +788,7 @@ pub mod logmill {
             #[derive(Clone)]
             pub struct Response {
                 pub status: u16,
-                /// The names are in lowercase.
+                /// The response's headers, with their names in lowercase.
                 pub headers: _rt::Vec<(_rt::String, _rt::Vec<u8>)>,
                 pub body: _rt::Vec<u8>,
             }
@@ -798,11 +804,11 @@ pub mod logmill {
                         .finish()
                 }
             }
-            /// Why a call has no response: its tries ran out, the response was too large, its host is no longer granted, or it was
-            /// rejected after a try that may have arrived.
+            /// The reason why a call has no response: its tries ran out, the response was too large, its host is no longer granted, or
+            /// it was rejected after a try that may have arrived.
             #[derive(Clone)]
             pub struct Failure {
-                /// A description for people.
+                /// A readable description of the failure.
                 pub reason: _rt::String,
                 /// The status of the last try, if the receiver responded to it.
                 pub status: Option<u16>,
@@ -822,7 +828,7 @@ pub mod logmill {
                         .finish()
                 }
             }
-            /// The state of a call.
+            /// The state of a call of `fetch`.
             #[derive(Clone)]
             pub enum Progress {
                 /// The result is not known yet. Return from the handler at once, with any verdict or error.
@@ -1373,12 +1379,12 @@ pub mod logmill {
             static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
             use super::super::super::_rt;
             pub type Timestamp = super::super::super::__with_name0::Timestamp;
-            /// A time on one of the lane's two clocks. It is due once that clock is later than it.
+            /// A time on one of the lane's two clocks. An entry with this time is due once that clock is later than it.
             #[derive(Clone, Copy)]
             pub enum Due {
-                /// Compared with `clocks.processing-time`.
+                /// A processing time, which is compared with `clocks.processing-time`.
                 ProcessingTime(Timestamp),
-                /// Compared with `clocks.watermark`.
+                /// An event time, which is compared with `clocks.watermark`.
                 EventTime(Timestamp),
             }
             impl ::core::fmt::Debug for Due {
@@ -1425,6 +1431,7 @@ pub mod logmill {
                     }
                 }
             }
+            /// A named value that belongs to one record key.
             #[derive(Clone)]
             pub struct Entry {
                 pub name: _rt::String,
@@ -1466,6 +1473,7 @@ pub mod logmill {
                 }
             }
             #[allow(unused_unsafe, clippy::all)]
+            /// Returns the value of the current key's entry with this name, or none if there is none.
             #[allow(async_fn_in_trait)]
             pub fn get(name: &str) -> Option<_rt::Vec<u8>> {
                 unsafe {
@@ -1782,6 +1790,7 @@ pub mod logmill {
                 }
             }
             #[allow(unused_unsafe, clippy::all)]
+            /// Returns the clocks of the current record or timer.
             #[allow(async_fn_in_trait)]
             pub fn get_clocks() -> Clocks {
                 unsafe {
@@ -4593,7 +4602,7 @@ pub mod exports {
                     }
                 }
                 pub trait Guest {
-                    /// See `consumer.init`.
+                    /// Called once for each instance, before any record, like `consumer.init`. An error rejects the deployment.
                     #[allow(async_fn_in_trait)]
                     fn init(config: Config) -> Result<(), _rt::String>;
                     /// Returns the copies of a record, which are committed together with it. An error or a trap rejects the producer's batch.
@@ -5094,7 +5103,7 @@ pub mod exports {
                     }
                 }
                 pub trait Guest {
-                    /// See `consumer.init`.
+                    /// Called once for each instance, before any record, like `consumer.init`. An error rejects the deployment.
                     #[allow(async_fn_in_trait)]
                     fn init(config: Config) -> Result<(), _rt::String>;
                     /// Returns whether the reader gets the record.
