@@ -31,7 +31,7 @@ pub(crate) enum Deletion<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
     /// An operator or a project deletes the deployment. The records of a queue remain, unless the
-    /// queue is temporary or a client's.
+    /// queue is a client's, exclusive to a connection, or auto-delete.
     Deleted,
     /// A client deletes the queue or its lifetime ends. A client's next queue of the same name
     /// starts empty.
@@ -326,8 +326,8 @@ impl<'a> Cascade<'a> {
     }
 
     /// Updates the topics that outlive the deleted deployment `name`. A topic that it owned becomes
-    /// vacant, passes to another queue or becomes independent. The topic of a queue's name notes
-    /// the deletion, so that the next queue of that name starts after it.
+    /// vacant, passes to another queue, or is from now on deleted only on request. The topic of a
+    /// queue's name notes the deletion, so that the next queue of that name starts after it.
     fn release_topics(&mut self, name: &DeploymentName) -> Result<(), Error> {
         let settings = self.settings(name)?;
         let discards = self.ending != Ending::Deleted;

@@ -1,4 +1,4 @@
-//! The rules for outgoing HTTP requests that modules and the outbox share: permitted hosts, URLs and
+//! The rules for the outgoing HTTP requests of modules and webhooks: permitted hosts, URLs and
 //! headers.
 
 pub mod access;

@@ -121,14 +121,15 @@ pub enum Error {
     /// A name, policy or record is invalid.
     #[error(transparent)]
     Invalid(#[from] logmill_model::Error),
-    /// A resource has changed since the lookups that the request is based on, so they must be
-    /// repeated.
+    /// The request was built from earlier reads of the catalog, and a resource has changed since.
+    /// The caller must read it again and repeat the request.
     #[error("the resources of this request are being modified concurrently; try again")]
     OutdatedLookup,
     /// Concurrent changes invalidated the request's plan each time that it was made.
     #[error("the resources of this request are being modified concurrently; try again")]
     Conflict,
-    /// The broker could not provide one of the [`Facts`](crate::Facts).
+    /// The broker could not provide something that the planner needs from outside the catalog (see
+    /// [`Facts`](crate::Facts)), such as random bytes or the encryption of a secret.
     #[error("{}", .0.text)]
     NoFact(Box<Fault>),
 }

@@ -79,8 +79,8 @@ pub struct Step {
     /// The deployment of which the command activates a version, its source topics, and the position
     /// at which its new lanes begin in them. Any other new lanes begin at offset 0.
     pub start: Option<(DeploymentName, Vec<TopicName>, StartPosition)>,
-    /// Whether the command deletes a resource that an earlier step has already deleted as a
-    /// dependent.
+    /// Whether the command asks to delete a resource that an earlier step has already deleted
+    /// together with another, so that nothing is left to do.
     pub is_implied: bool,
     /// The conditions that must still hold when the step is committed.
     pub conditions: Vec<Condition>,
@@ -105,7 +105,8 @@ pub struct Outcome {
     /// For a queue that a client has removed, the number of records that had neither an outcome nor
     /// a lease. It is filled in at the commit.
     pub ready: u64,
-    /// The queue that a declaration has created, if any. Its `ready` count is always 0.
+    /// The queue that the command has created for an AMQP or SQS client, if any. Its count of
+    /// waiting records, `ready`, is always 0.
     pub queue: Option<Box<QueueState>>,
 }
 
@@ -116,7 +117,8 @@ pub enum Condition {
     TopicIsEmpty(TopicName),
     /// The queue is unused or empty, as far as the client that removes it requires.
     QueueIs(DeploymentName, RemoveIf),
-    /// The lifetime of the queue is over.
+    /// The queue is due for automatic deletion: its connection has closed, its last session has
+    /// ended, or it was unused for too long.
     QueueHasEnded(DeploymentName),
 }
 
@@ -250,7 +252,8 @@ struct Planner<'a> {
     /// All cron entries after the changes so far, or `None` until their first use. They are not
     /// restored after a failure, so a command changes them only once it cannot fail.
     crons: Option<BTreeMap<CronName, CronEntry>>,
-    /// All tokens after the changes so far, handled in the same way as `crons`.
+    /// All tokens after the changes so far, or `None` until their first use. They are not restored
+    /// after a failure, so a command changes them only once it cannot fail.
     tokens: Option<BTreeMap<TokenName, Arc<TokenRecord>>>,
 }
 

@@ -5,6 +5,10 @@
 //! unrestricted token with `admin` on all topics. A *private* queue has a generated name that is
 //! tied to the token of its creator. An *exclusive* queue belongs to one connection.
 //!
+//! A *plain* binding neither sets headers nor parses values for a filter policy. A module's
+//! *request corrections* are the records in which repairs report its missing or wrong HTTP
+//! requests.
+//!
 //! Some requests have an effect that depends on stored state: a deploy inherits settings, a
 //! rollback activates old ones, and a group has other members. The engine authorizes those after it
 //! has resolved them. A denial does not name a resource that the principal may not see.
@@ -149,13 +153,14 @@ impl Principal {
     }
 
     /// Returns the name of the principal's token, or `None` if the principal has `right` on all
-    /// topics. A token that is restricted in this way has a quota of shared memory.
+    /// topics. A token that lacks it may use only a limited part of the memory that all clients
+    /// share, such as that for transactional IDs.
     pub fn restricted_token(&self, right: Right) -> Option<&TokenName> {
         if self.allows_everywhere(right) { None } else { self.token_name() }
     }
 
-    /// Returns whether the principal may see and describe a topic, which takes any right on it
-    /// other than `read-state`.
+    /// Returns whether the principal may see and describe a topic, which takes `produce`,
+    /// `consume`, `deploy` or `admin` on it.
     #[must_use]
     pub fn sees(&self, topic: &TopicName) -> bool {
         Right::DESCRIBING.into_iter().any(|right| self.allows(right, topic))
@@ -168,8 +173,9 @@ impl Principal {
         topic.map_or_else(|| self.is_administrator(), |topic| self.sees(topic))
     }
 
-    /// Returns whether the principal has a right other than `read-state` on a deployment's name,
-    /// regardless of the deployment's topics.
+    /// Returns whether the principal has `consume`, `deploy` or `admin` on a deployment's name,
+    /// regardless of the deployment's topics. A token without any grant on deployments passes for
+    /// every name that is not a private queue's.
     #[must_use]
     pub fn is_granted(&self, name: &DeploymentName) -> bool {
         let allows = |right| self.allows_name(right, ResourceKind::Deployment, name.as_str());
@@ -548,7 +554,8 @@ impl Principal {
         })
     }
 
-    /// Authorizes lifting the [restriction](ExchangeRef::only) of an alternate exchange.
+    /// Authorizes letting an alternate exchange resolve to either of the topics that can be that
+    /// exchange, instead of [only one](ExchangeRef::only).
     ///
     /// # Errors
     /// [`Error::Forbidden`] if the principal lacks `produce` or `deploy` on a topic that can be the

@@ -374,11 +374,12 @@ fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) ->
     Ok(())
 }
 
-/// Checks the module limits of a deployment with the sources `on`, and that its calls need at most
-/// half of the machine's memory, `machine_bytes`.
+/// Checks the module limits of a deployment with the sources `on`, and that an instance of its
+/// module needs at most half of the machine's memory, `machine_bytes`. For a router, that applies
+/// to the sum over all routers of each source, since those have to run together.
 ///
-/// The limits of other deployments do not matter, since calls wait for each other when memory is
-/// scarce. Only the routers of one topic have to run together.
+/// The limits of other deployments do not matter, since invocations wait for each other when memory
+/// is scarce.
 pub(crate) fn check_limits(
     limits: &ModuleLimits,
     world: World,
@@ -540,7 +541,8 @@ fn check_route(
     Ok(())
 }
 
-/// Checks that a name or key of a route is short enough for the death history of a record.
+/// Checks that a name or key of a queue's route for failed records has at most 255 bytes, so that
+/// it fits in the history of failures that routed records carry.
 fn check_route_text(text: &str) -> Result<(), String> {
     let bytes = text.len();
     let max = DeathHistory::TEXT_BYTES_MAX;

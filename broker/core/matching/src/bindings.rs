@@ -12,6 +12,9 @@
 //! independent of the other bindings: it makes a copy of its own, also at most once. If its
 //! conditions need too much work for a record, the copy goes to its dead-letter queue. Without one,
 //! that copy is missing, as for any other binding.
+//!
+//! A subscription *of a queue* delivers to a queue. Its destinations are the topic of that queue
+//! and, if it has one, that of its dead-letter queue.
 
 mod topic;
 
@@ -36,8 +39,8 @@ pub use topic::TopicBindings;
 #[derive(Debug)]
 pub struct Binding {
     matcher: Matcher,
-    /// The binding's position in its topic's index of keys; `None` for an unconfirmed subscription,
-    /// which matches nothing.
+    /// Where the binding belongs in the index by which its topic finds bindings for a record's key.
+    /// `None` for a subscription that its subscriber has not confirmed, which matches nothing.
     slot: Option<KeySlot>,
     /// The headers that the binding sets on its copies.
     headers: ConstantHeaders,
@@ -49,8 +52,8 @@ pub struct Binding {
     /// For a subscription of a queue, the queue that each destination is for.
     queues: HashMap<TopicName, DeploymentName>,
     is_subscription: bool,
-    /// For a subscription, the name by which the gateway's clients know its topic. The policies of
-    /// queues refer to that.
+    /// For a subscription, the name by which the gateway's clients know its fan-out topic. The
+    /// access policies of queues refer to the topic by that name.
     fan_out_topic: Option<String>,
     /// What happens to the records of its source that no binding matches.
     unrouted: Unrouted,
@@ -161,8 +164,8 @@ pub trait Routes {
     }
 }
 
-/// A fixed set of bindings that implements [`Routes`] without a catalog, such as for the earlier
-/// versions of bindings in a trace.
+/// A fixed set of bindings that implements [`Routes`] without a catalog. For example, a trace of a
+/// record's lineage uses it to route with earlier versions of bindings.
 #[derive(Debug, Default)]
 pub struct Bindings {
     by_source: HashMap<TopicName, TopicBindings>,
@@ -216,7 +219,7 @@ struct Step<'a> {
 /// Why a record cannot get all the copies that it should.
 #[derive(Debug, PartialEq)]
 pub struct NoRoute {
-    /// The binding that has failed, or whose policy rejects the record.
+    /// The binding that has failed, or whose setting for unrouted records rejects the record.
     pub binding: DeploymentName,
     /// The kind of failure, such as `hops` or `deadline`.
     pub reason: &'static str,
@@ -286,13 +289,14 @@ pub struct Destination<'a> {
     pub topic: &'a TopicName,
     /// The number of bindings on the shortest path to the topic.
     depth: u8,
-    /// The number of bindings on that path that make a copy, which excludes those that lead to
-    /// route-only topics.
+    /// The number of bindings that make a copy on the shortest path to the topic. Those that lead
+    /// to route-only topics make none.
     pub hops: u8,
     /// The last binding on the first path that leads to the topic; `None` for the record's own
     /// topic.
     pub binding: Option<&'a DeploymentName>,
-    /// The headers that the bindings on that path set on the copy.
+    /// The headers that are set on the copy by the bindings on the first path that leads to the
+    /// topic.
     pub headers: ConstantHeaders,
     /// The index in [`Destinations::found`] of each destination whose bindings lead to this one.
     pub from: Vec<usize>,
@@ -306,8 +310,9 @@ pub struct Destinations<'a> {
     pub failures: RouteFailures,
 }
 
-/// The failures in routing one record. Apart from `undelivered`, only the first of each kind is
-/// kept. A failure does not keep the other bindings from being evaluated.
+/// The failures in routing one record. Only the first of each kind is kept, but all subscriptions
+/// whose queues do not accept the record. A failure does not keep the other bindings from being
+/// evaluated.
 #[derive(Debug, Default)]
 pub struct RouteFailures {
     /// A copy could not be made.

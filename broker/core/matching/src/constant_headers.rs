@@ -11,7 +11,8 @@ use logmill_model::{
 const HEADERS_MAX: usize = 16;
 /// The maximum total size of the names and values of the headers that one binding sets, in bytes.
 const BYTES_MAX: usize = 4096;
-/// The maximum size of the text that identifies a subscription's subscriber, in bytes.
+/// The maximum size, in bytes, of the text that identifies a subscriber of a fan-out topic in the
+/// copies that are made for it.
 const SUBSCRIBER_BYTES_MAX: usize = 1024;
 
 /// Why the headers that a binding is to set are invalid.
@@ -27,7 +28,9 @@ pub enum InvalidHeaders {
     Name(String),
     #[error("the header {0:?} is set twice")]
     Repeated(String),
-    /// A subscription's [`Header::SUBSCRIBER`] cannot be built.
+    /// The header [`Header::SUBSCRIBER`], which names the subscriber of a fan-out topic that a copy
+    /// is for, cannot be built: the binding does not have exactly one source, or the subscriber's
+    /// text is too long.
     #[error(
         "a subscriber header requires exactly one source, and must have at most {SUBSCRIBER_BYTES_MAX} bytes"
     )]
@@ -69,8 +72,8 @@ impl ConstantHeaders {
         Ok(Self::from_record(Record { headers, ..Record::default() }))
     }
 
-    /// For a subscription, adds the header that names its only source and its `subscriber`. Changes
-    /// nothing for `None`.
+    /// For a binding that serves one `subscriber` of a fan-out topic, adds the header that names
+    /// the binding's only source and that subscriber. Changes nothing for `None`.
     pub(super) fn with_subscriber(
         mut self,
         sources: &[TopicName],
@@ -137,7 +140,7 @@ impl ConstantHeaders {
                 && record.headers().count() + self.headers.len() <= PRODUCED_HEADERS_MAX)
     }
 
-    /// Returns `record` without the headers whose names these have.
+    /// Returns `record` without each header that has the same name as one of these.
     pub fn removed_from(&self, mut record: Record) -> Record {
         record.headers.retain(|header| {
             // An attribute with the name of the idempotency key is not that key.
@@ -147,8 +150,8 @@ impl ConstantHeaders {
         record
     }
 
-    /// Returns the copy of `record` that a binding makes: its headers with other names, followed by
-    /// these.
+    /// Returns the copy of `record` that a binding makes. It has the record's own headers, except
+    /// those that have the same name as one of these, followed by these.
     pub fn set_on(&self, record: Record) -> Record {
         let mut copy = self.removed_from(record);
         copy.headers.extend_from_slice(&self.headers);

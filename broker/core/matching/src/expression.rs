@@ -26,8 +26,8 @@ use sets::Sets;
 /// this allows 40 KiB for each byte of the longest expression.
 const PARSER_STACK_BYTES: usize = EXPRESSION_BYTES_MAX * (40 << 10);
 
-/// The CEL environment, which declares the functions that expressions may call. It has no optional
-/// values, regular expressions or times.
+/// The CEL environment, which declares the functions that expressions may call. It does not support
+/// optional values, regular expressions or times.
 static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib().with_optional_support(false);
     number::declare_operators(&mut env);

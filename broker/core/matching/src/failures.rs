@@ -6,14 +6,14 @@ use logmill_model::limits::DETAIL_BYTES_MAX;
 use logmill_wire::ExpressionFailures;
 use parking_lot::{Mutex, MutexGuard};
 
-/// Counts the evaluation errors of a deployment's expression, and keeps the last one for its
-/// description. The default counter, with an empty label, is for an expression that belongs to no
-/// deployment.
+/// Counts the evaluation errors of a deployment's expression, and keeps the last one, so that
+/// clients see both when they describe the deployment. The default counter, whose metric label is
+/// empty, is for an expression that belongs to no deployment.
 #[derive(Debug, Default)]
 pub struct FailureCounter {
     /// The value of the label `deployment` in metrics.
     label: Mutex<String>,
-    /// The source of the expression that the failures belong to.
+    /// The text of the expression that the failures belong to.
     expression: Mutex<Option<String>>,
     failures: Mutex<Option<ExpressionFailures>>,
 }

@@ -116,8 +116,9 @@ impl FilterPolicy {
     }
 }
 
-/// Returns the branches of the policy member `key` if that is a disjunction. With fewer than two
-/// objects, or with operators as their keys, even `$or` is an ordinary key.
+/// Returns the branches of the policy member `key` if that is a disjunction. `$or` is one only if
+/// its value is an array of at least two objects, and none of those has a key that is an operator,
+/// such as `prefix`. Otherwise it is an ordinary key.
 fn branches<'a>(key: &str, value: &'a Value) -> Option<Vec<&'a Map<String, Value>>> {
     let items = value.as_array().filter(|items| key == "$or" && items.len() > 1)?;
     let objects = items.iter().map(Value::as_object).collect::<Option<Vec<_>>>()?;

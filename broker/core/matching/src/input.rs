@@ -3,6 +3,9 @@
 //!
 //! An *attribute* is a header with an application's data. It can have a data type, such as
 //! `Number`, in a second header.
+//!
+//! A record of a fan-out topic can have a separate *message* for the subscribers with each
+//! protocol, which they get instead of its value.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -29,8 +32,8 @@ use crate::limits::JSON_ELEMENTS_MAX;
 /// it as null would skip a record that may match.
 type Document<'r> = Result<Box<dyn Val + 'r>, TooCostly>;
 
-/// A record that conditions are evaluated on. Each of its forms is computed when a condition first
-/// needs it, and is then shared by all conditions.
+/// A record that conditions are evaluated on. Each of its converted forms, such as its parsed
+/// value, is computed when a condition first needs it, and is then shared by all conditions.
 pub struct MatchInput<'r> {
     pub(super) record: RecordRef<'r>,
     /// The record's additional routing keys, from its headers.
@@ -40,7 +43,8 @@ pub struct MatchInput<'r> {
     headers: OnceLock<Box<dyn Val + 'r>>,
     fields: OnceLock<Box<dyn Val + 'r>>,
     attributes: OnceLock<Box<dyn Val + 'r>>,
-    /// The record's value as JSON, if the parser accepts it only after a [`repair`].
+    /// The record's value as JSON, if the parser accepts it only after [`repair`] has replaced its
+    /// unsupported parts, such as unpaired surrogates.
     repaired: OnceLock<Document<'r>>,
     /// For the queue, HTTP and HTTPS subscribers of a fan-out topic, the parsed message that
     /// replaces the record's value; `None` if the record has no message for that protocol.
@@ -111,8 +115,8 @@ impl<'r> MatchInput<'r> {
         &**self.key.get_or_init(|| self.record.key.map_or_else(|| Box::new(CelNull) as _, text))
     }
 
-    /// The record's value, parsed as JSON. [`Document`] describes the result for invalid and
-    /// oversized values.
+    /// The record's value, parsed as JSON. It is null if the value is not valid JSON. Fails if the
+    /// value has more than [`JSON_ELEMENTS_MAX`] array items and object members.
     pub(super) fn value(&self) -> Result<&(dyn Val + 'r), TooCostly> {
         if let Some(original) = self.original {
             return original.shared_value();
@@ -127,9 +131,10 @@ impl<'r> MatchInput<'r> {
             && self.value().is_ok_and(|value| value.downcast_ref::<CelNull>().is_some())
     }
 
-    /// Returns the body that a filter policy matches, as a [`Document`]: the record's message for
-    /// subscribers with `protocol`, or else its value. Unlike [`value`](Self::value), it is
-    /// [repaired](repair) if necessary.
+    /// Returns the body that a filter policy matches, parsed as JSON: the record's message for
+    /// subscribers with `protocol`, or else its value. Unlike in [`value`](Self::value), parts of
+    /// valid JSON that the parser rejects are [replaced](repair) first. Invalid JSON becomes null,
+    /// and JSON with too many elements is an error.
     pub(super) fn body(
         &self,
         protocol: Option<SubscriberProtocol>,
@@ -221,7 +226,8 @@ fn data_types<'r>(record: RecordRef<'r>) -> HashMap<&'r str, &'r [u8]> {
     types
 }
 
-/// Builds the value of [`MatchInput::fields`].
+/// Builds the CEL variable `fields`: a map from the name of each of the application's headers to
+/// its typed value.
 fn fields<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
     let types = data_types(record);
     let mut map: HashMap<CelMapKey<'r>, Box<dyn Val + 'r>> = HashMap::new();
@@ -289,7 +295,8 @@ fn borrow<'a, 'r>(document: &'a Document<'r>) -> Result<&'a (dyn Val + 'r), TooC
     document.as_deref().map_err(|TooCostly| TooCostly)
 }
 
-/// Builds the value of [`MatchInput::attributes`].
+/// Builds the map of a record's attributes that a filter policy matches, without the binary ones.
+/// Returns null if the record has no attributes.
 fn attributes<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
     let mut values: HashMap<&'r str, &'r [u8]> = HashMap::new();
     for (role, name, value) in record.headers_with_roles() {
@@ -341,7 +348,8 @@ fn text<'r>(bytes: &'r [u8]) -> Box<dyn Val + 'r> {
 struct Json<'r> {
     /// The part of the document that follows the last number whose source text was needed.
     rest: &'r [u8],
-    /// How many numbers in `rest` the parser has read.
+    /// How many numbers the parser has read in the field `rest`: those after the last number whose
+    /// source text was needed.
     numbers: usize,
     /// How many more array items and object members the document may have.
     elements_left: usize,
@@ -361,9 +369,9 @@ impl<'r> Json<'r> {
         Ok(value)
     }
 
-    /// Parses a `document` that [`parse`](Self::parse) rejects, after a [`repair`]. Returns null if
-    /// it is not JSON. Strings are copied, and numbers beyond 64 bits or with a fraction or an
-    /// exponent are only as exact as doubles.
+    /// Parses a `document` that [`parse`](Self::parse) rejects, after [`repair`] has replaced the
+    /// parts that the parser does not support. Returns null if it is not JSON. Strings are copied,
+    /// and numbers beyond 64 bits or with a fraction or an exponent are only as exact as doubles.
     fn parse_repaired(document: &[u8]) -> Document<'r> {
         let Some(repaired) = repair(document) else { return Ok(Box::new(CelNull)) };
         let mut parser = serde_json::Deserializer::from_reader(repaired.as_slice());

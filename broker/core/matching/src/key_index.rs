@@ -19,14 +19,16 @@ struct Shape {
     head: Vec<usize>,
     /// The positions of the literal words after the last `#`, counted from the end.
     tail: Vec<usize>,
-    /// The positions of the literal words within one run of words between two `#`, which can begin
-    /// anywhere in a key. Of several runs, this is the one with the most literal words.
+    /// The positions of the literal words within one *middle run*: a sequence of words between two
+    /// `#`, which can begin anywhere in a key. Of several such runs, this is the one with the most
+    /// literal words.
     middle: Vec<usize>,
 }
 
 impl Shape {
-    /// Hashes the `words` of a key or pattern that are at the shape's positions. `middle` is the
-    /// words from where the middle run begins. Returns `None` if there are too few words.
+    /// Hashes the `words` of a key or pattern that are at the shape's positions. `middle` has the
+    /// words from the place at which the pattern's part between two `#` is taken to begin. Returns
+    /// `None` if there are too few words.
     fn hash(&self, words: &[&[u8]], middle: &[&[u8]]) -> Option<u32> {
         let head = self.head.iter().map(|at| words.get(*at));
         let tail = self.tail.iter().map(|at| words.iter().nth_back(*at));

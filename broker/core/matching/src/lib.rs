@@ -79,8 +79,8 @@ pub(crate) struct Matcher {
     any: bool,
     expression: Option<Expression>,
     policy: Option<FilterPolicy>,
-    /// For a subscription, the protocol of its subscriber, which selects the message body that
-    /// `policy` applies to.
+    /// For a binding that serves one subscriber of a fan-out topic, the protocol of that
+    /// subscriber. It selects the message body that the filter policy applies to.
     protocol: Option<SubscriberProtocol>,
 }
 

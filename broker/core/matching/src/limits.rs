@@ -15,8 +15,9 @@ pub const EXPRESSION_BYTES_MAX: usize = 3 << 10;
 /// The maximum number of array items and object members, at any depth, in a record value that is
 /// parsed as JSON.
 ///
-/// Each takes up to 90 bytes, and all cores together may use a quarter of the machine's memory.
-/// With at least 3 GiB per core, that admits the largest record.
+/// Each takes up to 90 bytes. The limit is chosen so that one parsed value per core takes at most a
+/// quarter of the machine's memory in total, but it is at least 2^20. With at least 3 GiB per core,
+/// it allows the largest record.
 pub(crate) static JSON_ELEMENTS_MAX: LazyLock<usize> = LazyLock::new(|| {
     const MIN: usize = 1 << 20;
     if cfg!(test) {

@@ -8,7 +8,8 @@ use serde::de::IgnoredAny;
 const DEPTH_MAX: usize = 126;
 
 /// Replaces unpaired surrogates with U+FFFD, numbers beyond the range of a double with the nearest
-/// one, and arrays and objects below [`DEPTH_MAX`] with `[]`. `None` if the document is not JSON.
+/// double, and arrays and objects that are nested deeper than [`DEPTH_MAX`] with `[]`. `None` if
+/// the document is not JSON.
 pub(super) fn repair(document: &[u8]) -> Option<Vec<u8>> {
     // This checks only the grammar, and does not recurse.
     serde_json::from_slice::<IgnoredAny>(document).ok()?;

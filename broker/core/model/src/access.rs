@@ -19,7 +19,9 @@ named_enum! {
     Right as "right" {
         /// Allows producing records to the topics.
         Produce = "produce",
-        /// Allows subscribing to the topics, and committing the offsets of consumer groups.
+        /// Allows subscribing to the topics, receiving their records from queues, and committing
+        /// the offsets of consumer groups. On all topics (`*`), it also allows reading the status
+        /// and the metrics of the broker.
         Consume = "consume",
         /// Allows reading the state of the modules that read or write the topics, and nothing else.
         ReadState = "read-state",
@@ -30,7 +32,8 @@ named_enum! {
         /// state, replays and dead letters.
         Deploy = "deploy",
         /// Includes all other rights, and allows creating, altering and deleting the topics. On all
-        /// topics (`*`), it also allows managing the broker.
+        /// topics (`*`), it also allows managing the broker, unless the token has quotas or grants
+        /// on other kinds of name.
         Admin = "admin",
     }
 }

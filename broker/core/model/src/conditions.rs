@@ -32,12 +32,13 @@ pub struct RecordConditions {
     /// A filter policy of Amazon SNS that must accept the record: JSON of at most 256 KiB, kept as written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter_policy: Option<String>,
-    /// What the filter policy applies to. As in SNS, it may be set before there is a policy.
+    /// Whether the SNS policy in `filter_policy` applies to a record's headers or to its value. As
+    /// in SNS, it may be set before there is a policy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub filter_policy_scope: FilterPolicyScope,
     /// The headers that are set on each copy, replacing those with the same names. There may be at
-    /// most 16, with 4,096 bytes in total. The names must be distinct, and must not be the names of
-    /// control or reserved headers.
+    /// most 16, with 4,096 bytes in total. The names must be distinct, and must not be ones that
+    /// the broker interprets (such as `ttl`) or reserves (`dlq-*`, `logmill-*`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_headers: Vec<(String, String)>,
 }

@@ -24,11 +24,12 @@ const PREFIX: &str = "correction-";
 /// The prefix that a header of the corrected record gets if it could be mistaken for a header of
 /// the correction.
 const ORIGINAL: &str = "correction-original-";
-/// The header with the [`CorrectionKind`].
+/// The header that says whether the record is added, replaced or retracted: a [`CorrectionKind`].
 const KIND: &str = "correction-kind";
 /// The header with the ID of the repair that wrote the correction.
 const REPAIR: &str = "correction-repair";
-/// The header with the [`ContentStatus`].
+/// The header that says how much of the corrected record the correction contains: a
+/// [`ContentStatus`].
 const CONTENT: &str = "correction-content";
 
 // The headers for the fields of a `Correction`.
@@ -87,7 +88,8 @@ named_enum! {
         Repartitioned = "repartitioned",
         /// The correction lacks some headers of its record.
         Truncated = "truncated",
-        /// The retracted record was not found. Retention has removed it, or a restore has changed what identifies it.
+        /// The record to retract was not found in its topic. Retention has removed it, or restoring
+        /// a backup has changed what identifies it.
         Unidentified = "unidentified",
     }
 }
@@ -169,7 +171,8 @@ pub struct Correction {
     pub since: Timestamp,
     /// Where the record belongs in its partition.
     pub place: Place,
-    /// The number of modules that the record has passed through.
+    /// The record's hop count: how many modules, bindings and dead-letterings it has passed
+    /// through.
     pub hops: u8,
     /// When the record is due for delivery, if it is a delayed output.
     pub deliver_at: Option<Timestamp>,

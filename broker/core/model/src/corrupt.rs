@@ -44,8 +44,8 @@ pub struct CorruptOffsets {
     pub to: Offset,
 }
 
-/// The length from which a range of lost offsets is only an upper bound, so that the number of lost
-/// records is unknown.
+/// The size of a range of lost offsets at or above which the range is only an upper bound, so that
+/// the number of lost records is unknown.
 const UNCOUNTED: u64 = 1 << 32;
 
 impl CorruptOffsets {

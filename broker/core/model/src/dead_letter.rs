@@ -45,11 +45,13 @@ const CALLS: &str = "dlq-calls";
 const CALLS_BYTES_MAX: usize = 8 << 10;
 const EDITED_FROM: &str = "dlq-edited-from";
 const EDITED_TS: &str = "dlq-edited-ts";
-/// The header with a [`RecordOrigin`], as `TOPIC/PARTITION@OFFSET APPEND_TS#TOPIC_ID`. The last two
-/// parts are omitted, with their separators, if they are unknown.
+/// The header that names the first record of a chain of dead letters ([`RecordOrigin`]), which
+/// arises when a deployment fails on another one's dead letter. Its value is
+/// `TOPIC/PARTITION@OFFSET APPEND_TS#TOPIC_ID`. The last two parts are omitted, with their
+/// separators, if they are unknown.
 const ORIGIN: &str = "dlq-origin";
-/// The maximum number of provenance headers besides the history: those of the first failure, those
-/// of an edit, and the list of calls.
+/// The maximum number of provenance headers besides the history: those of the first failure, the
+/// two that an edit of the dead letter's value adds, `dlq-origin`, and the list of calls.
 const OTHER_HEADERS: usize = 18;
 
 const _: () = assert!(OTHER_HEADERS + HISTORY_MAX <= limits::BROKER_HEADERS_MAX);
@@ -82,17 +84,21 @@ impl std::fmt::Display for RecordSource {
 /// another one's dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordOrigin {
-    /// The position of the original record.
+    /// The position of the record that failed first in the chain of dead letters.
     pub source: RecordSource,
-    /// When the original record was appended, if that is known.
+    /// When the record that failed first in the chain of dead letters was appended, if that is
+    /// known.
     pub append_ts: Option<Timestamp>,
-    /// The [identity](DeadLetter::source_topic_id) of the original record's topic, if it is known.
+    /// A number that identifies the topic of the record that failed first in the chain of dead
+    /// letters, if it is known. A later topic of the same name has [another
+    /// one](DeadLetter::source_topic_id).
     pub topic_id: Option<u64>,
 }
 
 impl RecordOrigin {
-    /// Reads the origin from the headers of a dead letter, or returns `None` if `record` is not
-    /// one.
+    /// Returns the record that failed first in the chain that led to the dead letter `record`. That
+    /// is the dead letter's own source, unless this was a dead letter too. Returns `None` if
+    /// `record` is not a dead letter.
     pub fn from_record(record: &Record) -> Option<Self> {
         let DeadLetter { source, source_append_ts, source_topic_id, .. } =
             DeadLetter::from_record(record)?;
@@ -165,13 +171,14 @@ pub struct DeadLetter {
     pub reset_ts: Option<Timestamp>,
     /// The failures after redrives, oldest first, each as the text of a [`LaterFailure`].
     pub history: Vec<String>,
-    /// The offset of the dead letter that this one replaces, if it is the result of an edit.
+    /// If an operator has edited the value of a dead letter and this one is the result, the offset
+    /// of the dead letter that it replaces.
     pub edited_from: Option<Offset>,
 }
 
 impl DeadLetter {
-    /// The name of the control header that identifies a dead letter, or a copy of one. No client or
-    /// module can set it.
+    /// The name of the header whose presence identifies a dead letter, or a copy of one:
+    /// `dlq-reason`. No client or module can set it.
     pub const MARKER: &'static str = REASON;
 
     /// Creates the provenance of a record after one failed attempt. Its times are zero, and its
@@ -245,8 +252,9 @@ impl DeadLetter {
         encoded
     }
 
-    /// Returns `record` with this provenance instead of any earlier one. Of the earlier one, only
-    /// the [`RecordOrigin`] stays.
+    /// Returns `record` with this provenance instead of any earlier one. If `record` is already a
+    /// dead letter, the result still names the record that failed first in that chain, as a
+    /// [`RecordOrigin`].
     pub fn replace_in(&self, record: &Record) -> Record {
         let mut encoded = self.attach_to(&Self::original(record));
         let origin = RecordOrigin::from_record(record);
@@ -307,8 +315,8 @@ impl DeadLetter {
         is_cut_short || String::from_utf8_lossy(calls).contains(Self::PINNED_LABEL)
     }
 
-    /// Returns whether `record` is a dead letter, or a copy of one, whose reason is that it had
-    /// passed through too many modules.
+    /// Returns whether `record` is a dead letter, or a copy of one, whose reason is that its record
+    /// had reached the limit of 16 hops.
     pub fn is_for_hops(record: &impl RecordView) -> bool {
         record.find_control(REASON) == Some(FailureReason::Hops.as_str().as_bytes())
     }

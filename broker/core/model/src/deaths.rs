@@ -68,8 +68,9 @@ pub struct Death {
     pub attempts: u32,
     /// When the record first died in this queue for this reason.
     pub time: Timestamp,
-    /// The [name of the route's target](DeadLetterRoute::target_name) through which the record
-    /// reached the queue, or `None` if it came directly from its producer.
+    /// The exchange or topic ([`DeadLetterRoute::target_name`]) to which an earlier queue had
+    /// published the record before it reached this one, or `None` if it came directly from its
+    /// producer.
     pub exchange: Option<String>,
     /// The key that the record had in the queue, truncated to [`DeathHistory::TEXT_BYTES_MAX`]
     /// bytes. It is empty if the record had no key.
@@ -83,8 +84,8 @@ pub struct Death {
 /// stored here, since it is the record's key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeathHistory {
-    /// The [name of the route's target](DeadLetterRoute::target_name) to which the record was last
-    /// published.
+    /// The exchange or topic ([`DeadLetterRoute::target_name`]) to which the record was published
+    /// after its latest death.
     pub exchange: String,
     /// The record's very first death, with a count of 1.
     pub first: Death,
@@ -112,7 +113,8 @@ pub struct DeadRecord<'a> {
 /// Why a record that died in a queue cannot be routed any further.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RouteEnd {
-    /// Routing the record would close a [cycle](DeathHistory::is_cycle), so it is dropped.
+    /// Routing the record would close a [cycle](DeathHistory::is_cycle), so it is dropped: it has
+    /// died in the destination topic before, and no worker has rejected it since.
     Cycle,
     /// The record has more than [`DeathHistory::DEATHS_MAX`] deaths in a row without a rejection,
     /// so its history could no longer reveal a cycle. It must not be dropped, since it may not be

@@ -95,8 +95,8 @@ pub struct ModuleLimits {
     pub memory_bytes: u64,
     /// The time limit for one call of the module, in milliseconds.
     pub deadline_ms: u64,
-    /// The maximum size of a consumer's module state in one lane, in bytes. Each entry counts as
-    /// its key, its value and 128 more bytes. A lane halts instead of exceeding the limit.
+    /// The maximum size of a consumer's module state in one lane, in bytes. Each stored value
+    /// counts with its key and 128 more bytes. A lane halts instead of exceeding the limit.
     pub max_state_bytes: u64,
 }
 

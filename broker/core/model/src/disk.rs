@@ -73,7 +73,8 @@ pub struct BackupReport {
     pub files: u64,
     /// The total size of the backup, in bytes.
     pub bytes: u64,
-    /// The number of bytes that this run had to copy.
+    /// The number of bytes that had to be copied, because the backup's directory did not have them
+    /// yet.
     pub copied_bytes: u64,
     /// Whether the backup has several shards, each in a subdirectory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

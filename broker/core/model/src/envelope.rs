@@ -21,7 +21,7 @@
 //! | 56 | 4 | CRC-32C of the batch |
 //! | 60 | 1 | flags: bit 0 rewritten (not the bytes its producer sent), bit 1 awaits routing, bit 2 has a watermark (both never on the wire); others 0 |
 //! | 61 | 1 | compression: 0 none, 1 lz4, 2 zstd |
-//! | 62 | 1 | hops: how many modules the records have passed through, as outputs or dead letters |
+//! | 62 | 1 | hops: how many modules, bindings and dead-letterings the records have passed |
 //! | 63 | 1 | [`TransactionRole`]: 0 none, 1 records, 2 copies, 3 commit, 4 abort. Always 0 on the wire |
 //! | 64 | 8 | watermark, ms since the Unix epoch. Present only if bit 2 of the flags is set |
 
@@ -78,12 +78,14 @@ pub struct Envelope {
     pub rewritten: bool,
     /// Whether the batch is in a forwarding queue, and the shard that receives it must apply the topic's bindings.
     pub awaits_routing: bool,
-    /// The lowest output watermark of the stream modules that write to the topic, before this
-    /// batch's commit. `None` if the batch was written without one. Clients never receive it.
+    /// The event time before which the stream modules that write to the topic had written all their
+    /// outputs, as of just before this batch's commit: the lowest of their output watermarks.
+    /// `None` if the batch was written without one. Clients never receive it.
     pub watermark: Option<Timestamp>,
     /// How the batch's records are compressed.
     pub compression: Compression,
-    /// How many modules the records have passed through.
+    /// The records' hop count: how many modules, bindings and dead-letterings they have passed
+    /// through.
     pub hops: u8,
     /// The role of the batch in a transaction of its producer, or `None` outside of transactions.
     pub transaction: Option<TransactionRole>,
@@ -123,8 +125,9 @@ impl Envelope {
         RecordBatch::offset_at(self.base_offset, self.last_delta)
     }
 
-    /// Returns the producer if the batch has a position in that producer's sequence. Transaction
-    /// markers and the broker's copies of transactional records have none.
+    /// Returns the producer if it has given the batch sequence numbers. Returns `None` for a batch
+    /// without a producer, for the marker that ends a transaction, and for records that routers or
+    /// bindings derived from a transaction's records.
     pub fn sequenced_by(&self) -> Option<ProducerStamp> {
         match self.transaction {
             None | Some(TransactionRole::Records) => self.producer,

@@ -107,7 +107,8 @@ impl ExchangeRef {
     }
 
     /// Returns the ordinary topic that serves as the exchange while none is declared. There is none
-    /// for a predeclared exchange, or if the name does not map to a topic of exactly the same name.
+    /// for an exchange that AMQP predeclares, such as `amq.topic`, or if the name does not map to a
+    /// topic of exactly the same name.
     pub fn native_topic(&self) -> Option<TopicName> {
         let topic = ForeignName::Queue(&self.name).topic(&self.namespace);
         let is_predeclared = ForeignName::predeclared_type(&self.name).is_some();
@@ -131,8 +132,9 @@ impl ExchangeRef {
         self.candidates().filter(|topic| self.allows(topic))
     }
 
-    /// Returns the first candidate that exists and does not belong to a client's queue. `lifetime`
-    /// returns the lifetime of a topic, or `None` if it does not exist.
+    /// Returns the first candidate that exists and is not the topic of a queue that an AMQP or SQS
+    /// client has declared. `lifetime` returns the lifetime of a topic, or `None` if it does not
+    /// exist.
     pub fn resolve(
         &self,
         lifetime: impl Fn(&TopicName) -> Option<TopicLifetime>,

@@ -8,7 +8,7 @@ use crate::{DeadLetter, RecordView, Timestamp};
 pub const TTL_HEADER: &str = "ttl";
 
 /// Returns when a record expires, or `None` if it never does. Expired records are not delivered to
-/// consumers.
+/// modules, queues or webhooks.
 ///
 /// `ttl_ms` is the TTL of the topic. If the record also has its own TTL, the shorter one applies.
 /// The TTL header of a dead letter has no effect, since it belonged to the failed record.

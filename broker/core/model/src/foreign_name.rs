@@ -35,8 +35,9 @@ const SEPARATOR: &str = "..";
 const HASH_MARKER: &str = "_h";
 /// The length of the hash at the end of a truncated name, in bytes.
 const HASH_BYTES: usize = 16;
-/// The text between the topic and the ID in the name of a subscriber. It is neither an escape nor a
-/// separator, so no pattern for a namespace matches a subscriber.
+/// The text between the topic and the ID in the name of an SNS subscriber. It is neither an escape
+/// nor a separator, so a grant pattern such as `topic..NAMESPACE..*` does not mistake the topic's
+/// name for a namespace.
 const SUBSCRIBER_MARKER: &str = "_s";
 /// The length of the namespace's hash in the name of a private queue, in bytes.
 const NAMESPACE_HASH_BYTES: usize = 12;

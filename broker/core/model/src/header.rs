@@ -104,7 +104,8 @@ impl Header {
     /// The header of a delayed SQS message that names the topic that the message was sent to.
     pub const DELAYED_FOR: &str = "sqs-delayed-for";
 
-    /// Creates a header, which is a control if its name is one of [`CONTROLS`](Self::CONTROLS).
+    /// Creates a header, which is a control header if its name is one of
+    /// [`CONTROLS`](Self::CONTROLS).
     pub fn new(name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         Self { name: name.into(), value: value.into(), role: HeaderRole::Native }
     }

@@ -126,8 +126,8 @@ impl Idempotency {
         }
     }
 
-    /// Returns the idempotency key of `record`. The result is `None` if no source is configured, or
-    /// if the source is in the value and the record is a tombstone.
+    /// Returns the idempotency key of `record`. The result is `None` for [`Idempotency::None`], and
+    /// for a tombstone if the key is taken from the record's value.
     ///
     /// # Errors
     /// [`NoIdempotencyKey`] if the key is missing, empty or too long.

@@ -54,7 +54,8 @@ quantity! {
     Csn
 }
 quantity! {
-    /// Identifies the run of the broker that wrote a log entry. Each start of the broker adds one.
+    /// Identifies the start of the broker after which a log entry was written. It increases by one
+    /// with each start.
     Epoch
 }
 quantity! {

@@ -15,8 +15,8 @@ pub const VALUE_BYTES_DEFAULT: usize = 1024 * 1024;
 pub const METADATA_BYTES_MAX: usize = 1024 * 1024;
 /// Largest encoded record that a client may produce, in bytes.
 pub const RECORD_BYTES_MAX: usize = VALUE_BYTES_MAX + METADATA_BYTES_MAX;
-/// Extra bytes for provenance headers that the broker's own records (outputs, dead letters) may
-/// have beyond [`METADATA_BYTES_MAX`].
+/// Extra bytes that the broker's own records (outputs, dead letters) may have beyond
+/// [`METADATA_BYTES_MAX`], for the headers that the broker adds, such as `dlq-reason`.
 pub const BROKER_HEADER_BYTES_MAX: usize = 64 * 1024;
 /// Largest encoded batch of several records, in bytes. A larger record has a batch of its own.
 pub const SHARED_BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -43,7 +43,7 @@ pub const BATCH_RECORDS_MAX: usize = 65_536;
 /// Maximum number of headers on one record.
 pub const HEADERS_MAX: usize = 1024;
 /// How many of a record's [`HEADERS_MAX`] headers are reserved for the broker, which adds the
-/// provenance of a dead letter and its history.
+/// `dlq-*` headers that describe a dead letter's failures.
 pub const BROKER_HEADERS_MAX: usize = 32;
 /// Maximum number of headers on a record from a client or module.
 pub const PRODUCED_HEADERS_MAX: usize = HEADERS_MAX - BROKER_HEADERS_MAX;
@@ -53,7 +53,8 @@ pub const TOPIC_NAME_BYTES_MAX: usize = 200;
 pub const DEPLOYMENT_NAME_BYTES_MAX: usize = 100;
 /// Longest producer name, in bytes.
 pub const PRODUCER_NAME_BYTES_MAX: usize = 200;
-/// The lowest producer epoch that belongs to Kafka producers, which bump their epochs themselves.
+/// The number that the broker adds to the epoch of a Kafka producer. Epochs from here on thus
+/// identify Kafka producers, which bump their epochs themselves.
 pub const KAFKA_EPOCHS: u32 = 1 << 16;
 /// Maximum length of a transactional ID, in bytes.
 pub const TRANSACTIONAL_ID_BYTES_MAX: usize = 512;

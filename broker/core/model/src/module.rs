@@ -109,8 +109,8 @@ pub struct Output {
 /// The options with which a module controls the delivery of an output record.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OutputOptions {
-    /// The create time of the output. `None` means `deliver_at`, or else the time of the input
-    /// record.
+    /// The create time of the output. `None` means the output's `deliver_at` if it is delayed, and
+    /// otherwise the time of the record that the module is handling.
     pub create_ts: Option<Timestamp>,
     /// The time until which the output is delayed, or `None` to deliver it at once.
     pub deliver_at: Option<Timestamp>,
@@ -226,36 +226,42 @@ named_enum! {
     /// Add new variants only at the end: the internal topic `_decisions` stores a reason by its
     /// index.
     FailureReason as "reason" {
-        /// The module returned the verdict `dead-letter`.
+        /// The module returned the verdict `dead-letter`, a worker rejected the record, or an HTTP
+        /// receiver rejected the request with a 4xx status that is not retried.
         Rejected = "rejected",
-        /// The module requested retries until the attempts were exhausted.
+        /// The module or worker requested a retry, the worker's session ended, or an HTTP request
+        /// failed in a way that is retried. A dead letter has this reason once the attempts are
+        /// exhausted.
         Retry = "retry",
         /// The module returned an error.
         Error = "error",
         /// The module trapped.
         Trap = "trap",
-        /// The call of the module exceeded its deadline.
+        /// The module exceeded its deadline, a worker's lease expired, or an HTTP request timed
+        /// out.
         Deadline = "deadline",
         /// The module exceeded its memory limit.
         Memory = "memory",
         /// The module's outputs exceeded their size limit.
         OutputLimit = "output-limit",
-        /// The module wrote an output to a topic that the deployment was not granted.
+        /// The module used a topic, table, host or secret that the deployment was not granted.
         NotGranted = "not-granted",
-        /// The module returned an invalid output: it has a reserved header, or is too large.
+        /// The module returned an invalid output or HTTP request, such as a record that has a
+        /// reserved header or is too large.
         InvalidOutput = "invalid-output",
-        /// The module exceeded its state limit.
+        /// The module exceeded a limit on its use of state, such as the size of a key or value, or
+        /// the changes in one invocation.
         StateLimit = "state-limit",
-        /// The record has no idempotency key although its deployment declares one, or the module
-        /// claimed an empty key.
+        /// The record has no idempotency key although its deployment declares one, the module
+        /// claimed an empty key, or a stream module used entries for a record without a key.
         MissingKey = "missing-key",
-        /// The record has passed through too many modules, which suggests a loop.
+        /// The record has reached the limit of 16 hops, which suggests a loop.
         Hops = "hops",
         /// The broker's process repeatedly crashed while handling the record.
         Crash = "crash",
         /// The record breaks a rule of its deployment, such as an idempotency key above 1 KiB.
         InvalidRecord = "invalid-record",
-        /// The record's TTL expired before the module could handle it.
+        /// The record's TTL expired before its deployment could handle it.
         Expired = "expired",
         /// The record was evicted because its queue exceeded its maximum length.
         Overflow = "overflow",
@@ -295,8 +301,9 @@ impl FailureReason {
             )
     }
 
-    /// Returns whether the broker gave up on the record without passing it to a module, a worker or
-    /// an HTTP receiver.
+    /// Returns whether the failure is not the result of an attempt: the record expired or
+    /// overflowed its queue, or a repair made the HTTP request a dead letter. No module, worker or
+    /// HTTP receiver has failed on it.
     pub fn is_undelivered(self) -> bool {
         matches!(
             self,
@@ -309,8 +316,8 @@ impl FailureReason {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[error("{reason}: {detail}")]
 pub struct Failure {
-    /// Why the call failed, as metrics and dead letters report it: `error`, `trap`, `deadline`,
-    /// `memory`, `output-limit`, `state-limit`, `missing-key` or `invalid-output`.
+    /// Why the call failed, as metrics and dead letters report it, such as `error`, `trap`,
+    /// `deadline`, `memory`, `output-limit`, `state-limit`, `missing-key` or `invalid-output`.
     pub reason: FailureReason,
     /// A description of the failure for users, of at most 1 KiB.
     pub detail: String,

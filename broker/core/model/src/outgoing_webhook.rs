@@ -32,7 +32,8 @@ pub struct WebhookSettings {
     /// The headers of each request whose values are secret, and are stored encrypted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secret_headers: Vec<SecretHeader>,
-    /// The HTTP subscriber that the webhook sends to, if the webhook is part of a fan-out subscription.
+    /// The SNS subscriber that the webhook sends to, if the webhook implements an SNS subscription
+    /// over HTTP.
     #[serde(default, rename = "sns", skip_serializing_if = "crate::is_default")]
     pub subscriber: Option<Box<SubscriberWebhook>>,
     /// The name of the format in which a gateway renders the webhook's requests, or `None` for

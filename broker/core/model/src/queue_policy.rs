@@ -1,7 +1,9 @@
-//! The access policy of a queue, which selects the fan-out topics whose subscriptions may send to that queue.
+//! The access policy of a queue, which selects the *fan-out topics* whose subscriptions may send to
+//! that queue. A fan-out topic, such as an SNS topic, copies each message to all its subscribers.
 //!
-//! A queue stores its policy as a text in the language of a gateway. The gateway supplies a [`QueuePolicyParser`], with
-//! which the planner validates the text and the routing table evaluates it.
+//! A queue stores its policy as a text in the language of a gateway. The gateway supplies a
+//! [`QueuePolicyParser`], with which the planner validates the text, and the broker evaluates it to
+//! decide which queues get copies.
 
 use crate::matches_wildcards;
 

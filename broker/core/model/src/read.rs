@@ -23,8 +23,8 @@ pub struct ReadRecords {
 /// One page of the records in a partition's corrected view.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct CorrectedPage {
-    /// The records, in the order of the view. A record that a repair has added has its correction
-    /// ID in place of an offset.
+    /// The records, in the order of the view. A record that a repair has added has no offset, and
+    /// has an [ID of 2^52 or more](crate::Correction::added_id) in its place.
     pub records: Vec<ReadRecord>,
     /// Whether the view may have more records after this page.
     pub has_more: bool,

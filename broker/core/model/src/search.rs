@@ -66,10 +66,11 @@ pub struct SearchPage {
     pub first_failure: Option<SearchFailure>,
     /// The number of offsets that were skipped because they are corrupt.
     pub corrupt: u64,
-    /// Whether the scan reached one of its limits before the page was full.
+    /// Whether the scan stopped before the page was full, at the limit on the records, bytes or
+    /// time of one request.
     pub is_limited: bool,
-    /// Whether the scan reached a limit before it had read every partition, so that later pages may
-    /// have newer records than this one.
+    /// Whether the scan reached the limit on the work of one request before it had read every
+    /// partition, so that later pages may have newer records than this one.
     pub is_unordered: bool,
     /// The position from which the search continues, or `None` after the last page.
     pub next: Option<SearchCursor>,

@@ -23,7 +23,8 @@ impl Secret {
     }
 }
 
-/// An encrypted secret. Internal topics store secrets only in this form.
+/// An encrypted secret, such as a signing key or an access key, in the form in which internal
+/// topics store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedSecret {
     /// The ID of the broker's encryption key that decrypts the secret.

@@ -87,7 +87,8 @@ pub struct Clocks {
     /// if there is none.
     pub processing: Timestamp,
     /// The event time before which records are late. In a deployment without an [`EventTime`], it
-    /// is the processing time minus `held_ms`.
+    /// is the processing time minus `held_ms`, which allows for records in transit from other
+    /// shards.
     pub watermark: Timestamp,
     /// How far the clock for processing-time entries stays behind `processing`, in milliseconds. It
     /// is the age of the oldest record that another shard may have committed for the lane, and that

@@ -105,8 +105,9 @@ impl FanOutSubscription {
         Self { subscriber, queues, dead_letters: None, endpoint }
     }
 
-    /// Returns whether the binding with this `name` and these `settings` has the name, source and
-    /// outputs that derive from the subscriber.
+    /// Returns whether the binding with this `name` and these `settings` is consistent with this
+    /// subscription: its name and source are those that the subscriber's ARN determines, and it has
+    /// one output for each queue, or else the topic of the subscriber's webhook.
     pub fn fits(&self, name: &DeploymentName, settings: &DeploymentSpec) -> bool {
         let Self { subscriber, queues, .. } = self;
         let has_outputs = match subscriber.protocol {
@@ -139,7 +140,7 @@ named_enum! {
 pub struct SubscriberEndpoint {
     /// The ARN of the subscribed queue, or the subscribed URL. The password is masked if there are `credentials`.
     pub address: String,
-    /// The encrypted `authorization` header of a URL with a password.
+    /// The encrypted `authorization` header, if the subscribed URL has a password.
     pub credentials: Option<SecretHeader>,
     /// Whether the endpoint has agreed to get messages.
     pub state: SubscriptionState,
@@ -286,10 +287,12 @@ fn subscriber_header(record: &Record) -> Option<&str> {
     std::str::from_utf8(record.control(Header::SUBSCRIBER)?).ok()
 }
 
-/// Updates the headers of a record whose value was replaced, so that they no longer prove where the value came from.
+/// Updates the headers of a record whose value was replaced, so that they no longer prove where the
+/// value came from.
 ///
-/// A valid subscriber header gets [`EDITED_PREFIX`], and an invalid one is removed. The messages for single protocols are
-/// removed too, because they would hide the new value.
+/// A valid subscriber header gets [`EDITED_PREFIX`], and an invalid one is removed. The headers
+/// with a separate message for SQS, HTTP or HTTPS subscribers are removed too, because these
+/// subscribers would get them instead of the new value.
 pub(crate) fn revoke_origin(record: &mut Record) {
     let mut edited_header = None;
     if let Some(value) = subscriber_header(record) {

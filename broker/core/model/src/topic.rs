@@ -88,8 +88,8 @@ pub enum TopicLifetime {
     Vacant,
     /// The topic is deleted with the last deployment that refers to it, if it is empty then.
     WhileReferenced,
-    /// A client has deleted the topic, but its subscriptions still need their messages. It is
-    /// deleted with the last deployment that uses it.
+    /// A client has deleted the topic, but deployments that implement its subscriptions still need
+    /// its records. It is deleted with the last deployment that uses it.
     Draining,
 }
 
@@ -370,8 +370,8 @@ pub struct PolicyChange {
     pub on_expired: Option<OnExpired>,
     /// The new maximum size of a record's value, in bytes.
     pub max_record_bytes: Option<RecordSize>,
-    /// The new [`TopicPolicy::kafka_cleanup`]. If this is `None`, a change of compaction or of a
-    /// retention limit clears the stored value.
+    /// The new `cleanup.policy` to report to Kafka clients, as in [`TopicPolicy::kafka_cleanup`].
+    /// If this is `None`, a change of compaction or of a retention limit clears the stored value.
     pub kafka_cleanup: Option<KafkaCleanup>,
 }
 

@@ -127,8 +127,9 @@ pub trait Platform: Sync {
     /// If the system denies the change.
     fn lower_thread_priority(&self, niceness: i32) -> io::Result<()>;
 
-    /// Irreversibly limits the calling process, which must have only one thread, and disables its
-    /// core dumps. On Linux, it is also killed when its parent exits, and first if memory runs out.
+    /// Irreversibly applies `limits` to the calling process, which must have only one thread, and
+    /// disables its core dumps. On Linux, the process is also killed when its parent exits, and is
+    /// the first that the kernel kills if memory runs out.
     ///
     /// # Errors
     /// If the system rejects a limit.

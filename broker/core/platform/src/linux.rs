@@ -20,8 +20,8 @@ use crate::{CpuTicks, OomKills, Platform, ProcessLimits, resources};
 /// The highest value to which the limit on open files is raised, which is the kernel's default for
 /// `fs.nr_open`.
 const OPEN_FILES_MAX: u64 = 1 << 20;
-/// The niceness from which a thread counts as a background thread, and gives up its short time
-/// slice.
+/// The niceness from which a thread counts as a background thread. Such a thread returns to the
+/// default time slice, from the short one that lets it run as soon as it wakes up.
 const BACKGROUND_NICENESS: i32 = 10;
 
 pub(crate) struct Linux;

@@ -23,7 +23,8 @@ pub enum MemoryUse {
     NewestBatches,
     /// The keys of a topic that is being compacted.
     Compaction,
-    /// In a cluster, the records that are in the write-ahead log but not yet in a table file.
+    /// In a cluster, the records that are in the write-ahead log, but not yet in a table file: one
+    /// of the sorted files in the object store.
     Unflushed,
     /// In a cluster, the caches of data from the object store: blocks of table files, and batches
     /// that were read ahead.

@@ -21,13 +21,13 @@ use crate::{Error, ErrorCode, FrameType, Impact, Message as _, StreamKind, limit
 
 pub use append::{Ack, Append, AppendBatch};
 
-/// The flag for [`Fault::retryable`].
+/// The bit of a fault's flags that is set if the same request may succeed later.
 const RETRYABLE: u8 = 1;
-/// The flag for [`Fault::no_side_effects`].
+/// The bit of a fault's flags that is set if the request certainly had no effect.
 const NO_SIDE_EFFECTS: u8 = 2;
 /// The flag of a fault whose body includes [`Fault::impacts`].
 const HAS_IMPACTS: u8 = 4;
-/// The encoding of a [`Fault::index`] that is `None`.
+/// The value of a fault's index field if the fault names no record, change or shard.
 const NO_INDEX: u32 = u32::MAX;
 
 /// The unit that a client and a broker exchange on a stream.

@@ -35,7 +35,7 @@ const APPEND_BODY_BYTES_MAX: usize =
 pub(crate) const ACK_BYTES: usize = 48;
 /// Size of an ack's entry for one record that was dropped as a duplicate, in bytes.
 pub(crate) const DUPLICATE_RECORD_BYTES: usize = 16;
-/// Size of a fault's body before the text, in bytes.
+/// Size of a fault's body before its impacts and its text, in bytes.
 pub(crate) const FAULT_HEAD_BYTES: usize = 16;
 /// Size of a progress frame's body, in bytes.
 pub(crate) const PROGRESS_BYTES: usize = 16;

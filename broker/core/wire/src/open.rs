@@ -59,15 +59,18 @@ pub struct SubscribeOpen {
 
 /// The extent of a read of a partition's corrected view.
 ///
-/// The read ends at the end that the partition had when it began. Records that a repair has added or moved come in batches of
-/// their own, whose base offset is their ID, so offsets do not ascend. The broker sends no record outside the requested range,
-/// and ends with a progress frame at [`CorrectedRead::END`].
+/// The read ends at the end that the partition had when it began. Records that a repair has added
+/// or moved come in batches of their own. The base offset of such a batch is the record's ID: its
+/// original offset, or a number of 2^52 or more if a repair has added it. So offsets do not ascend.
+/// The broker sends no record outside the requested range, and ends with a progress frame at
+/// [`CorrectedRead::END`].
 #[skip_serializing_none]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CorrectedRead {
     /// The offset before which the read ends at the latest. `None` reads to the partition's end.
     pub to: Option<Offset>,
-    /// When resuming a read, the snapshot from the broker's first reply.
+    /// When resuming a read, the bounds that the broker returned in its first reply, so that the
+    /// read keeps the same records.
     pub snapshot: Option<CorrectedSnapshot>,
     /// When resuming a read, the last offset of the last batch that the client received, if it
     /// received any.
@@ -105,7 +108,8 @@ pub struct SubscribeOpened {
     /// The topic's ID. No other topic has it, even with the same name or on another broker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic_id: Option<u64>,
-    /// For a corrected read, the snapshot with which the client can resume it.
+    /// For a corrected read, the bounds that determine its records. The client sends them back to
+    /// resume the read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<CorrectedSnapshot>,
 }

@@ -63,8 +63,8 @@ operations! {
         /// The topic's retention and other policies; the defaults if absent.
         #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
         pub policy: TopicPolicy,
-        /// The topic's settings that have Kafka's names, apart from those that the policy
-        /// expresses.
+        /// The topic's settings that have Kafka's names, such as `compression.type`. Cleanup,
+        /// retention and the size of records are in `policy` instead.
         #[serde(default, skip_serializing_if = "KafkaChange::is_empty")]
         pub kafka_settings: KafkaChange,
         /// The topic's labels: names and values that the broker stores for clients.
@@ -214,7 +214,8 @@ operations! {
         pub name: DeploymentName,
         /// The version to activate; defaults to the one before the active one.
         pub to: Option<u32>,
-        /// The accepted impacts, which are the same as for a [deploy](DeployRequest::mode).
+        /// The accepted impacts, such as the loss of module state or unprocessed records. They are
+        /// the same as for a [deploy](DeployRequest::mode).
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
     } -> Deployed, Admin;
@@ -286,11 +287,11 @@ operations! {
     "replay.set" ReplaySet {
         /// The replay ID.
         pub replay: ReplayId,
-        /// The replay's new state: paused, running or canceled, or previewed to end a repair that
-        /// is ready without applying it.
+        /// The replay's new state: `paused`, `running` or `canceled`. With `previewed`, a repair
+        /// that awaits confirmation ends without being applied.
         pub state: ReplayState,
     } -> ReplayDescription, Admin;
-    /// Applies a repair that is ready. Does nothing if it is confirmed already.
+    /// Applies a repair that awaits confirmation. Does nothing if it is confirmed already.
     "replay.confirm" ReplayConfirm {
         /// The replay ID.
         pub replay: ReplayId,
@@ -549,8 +550,9 @@ operations! {
         /// after a reset.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub force: bool,
-        /// The failure reason by which the user has selected the dead letters. An HTTP request that
-        /// a repair has withheld as a dead letter is redriven only if this is its reason.
+        /// The failure reason by which the user has selected the dead letters. If a repair has made
+        /// an HTTP request a dead letter instead of sending it, that is redriven only if this is
+        /// its reason, such as `unsent`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub reason: Option<logmill_model::FailureReason>,
         /// The risks of redriving that the user has accepted, such as repeated HTTP calls. A dead
@@ -558,8 +560,11 @@ operations! {
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub accept: std::collections::BTreeSet<crate::RepairImpact>,
         /// Whether to keep or forget the recorded HTTP calls that a changed module no longer
-        /// repeats. If this is set, a dead letter is skipped unless its latest reason is
-        /// `call-changed`. `forget` needs the impact `repeated-calls`.
+        /// repeats. `forget` needs `repeated-calls` in `accept`.
+        ///
+        /// If this is set, the request redrives only the dead letters whose latest reason is
+        /// `call-changed`, which means that the module did not repeat a call that may have had an
+        /// effect.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub changed_calls: Option<logmill_model::ChangedCalls>,
     } -> DeadLettersMarked, Admin, unless |op| op.mode == Mode::DryRun => Read;

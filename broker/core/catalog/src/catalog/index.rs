@@ -141,8 +141,8 @@ pub(super) struct Index {
     users: NestedMap<(Role, TopicName), DeploymentName, Arc<VersionRecord>>,
     /// For each topic, the exchanges whose alternate has that topic as a candidate.
     alternates: NestedMap<TopicName, TopicName, ()>,
-    /// For each topic, the queues that make it reject records, each with the length at which it
-    /// does.
+    /// For each topic, the queues that make it reject records, each with the number of waiting
+    /// records at which it does.
     bounded_queues: NestedMap<TopicName, DeploymentId, u64>,
     deployment_names: SharedMap<DeploymentId, DeploymentName>,
     deployments: NestedMap<DeploymentSet, DeploymentName, Arc<DeploymentRecord>>,
@@ -255,8 +255,8 @@ impl Catalog {
         users.map(|(name, version)| (name, &version.settings))
     }
 
-    /// Iterates over the queues that make `topic` reject records, each with the length at which it
-    /// does.
+    /// Iterates over the queues that make `topic` reject records, each with the number of waiting
+    /// records at which it does.
     pub fn bounded_queues(&self, topic: TopicId) -> impl Iterator<Item = (DeploymentId, u64)> {
         // Most brokers have no such queue, and can skip looking up the topic's name.
         let all = &self.index.bounded_queues;
@@ -301,8 +301,8 @@ impl Catalog {
         self.users_in(topic, &Role::SOURCES)
     }
 
-    /// Iterates over the deployments that use `topic` other than as a source: among their
-    /// [targets](DeploymentSpec::targets), or for their request corrections.
+    /// Iterates over the deployments that use `topic` other than as a source: for outputs, dead
+    /// letters or other failed records, timers, a table, or the corrections of their HTTP requests.
     pub fn targeting<'a>(&'a self, topic: &TopicName) -> impl Iterator<Item = User<'a>> + use<'a> {
         self.users_in(topic, &Role::TARGETS)
     }

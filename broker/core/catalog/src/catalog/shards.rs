@@ -60,7 +60,8 @@ impl Catalog {
     }
 
     /// Returns the *entrances* of these `sources`, the topics in which forwarded records for them
-    /// arrive: the sources themselves, and each [relay](Self::is_relay) that leads to one of them.
+    /// arrive: the sources themselves, and each topic with a dedupe window (a
+    /// [relay](Self::is_relay)) whose bindings or alternate exchange lead to one of them.
     pub fn entrances(&self, sources: &[TopicName]) -> BTreeSet<TopicName> {
         let mut upstream = BTreeSet::new();
         let mut pending = Vec::from_iter(sources);
@@ -81,7 +82,8 @@ impl Catalog {
     }
 
     /// Returns the disjoint sets of topics whose records must be forwarded in one order, because
-    /// they are [entrances](Self::entrances) of a common stream module.
+    /// they reach a common stream module. Each set has the modules' sources, and the topics with a
+    /// dedupe window that [lead to them](Self::entrances).
     pub fn ordered_sets(&self) -> Vec<BTreeSet<TopicName>> {
         let modules =
             self.deployments_in(DeploymentSet::Modules).filter_map(|(name, _)| self.settings(name));
@@ -149,9 +151,10 @@ impl Catalog {
         needed
     }
 
-    /// Returns whether `shard` needs `topic` because of another resource: a deployment that acts in
-    /// the shard targets it, or it is the alternate exchange or holds the corrections of a topic
-    /// that the shard has. `has_topic` tells whether the shard has a topic.
+    /// Returns whether `shard` needs `topic` because of another resource: a deployment that handles
+    /// records in the shard uses it other than as a source, or it is the alternate exchange or
+    /// holds the corrections of a topic that the shard has. `has_topic` tells whether the shard has
+    /// a topic.
     fn is_target_in(
         &self,
         shard: ShardId,
@@ -179,8 +182,9 @@ impl Catalog {
         }
     }
 
-    /// Returns the sources and targets of a deployment's active version, and the topic with the
-    /// corrections of its HTTP requests. The result is empty if there is no such deployment.
+    /// Returns all topics that a deployment's active version reads or may write to, and the topic
+    /// with the corrections of its HTTP requests. The result is empty if there is no such
+    /// deployment.
     fn topics_named_by(&self, name: &DeploymentName) -> Vec<TopicName> {
         let Some(active) = self.active_version(name) else { return Vec::new() };
         let corrections = Vec::from_iter(self.request_corrections_of(name).cloned());

@@ -25,8 +25,8 @@ use crate::settings::MANUAL_PAUSE_REASON;
 pub enum Command {
     /// A change of the native protocol, which any client can send.
     Change(Change),
-    /// Rejects the whole request unless the catalog before the request matches these earlier
-    /// lookups.
+    /// Rejects the whole request unless these results of earlier reads of the catalog still hold
+    /// for the catalog before the request.
     Expect(Vec<Observed>),
     /// Creates a token whose secrets the caller has already generated.
     CreateToken(Box<NewToken>),
@@ -35,7 +35,8 @@ pub enum Command {
     DeployWithTopics(ops::ModuleDeploy, DeclaredTopics),
     /// Creates a topic unless it exists.
     DeclareTopic(Box<ops::TopicCreate>),
-    /// Lifts the [restriction](logmill_model::ExchangeRef::only) of a topic's alternate exchange.
+    /// Lets the alternate exchange of this topic resolve to either of the two topics that can be
+    /// that exchange, if it was [restricted](logmill_model::ExchangeRef::only) to one.
     WidenAlternate(TopicName),
     /// Deletes a topic with the bindings to and from it.
     RemoveTopic {
@@ -87,7 +88,8 @@ pub enum Maintenance {
     NoteSession(DeploymentId),
     /// Notes in the source topics of a queue that the queue was purged at this time.
     NotePurge(Timestamp),
-    /// Deletes a queue if its lifetime is over.
+    /// Deletes a queue if its connection has closed, its last session has ended or it was unused
+    /// for too long, as far as its settings call for that.
     EndQueue,
     /// Deletes an SNS subscription if its confirmation is overdue at this time.
     EndSubscription(Timestamp),

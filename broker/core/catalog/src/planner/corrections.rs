@@ -65,9 +65,9 @@ fn name_conflict(corrections: &TopicName) -> Error {
 }
 
 impl Planner<'_> {
-    /// Assigns the corrections topics that the current command has created to their owners. For the
-    /// other topics that it has changed, keeps the partition counts of their corrections topics in
-    /// step.
+    /// Links each corrections topic that the current command has created to the topic or consumer
+    /// that it is named after. For the other topics that the command has changed, keeps the
+    /// partition counts of their corrections topics in step.
     pub(super) fn align_corrections(&mut self) -> Result<(), Error> {
         for changed in Vec::from_iter(self.step.changed.iter().cloned()) {
             let ResourceName::Topic(name) = changed else { continue };

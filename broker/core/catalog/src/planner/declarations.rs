@@ -107,8 +107,8 @@ pub struct Binding {
 pub type DeclaredTopics = BTreeMap<TopicName, (TopicPolicy, TopicLifetime)>;
 
 /// The state of a binding's source and destination, as the client found it before declaring the
-/// binding. The binding's commit checks it again, because another client may have deleted an end
-/// meanwhile, and declared it differently. By default, both topics just have to exist.
+/// binding. The binding's commit checks it again, because another client may have deleted one of
+/// them meanwhile, and declared it differently. By default, both topics just have to exist.
 #[derive(Debug, Clone, Default)]
 pub struct BindingEnds {
     /// The destinations that are created if they are missing. A route-only topic among them may
@@ -190,7 +190,8 @@ impl Binding {
         })
     }
 
-    /// Iterates over the topics that the binding writes to: its destination, then its fallback.
+    /// Iterates over the topics that the binding writes to: its destination, then for an SNS
+    /// subscription the topic of its dead-letter queue, if any.
     fn outputs(&self) -> impl Iterator<Item = TopicName> {
         std::iter::once(self.destination.clone()).chain(self.fallback.clone())
     }
@@ -308,7 +309,8 @@ pub fn require_declarable(
     Ok(())
 }
 
-/// Returns whether a topic is waiting for a queue of its name, and no deployment reads it.
+/// Returns whether a topic belongs to a client's queue of its name that no longer exists or does
+/// not exist yet, and no deployment reads it.
 pub(crate) fn is_vacant(catalog: &Catalog, topic: &TopicName) -> bool {
     catalog.topic(topic).is_some_and(|record| record.lifetime == TopicLifetime::Vacant)
         && catalog.readers_of(topic).next().is_none()
@@ -330,7 +332,8 @@ pub struct QueueState {
     pub topic_record: Arc<TopicRecord>,
     /// The number of records that have no outcome and are not leased.
     pub ready: u64,
-    /// The number of the queue's sessions that are not passive.
+    /// The number of the queue's sessions that consume. A passive session, which only holds leases,
+    /// does not count.
     pub consumers: u64,
 }
 
@@ -389,8 +392,9 @@ impl Planner<'_> {
         self.delete(Deletion::Deployment(name, Ending::Discarded { is_admin: false }))
     }
 
-    /// Creates or replaces a client's binding. If it only subscribes, [less than
-    /// `deploy`](Principal::may_bind_from) on its source may be enough.
+    /// Creates or replaces a client's binding. If it neither sets headers nor parses values for a
+    /// filter policy, [`consume` may be enough](Principal::may_bind_from) on its source, instead of
+    /// `deploy`.
     pub(super) fn bind(
         &mut self,
         binding: &Binding,

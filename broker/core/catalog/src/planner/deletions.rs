@@ -50,7 +50,8 @@ impl Planner<'_> {
         self.delete(Deletion::Topic(name, Unbind::None))
     }
 
-    /// Deletes a topic, or sets its lifetime to draining if a deployment still uses it.
+    /// Deletes a topic. If a deployment still uses it, marks it as *draining* instead, so that it
+    /// is deleted with the last such deployment.
     pub(super) fn drain_topic(&mut self, name: &TopicName) -> Result<(), Error> {
         self.require_no_dead_letter_route(name)?;
         match self.delete_topic(&ops::TopicDelete { topic: name.clone(), owner: None }) {

@@ -244,7 +244,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Returns the record of a new deployment, with a fresh ID and secret. It is not stored yet.
+    /// Returns the record of a new deployment, with a fresh ID and a fresh seed for its module's
+    /// random numbers. It is not stored yet.
     fn new_deployment(
         &mut self,
         request: &DeployRequest,
@@ -314,8 +315,9 @@ impl Planner<'_> {
     }
 
     /// Stores a deployment's `record`, whose active version has changed, and restarts the
-    /// deployment. Its new lanes begin at `from`. Also places it in the shards of its sources, and
-    /// deletes the vacant topics that only the previous version used.
+    /// deployment. Its new lanes begin at `from`. Also places it in the shards of its sources.
+    /// Deletes the empty topics that only the previous version used, if they belong to an SQS or
+    /// AMQP queue that does not exist.
     fn activate(
         &mut self,
         name: &DeploymentName,

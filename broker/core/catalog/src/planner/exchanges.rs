@@ -88,8 +88,8 @@ fn check_name(catalog: &Catalog, principal: &Principal, new: &TopicName) -> Resu
 }
 
 impl Planner<'_> {
-    /// Lifts the restriction of a topic's alternate exchange to one of the topics that can be that
-    /// exchange.
+    /// Lets the alternate exchange of the topic `name` resolve to both its declared topic and the
+    /// ordinary topic of its plain name, if it was restricted to one. That needs rights on both.
     pub(super) fn widen_alternate(&mut self, name: &TopicName) -> Result<(), Error> {
         let mut topic = self.topic(name)?;
         if let Some(alternate) =

@@ -117,8 +117,8 @@ fn consumers_of(catalog: &Catalog, topic: &TopicName) -> Vec<DeploymentName> {
 }
 
 /// Edits the `commands` of a project so that some of its new topics are not spread. This applies to
-/// a topic whose definition leaves the choice open, if a deployment reads it with topic-wide
-/// idempotency or together with a topic that is not spread.
+/// a topic whose definition leaves the choice open, if a deployment reads it together with a topic
+/// that is not spread, or compares idempotency keys across all of its records.
 pub fn choose_spread(catalog: &Catalog, commands: &mut [Command]) {
     // The `spread` setting of each new topic.
     let mut spread_settings = BTreeMap::new();

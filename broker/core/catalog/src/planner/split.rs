@@ -110,7 +110,7 @@ fn lay_out(before: &Catalog, shard_count: u16, confined: &BTreeMap<TopicName, St
 }
 
 /// Returns the violations of the rules for topics: settings that need one shard, and routers or
-/// bindings behind a dedupe window.
+/// bindings that cannot work on the records of a topic with a dedupe window across shards.
 fn check_topics(catalog: &Catalog) -> Vec<Obstacle> {
     let settings = catalog.topics().filter_map(|(name, topic)| {
         let reason = topics::placement::check(name, topic).err()?.to_string();

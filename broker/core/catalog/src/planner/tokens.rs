@@ -189,7 +189,8 @@ fn check_new(name: &TokenName, aws: bool, ttl_ms: Option<u64>) -> Result<(), Err
     Ok(())
 }
 
-/// Returns the purpose string under which the secret of this access key ID is encrypted.
+/// Returns the context in which the secret of this access key ID is encrypted. It decrypts only in
+/// the same context.
 pub fn access_key_purpose(access_key: &str) -> String {
     format!("access-key/{access_key}")
 }

@@ -17,7 +17,8 @@ use crate::settings::previous::{changes, present};
 use crate::settings::{check_owner, route_only, stream};
 use crate::{Error, Role};
 
-/// Returns the purpose string under which the secret for a topic's incoming webhooks is encrypted.
+/// Returns the context in which the secret for a topic's incoming webhooks is encrypted. It
+/// decrypts only in the same context.
 pub fn topic_secret_purpose(topic: &TopicName) -> String {
     format!("webhook/{topic}")
 }
@@ -311,7 +312,8 @@ impl Planner<'_> {
     }
 }
 
-/// Checks the size of what a gateway stores with a topic, and returns a copy for the topic's record.
+/// Checks that what a gateway stores with a topic is within its size limit and that its settings
+/// are JSON. Returns a copy for the topic's record.
 fn checked_gateway(gateway: Option<&GatewayTopic>) -> Result<Option<GatewayTopic>, Error> {
     if let Some(gateway) = gateway {
         gateway.check()?;

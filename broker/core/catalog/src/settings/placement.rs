@@ -27,8 +27,8 @@ const PER_KEY: &str = "add --idempotency-scope key if duplicates have the same r
 /// The advice in errors about a feature that needs a single shard.
 const UNSPREAD: &str = "use topics from `logmill topic create NAME --no-spread`";
 
-/// Returns the existing input of a deployment that has the most partitions, or `None` if none
-/// exists. Its other sources must have the same layout.
+/// Returns the existing source or timers topic of a deployment that has the most partitions, or
+/// `None` if none exists. The others must have their partitions in the same shards as this one.
 pub(crate) fn widest_source<'a>(
     catalog: &'a Catalog,
     settings: &DeploymentSpec,

@@ -1,5 +1,9 @@
 //! The bindings of one topic, indexed so that neither routing a record nor changing a binding
 //! visits all of them.
+//!
+//! A record is *unrouted* if no binding matches it, and may then go to an *alternate* topic. A
+//! record's *routing keys* are its key, and any additional ones that an AMQP publisher has given
+//! it. A *subscription* is a binding that stands for one subscriber of a fan-out topic.
 
 use std::sync::Arc;
 
@@ -24,7 +28,8 @@ pub struct TopicBindings {
     pub outputs: Counts<TopicName>,
     /// How many bindings have each number of destinations.
     widths: Counts<usize>,
-    /// Like `widths`, but only for subscriptions, whose copies no other binding shares.
+    /// How many subscriptions have each number of destinations. They are also counted separately,
+    /// because a subscription shares its copies with no other binding.
     subscription_widths: Counts<usize>,
     /// How many bindings add each number of bytes to a copy.
     header_bytes: Counts<usize>,

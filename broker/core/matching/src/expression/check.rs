@@ -6,6 +6,8 @@
 //!
 //! Loops, such as `exists`, are rewritten: their operands are wrapped in calls that count their
 //! [cost].
+//!
+//! The cost is measured in *steps*, of which each evaluation has a limited number.
 
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, SourceInfo, operators};
@@ -201,7 +203,8 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Validates a loop, and makes it pay for all its iterations before it starts.
+    /// Validates a loop, and rewrites it so that it spends the steps for all its iterations before
+    /// it starts.
     fn visit_loop(
         &mut self,
         id: u64,
@@ -230,8 +233,8 @@ impl Check<'_> {
     }
 }
 
-/// Wraps each operand of a `call` in a loop whose size determines the call's work, so that
-/// evaluating it spends the corresponding steps.
+/// For a `call` within a loop, wraps each operand whose size determines the call's work, so that
+/// evaluating the operand spends the corresponding steps.
 fn charge_operands(call: &mut CallExpr) {
     use operators::{EQUALS, GREATER, GREATER_EQUALS, IN, INDEX, LESS, LESS_EQUALS, NOT_EQUALS};
 

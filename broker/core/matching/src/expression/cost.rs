@@ -9,8 +9,8 @@
 //! `check.rs` wraps operands in the CEL functions of this module. Each spends steps, and returns
 //! its operand unchanged. A loop pays for all its iterations before it starts.
 //!
-//! A long expression may still take seconds for a large record, so the functions also let other
-//! work [take the core](yield_with).
+//! A long expression may still take seconds for a large record, so the functions also *yield*:
+//! they let other work [take the CPU core](yield_with).
 
 use std::cell::Cell;
 
@@ -34,7 +34,8 @@ const NODES_MIN: u64 = 100_000;
 /// The cap on the node evaluations that two passes over a record may add to [`NODES_MIN`]. It
 /// matters only for long expressions.
 const NODES_MAX: u64 = 1 << 26;
-/// The node evaluations per element that raise the cap [`NODES_MAX`] for a very large record.
+/// For a very large record, the cap on the node evaluations of two passes is this number times the
+/// record's elements, if that exceeds [`NODES_MAX`].
 const NODES_PER_ELEMENT_MAX: u64 = 32;
 
 /// The number of calls of this module's CEL functions between two yields.
@@ -56,7 +57,8 @@ pub(super) const SEARCH: &str = "@search";
 pub(super) const SCAN: &str = "@scan";
 /// Pays for using a value as a key or an index.
 pub(super) const LOOK_UP: &str = "@look_up";
-/// Replaces the operator `in`, and spends nothing; see [`is_member`].
+/// Replaces the operator `in` with [`is_member`], which takes linear time. It spends no steps
+/// itself.
 pub(super) const IS_MEMBER: &str = "@is_member";
 /// Replaces the operator `in` if its list has become a [set](super::sets), and spends nothing.
 pub(super) const IS_IN_SET: &str = "@is_in_set";

@@ -279,8 +279,8 @@ settings! {
     overflow: Overflow, "--overflow" => self.spec.queue_mut()?.overflow;
     /// Whether only one worker at a time gets records from a queue.
     single_active_consumer: bool, "--single-active-consumer" => self.spec.queue_mut()?.single_active_consumer;
-    /// Whether a queue with a route for failed records drops expired records instead of routing
-    /// them.
+    /// Whether a queue that publishes its failed records to another topic or exchange drops its
+    /// expired records instead of publishing them too.
     drop_expired: bool, "dropping expired records" => self.spec.queue_mut()?.drop_expired;
     /// Whether a queue's leases last until they are settled, unless the worker requests a duration.
     unlimited_leases: bool, "unlimited leases" => self.spec.queue_mut()?.unlimited_leases;
@@ -303,7 +303,7 @@ settings! {
     dedupe_scope: DedupeScope, "a dedupe scope" => self.spec.queue_mut()?.dedupe_scope;
     /// The conditions that select the records that a binding copies.
     conditions: RecordConditions, "a condition" => field!(self.spec.kind, DeploymentKind::Binding.conditions);
-    /// The queue with which a binding is deleted.
+    /// The queue that a binding belongs to. Deleting that queue also deletes the binding.
     queue: DeploymentName, "a bound queue" in Option<DeploymentName> => field!(self.spec.kind, DeploymentKind::Binding.queue);
     /// The SNS subscription that a binding implements.
     subscription: Box<FanOutSubscription>, "a subscription" in Option<Box<FanOutSubscription>>
@@ -334,7 +334,7 @@ settings! {
     tables: Vec<TopicName>, "--table" => self.spec.stream_mut()?.tables;
     /// The policy for a record whose key belongs to another lane.
     misplaced_keys: MisplacedKeys, "--misplaced-keys" => self.spec.stream_mut()?.misplaced_keys;
-    /// The policy of a router or binding for records without a route.
+    /// What happens to a record for which a router returns no output, or that no binding matches.
     unrouted: Unrouted, "--unrouted or --alternate" => *self.spec.unrouted_mut()?;
     /// The hosts that a consumer's module may send HTTP requests to.
     allow_http: Vec<String>, "--allow-http" => self.spec.consumer_mut()?.http.hosts;

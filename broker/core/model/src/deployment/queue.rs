@@ -48,7 +48,9 @@ pub struct QueueSpec {
     /// What the queue does when a partition reaches [`max_length`](Self::max_length).
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub overflow: Overflow,
-    /// Whether only one worker at a time gets records: the oldest session that consumes, or else one poll.
+    /// Whether only one worker at a time gets records: the one with the oldest session. If no
+    /// session is open, a polling worker gets a partition's records only while none of them is
+    /// leased.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub single_active_consumer: bool,
     /// Whether the queue drops expired records even though it has a [route](crate::DeadLetterRoute)
@@ -79,7 +81,7 @@ pub struct QueueSpec {
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub dedupe_scope: DedupeScope,
     /// When an earlier queue on the same topic was deleted, if there was one. This queue drops the
-    /// delayed messages that were sent to the earlier one. Only the broker sets this field.
+    /// delayed SQS messages that were sent to the earlier one. Only the broker sets this field.
     pub predecessor_deleted_ts: Option<Timestamp>,
 }
 
@@ -116,8 +118,9 @@ impl QueueSpec {
         all.into_iter().filter_map(|(name, text)| Some((name, text?)))
     }
 
-    /// Returns the length beyond which a partition fails its first waiting records, or `None` if
-    /// the queue is unbounded or rejects new records instead.
+    /// Returns the number of waiting records in a partition beyond which the queue gives up those
+    /// that it would deliver next, with the reason `overflow`. Returns `None` if the queue is
+    /// unbounded or rejects new records instead.
     pub fn drops_beyond(&self) -> Option<u64> {
         match self.overflow {
             Overflow::DropHead => self.max_length,
@@ -125,8 +128,8 @@ impl QueueSpec {
         }
     }
 
-    /// Returns the length at which a partition of the queue's topics rejects new records, or `None`
-    /// if the queue is unbounded or fails its first records instead.
+    /// Returns the number of waiting records at which a partition of the queue's topics rejects new
+    /// ones. Returns `None` if the queue is unbounded or gives up waiting records instead.
     pub fn rejects_at(&self) -> Option<u64> {
         match self.overflow {
             Overflow::DropHead => None,
@@ -186,8 +189,9 @@ named_enum! {
         DropHead = "drop-head",
         /// New records are rejected.
         RejectPublish = "reject-publish",
-        /// New records are rejected, and the queue's dead-letter route gets the rejected records
-        /// that their producer does not send again.
+        /// New records are rejected, and the queue also publishes them along its route for failed
+        /// records. That applies only to records that their producer does not send again, such as
+        /// AMQP messages.
         RejectPublishDlx = "reject-publish-dlx",
     }
 }

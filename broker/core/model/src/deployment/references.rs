@@ -49,7 +49,8 @@ impl DeploymentSpec {
     }
 
     /// Returns whether the deployment is a binding that has no purpose without `topic`, because
-    /// that is its only source or its only destination.
+    /// that is its only source or its only destination. The destination does not count for the SNS
+    /// subscription of a queue, or for a binding that rejects unmatched records.
     fn exists_for(&self, topic: &TopicName) -> bool {
         // Two kinds of binding outlive their destination: the subscription of a queue, and a
         // binding that rejects unrouted records, without which its sources would accept them.
@@ -59,8 +60,9 @@ impl DeploymentSpec {
                 || (only_delivers && self.outputs().all(|output| output == topic)))
     }
 
-    /// Returns the deployment with which this one is deleted, if any. A client's binding belongs to
-    /// its queue. The binding and the webhook of an SNS subscription over HTTP own each other.
+    /// Returns the deployment with which this one is deleted, if any. A binding with which an AMQP
+    /// client has bound a queue is deleted with that queue. The binding and the webhook of an SNS
+    /// subscription over HTTP are deleted with each other.
     pub fn owner(&self) -> Option<DeploymentName> {
         match &self.kind {
             DeploymentKind::Binding { subscription: Some(subscription), .. } => {

@@ -51,11 +51,11 @@ pub struct DeadLetterRoute {
 pub enum RouteTarget {
     /// Records are appended to this topic, and pass through its bindings.
     Topic(TopicName),
-    /// Records are published to an AMQP exchange. They stay in their queue while the exchange's
-    /// name resolves to a topic that the reference does not allow.
+    /// Records are published to an AMQP exchange. Its name can resolve to one of two topics. While
+    /// it resolves to one that [`ExchangeRef::only`] excludes, the records stay in their queue.
     Exchange(ExchangeRef),
-    /// Each record goes to the topic of the [`ForeignName::Queue`] that its key names, as with
-    /// AMQP's default exchange.
+    /// Each record goes to the topic of the [queue](ForeignName::Queue) whose name is the record's
+    /// key, as with AMQP's default exchange.
     QueueByKey {
         /// The namespace in which the queue's name is looked up, such as an AMQP virtual host.
         namespace: String,

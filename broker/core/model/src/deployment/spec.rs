@@ -48,7 +48,7 @@ pub enum DeploymentKind {
     Consumer(ConsumerSpec),
     /// A module routes produced records to additional topics.
     Router {
-        /// The policy for records without a route.
+        /// What happens to a record for which the router returns no output.
         unrouted: Unrouted,
     },
     /// A module selects the records that a subscriber gets.
@@ -244,9 +244,9 @@ impl DeploymentSpec {
         }
     }
 
-    /// Copies from the `active` version what even a complete specification does not determine: the
-    /// start position, whether an administrator has approved the HTTP hosts, and when a queue's
-    /// predecessor was deleted.
+    /// Copies from the `active` version the values that a deploy keeps even if it replaces all
+    /// settings: the start position, whether an administrator has approved the HTTP hosts, and for
+    /// a queue, when an earlier queue on its topic was deleted.
     pub fn inherit_history(&mut self, active: &Self) {
         if let Some((delivery, active)) = self.delivery_mut().zip(active.delivery()) {
             delivery.from = active.from;
@@ -385,8 +385,8 @@ impl DeploymentSpec {
         }
     }
 
-    /// Returns the policy of a router or binding for records without a route, or `None` for other
-    /// deployments.
+    /// Returns what a router or binding does with the records that it sends nowhere, or `None` for
+    /// other deployments.
     pub fn unrouted(&self) -> Option<&Unrouted> {
         use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
         match &self.kind {
@@ -498,8 +498,8 @@ impl DeploymentSpec {
     }
 
     /// Returns whether the settings show that a consumer claims idempotency keys across all of its
-    /// records, so that one shard must run it. A non-default window counts as a sign that the
-    /// module claims keys itself.
+    /// records, rather than per record key, so that one shard must run it. A non-default
+    /// `idempotency_window_ms` counts as a sign that the module's code claims keys itself.
     pub fn claims_topic_wide(&self) -> bool {
         !self.claims_per_key()
             && self.consumer().is_some_and(|consumer| {

@@ -31,8 +31,8 @@ pub struct TopicRecord {
     pub id: TopicId,
     /// The number of partitions of the topic.
     pub partitions: u32,
-    /// The number of partitions that was last requested, if the broker has added more since then
-    /// for the dead letters of other shards.
+    /// The number of partitions that a client last requested, if the broker has added more since
+    /// then so that each shard has one for its dead letters.
     pub requested_partitions: Option<u32>,
     /// When the topic was created.
     pub created_ts: Timestamp,
@@ -42,8 +42,8 @@ pub struct TopicRecord {
     /// The signature scheme and secret with which senders of incoming webhooks may produce to the
     /// topic, if it accepts them.
     pub webhook: Option<WebhookRecord>,
-    /// Where the record key is in the body of a signed incoming webhook, or `None` if the URL
-    /// chooses the key.
+    /// Where the record key is in the body of a signed incoming webhook, or `None` if the key is
+    /// taken from the request's URL.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub webhook_key: Option<crate::Pointer>,
     /// The numbers of partitions that the topic had before, in ascending order.
@@ -212,10 +212,12 @@ pub struct DeploymentRecord {
     pub state: DesiredState,
     /// The resource limits of the deployment's module, which can change without a new version.
     pub limits: ModuleLimits,
-    /// The number of records that already had an outcome when the active version was activated.
+    /// The number of records that the deployment had already finished, under any version, when the
+    /// active version was activated.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub records_before: u64,
-    /// The key that authenticates the IDs of the deployment's leases, if it leases records.
+    /// The secret key that authenticates the IDs of the deployment's leases and HTTP requests. Only
+    /// queues, webhooks and consumers that were granted HTTP access have one.
     pub lease_key: Option<[u64; 2]>,
     /// The seed of the module's random numbers. No API returns it. It is stored unencrypted, so
     /// that a replay does not depend on the broker's secrets key.
@@ -226,16 +228,18 @@ pub struct DeploymentRecord {
     pub declared: BTreeSet<String>,
     /// The project and environment that created the deployment, if any.
     pub owner: Option<Owner>,
-    /// Whether an auto-delete queue has had a session. It is not used for a queue that survives a
-    /// restart.
+    /// Whether an auto-delete queue has had a worker's session, after which it is deleted as soon
+    /// as it has none. It is not used for a queue with the setting `survives_restart`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub had_session: bool,
-    /// The sources and tables of the versions of a stream module that are no longer stored. A table
-    /// may be missing here while a stored version still has it.
+    /// The sources and tables that a stream module had in old versions which are no longer stored.
+    /// Its state may still hold their data, so reading it needs rights on them. A table may be
+    /// missing here while a stored version still has it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub former_inputs: FormerInputs,
-    /// The topics whose data may be in the request corrections of the versions that are no longer
-    /// stored; see [`FormerInputs::add_revealed`].
+    /// The topics whose data may be in the corrections of the consumer's HTTP requests, because of
+    /// old versions that are no longer stored. Reading those corrections needs `consume` on these
+    /// topics. [`FormerInputs::add_revealed`] selects them.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub revealed: FormerInputs,
     /// The topic for the corrections of a consumer's HTTP requests, once it exists.
@@ -266,10 +270,13 @@ impl FormerInputs {
         self.extend(settings.on.iter().chain(tables));
     }
 
-    /// Adds the topics whose data may be in the request corrections of the consumer version with
-    /// these `settings`, beyond the topics of its state: its outputs, and for an ordinary consumer
-    /// the sources that the `active` version no longer has. HTTP requests count as data of the
-    /// dead-letter topic, which holds the failed ones.
+    /// Adds the topics whose data may be in the corrections of the HTTP requests that a consumer's
+    /// version with these `settings` has made, apart from those that reading its state already
+    /// needs rights on:
+    ///
+    /// - its output topics;
+    /// - its dead-letter topic, if it may send HTTP requests, since that holds the failed ones;
+    /// - unless it is a stream module, its sources that the `active` version no longer has.
     pub fn add_revealed(&mut self, settings: &DeploymentSpec, active: &DeploymentSpec) {
         let Some(consumer) = settings.consumer() else { return };
         self.extend(settings.outputs());

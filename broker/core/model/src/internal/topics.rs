@@ -42,7 +42,8 @@ macro_rules! internal_topics {
             consumer {
                 /// `_claims`: the idempotency keys that a consumer has claimed.
                 5 CLAIMS "_claims" claims_of compacted: false,
-                /// `_keys`: pages of the idempotency keys of a consumer, or of a topic with a dedupe window.
+                /// `_keys`: the idempotency keys of a consumer, or of a topic with a dedupe window,
+                /// saved in bulk so that recovery need not read the records that they came from.
                 16 KEYS "_keys" keys_of compacted: false,
                 /// `_state`: the keys and values of a consumer's module.
                 6 STATE "_state" state_of compacted: true,
@@ -56,7 +57,8 @@ macro_rules! internal_topics {
             log {
                 /// `_audit`: administrative changes and denied requests.
                 12 AUDIT "_audit",
-                /// `_copies`: the records whose copies did not fit their commit, until those are written.
+                /// `_copies`: the records whose copies by bindings were too large for their commit.
+                /// They stay here until later commits have written those copies.
                 17 COPIES "_copies",
             }
         }

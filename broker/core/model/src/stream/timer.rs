@@ -22,9 +22,10 @@ use crate::{EncodedRecord, HeaderRef, Record, RecordParts, Timestamp};
 const NAME: &str = "timer";
 /// The name of the header with the timer's time domain.
 const CLOCK: &str = "timer-clock";
-/// The name of the header with [`Timer::hops`].
+/// The name of the header with the timer's [hop count](Timer::hops).
 const HOPS: &str = "timer-hops";
-/// The name of the header with [`Timer::depth`].
+/// The name of the header with the timer's [depth](Timer::depth): how many timers in a row before
+/// it were set to a time that had already passed.
 const DEPTH: &str = "timer-depth";
 
 /// A state entry whose due time has passed, as the broker passes it to a stream module's
@@ -39,7 +40,8 @@ pub struct Timer {
     pub domain: TimeDomain,
     /// The time at which the timer was due.
     pub at: Timestamp,
-    /// The number of modules that the record which started this chain of timers had passed through.
+    /// The hop count of the record whose handler set this timer, directly or through earlier
+    /// timers.
     pub hops: u8,
     /// The number of timers directly before this one that each set the next to a time that had
     /// already passed.

@@ -18,7 +18,7 @@ use crate::limits::APPEND_BATCHES_MAX;
 const HAS_SEQUENCE: u32 = 1;
 /// The flag of a batch that has an [`AppendBatch::expected_end`].
 const HAS_EXPECTED_END: u32 = 2;
-/// The flag for [`Ack::is_duplicate`].
+/// The bit of an ack's flags that is set if the producer had already appended the batch.
 const IS_DUPLICATE: u16 = 1;
 
 /// A frame with batches to append atomically.

@@ -67,11 +67,12 @@ pub struct DeadLettersMarked {
     /// Dead letters that cannot be redriven, by reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<SkippedDeadLetters>,
-    /// Dead letters that were not redriven because their lanes are full. The client should retry
-    /// them before any others.
+    /// Dead letters that were not redriven because their lanes may park no more records, or did not
+    /// respond. The client should retry them before any others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub no_room: Vec<SkippedDeadLetters>,
-    /// Dead letters whose record is already pending in its lane. They stay open.
+    /// Dead letters that were not redriven because their lane has yet to finish the record anyway:
+    /// it has not reached it, or the record is parked or leased. They stay open.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub busy: Vec<SkippedDeadLetters>,
 }

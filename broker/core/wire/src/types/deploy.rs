@@ -36,7 +36,8 @@ pub struct DeployRequest {
     /// Keys to remove from the module's configuration. Each must exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub config_unset: Vec<String>,
-    /// Whether the deployment is paused after this request.
+    /// Whether to pause the deployment. A deployment that is already paused stays so even with
+    /// `false`, unless the request creates a new version of a module and does not set `complete`.
     pub paused: bool,
     /// A note about the new version, which `logmill module versions` shows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -58,12 +59,12 @@ pub struct DeployRequest {
     /// stays without one; the request is rejected if it has another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
-    /// For a client's new queue, the policy of its topic. The queue then reads the topic of its own
-    /// name, and skips the records that a deleted queue has left there.
+    /// For a new queue that an SQS or AMQP client declares, the policy of its topic. The queue then
+    /// reads the topic of its own name, and skips the records that a deleted queue has left there.
     ///
-    /// The same commit creates that topic, or gives the policy's retention to a
-    /// [vacant](logmill_model::TopicLifetime::Vacant) one that nothing reads. Needs the right
-    /// `admin` on the topic.
+    /// The same commit creates that topic. If the topic exists, [waits for a
+    /// queue](logmill_model::TopicLifetime::Vacant) of its name and has no readers, it gets the
+    /// policy's retention instead. Needs the right `admin` on the topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_topic: Option<Box<TopicPolicy>>,
     /// The shard of the first partition of each topic that the request creates. It applies only if

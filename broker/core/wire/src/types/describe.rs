@@ -128,7 +128,7 @@ impl PartitionDescription {
 }
 
 named_enum! {
-    /// Whether a deployment runs.
+    /// Whether a deployment is compiling, running, paused or failed.
     DeploymentStatus {
         /// The deployment's module is being compiled.
         Compiling = "compiling",
@@ -176,10 +176,11 @@ pub struct DeploymentDescription {
     /// The sources of a consumer whose records a repair has corrected after the consumer read them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stale_sources: BTreeSet<TopicName>,
-    /// The number of open consumer sessions of a queue; 0 for other deployments.
+    /// The number of open sessions through which workers consume from a queue; 0 for other
+    /// deployments.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub sessions: u64,
-    /// The topics that are deleted when this queue's lifetime ends, unless something else uses
+    /// The topics that the broker deletes together with this queue, unless something else uses
     /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub own_topics: Vec<TopicName>,
@@ -424,7 +425,7 @@ impl std::fmt::Display for WaitingCall {
 }
 
 named_enum! {
-    /// Whether a lane runs.
+    /// Whether a lane is halted, and if so, why.
     #[derive(Default)]
     LaneState {
         /// The lane runs if its deployment runs.
@@ -701,25 +702,27 @@ impl OpenTransaction {
 /// token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BudgetUsage {
-    /// The memory budget that the holder draws on.
+    /// The memory budget that the topic, deployment or token draws on.
     pub budget: BudgetKind,
     /// The kind and name of the budget's user, such as `topic orders`.
     pub holder: String,
-    /// The number of bytes of the budget that the holder uses.
+    /// The number of bytes of the memory budget that the topic, deployment or token uses.
     pub used_bytes: u64,
-    /// The number of bytes by which the holder's use may still grow. That depends on the other
-    /// holders.
+    /// The number of bytes by which the topic, deployment or token may still increase its use of
+    /// the memory budget. That depends on the budget's other users.
     pub room_bytes: u64,
 }
 
 impl BudgetUsage {
-    /// The lowest [ratio](Self::ratio) at which a [`BrokerStatus`] lists a holder as near its
-    /// limit.
+    /// The lowest [fraction](Self::ratio) of its limit in a memory budget at which a
+    /// [`BrokerStatus`] lists a topic, deployment or token as near that limit.
     pub const WARNING_RATIO: f64 = 0.75;
-    /// The maximum number of budget usages that a [`BrokerStatus`] lists.
+    /// The maximum number of topics, deployments and tokens that a [`BrokerStatus`] lists as near
+    /// their limit in a memory budget.
     const LISTED_MAX: usize = 10;
 
-    /// Returns the fraction of its share of the budget that the holder uses, from 0 to 1.
+    /// Returns the bytes used as a fraction of the most that this topic, deployment or token could
+    /// use now, from 0 to 1.
     #[must_use]
     pub fn ratio(&self) -> f64 {
         self.used_bytes as f64 / (self.used_bytes + self.room_bytes).max(1) as f64

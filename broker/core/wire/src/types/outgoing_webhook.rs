@@ -51,7 +51,8 @@ pub struct CreateWebhook {
     /// The project and environment that own a new webhook, as in
     /// [`DeployRequest::owner`](crate::DeployRequest::owner).
     pub owner: Option<Owner>,
-    /// The first shard of the topics that the request creates, as in
+    /// The shard of partition 0 of each topic that the request creates. It applies only if none of
+    /// the webhook's topics exists, as in
     /// [`DeployRequest::shard_offset`](crate::DeployRequest::shard_offset).
     pub shard_offset: Option<u16>,
 }

@@ -64,8 +64,9 @@ pub struct TopicSpec {
     pub topic: TopicName,
     /// The number of partitions. Fewer than an existing topic has are an error.
     pub partitions: u32,
-    /// The topic's retention and other policies; the defaults if absent. Its `kafka_cleanup` is
-    /// ignored when comparing it with an existing topic.
+    /// The topic's retention and other policies; the defaults if absent. Its field `kafka_cleanup`,
+    /// the `cleanup.policy` that is reported to Kafka clients, is ignored when comparing it with an
+    /// existing topic.
     #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
     pub policy: TopicPolicy,
     /// The changes of the settings that have Kafka's names, as in [`ops::TopicAlter`].

@@ -367,8 +367,8 @@ impl DeploymentDescription {
         is_failing.then(|| format!("HTTP requests are waiting ({waiting}); the oldest is {oldest}"))
     }
 
-    /// Returns the text of a [`ProblemKind::NoWorker`]. If the queue has a filter, its lag is only
-    /// an upper bound on the records that it will deliver.
+    /// Returns the message that no worker polls this queue, with the number of waiting records. If
+    /// the queue has a filter, its lag is only an upper bound on the records that it will deliver.
     fn no_worker(&self) -> String {
         let count = if self.settings.selection().selects_all() {
             format!("{} records are waiting", self.lag())
@@ -381,7 +381,8 @@ impl DeploymentDescription {
         )
     }
 
-    /// Returns the text of a [`ProblemKind::Dropping`], if the deployment has that problem.
+    /// Returns a message if the filter expression of a queue or webhook has failures, and the
+    /// deployment has dropped records but delivered none.
     fn dropping(&self) -> Option<String> {
         let Self { name, counts, .. } = self;
         let failures = self.expression_failures.as_ref()?;

@@ -68,7 +68,8 @@ named_enum! {
         /// Reports what would change, and writes nothing.
         #[default]
         DryRun = "dry-run",
-        /// Writes to separate shadow topics.
+        /// Writes the outputs to separate *shadow* topics instead of the deployment's output
+        /// topics.
         Shadow = "shadow",
         /// Once the user confirms, replaces the deployment's state and writes corrections.
         Repair = "repair",
@@ -129,11 +130,13 @@ pub struct ReplayRequest {
     /// Maximum number of records per second; None for no limit.
     pub rate: Option<u64>,
     /// The risks that a repair accepts from its start. Only [`RepairImpact::MissedOutputs`] belongs
-    /// here, since it changes the result. The confirmation accepts the others.
+    /// here, since it changes the result: failed records are then repaired although readers never
+    /// get their outputs. The confirmation accepts the others.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub accept: BTreeSet<RepairImpact>,
     /// Whether to handle every late record at the point where it would have been on time. If false,
-    /// this applies only to the records within the replayed version's grace period.
+    /// this applies only to those that the replayed version's `--grace`, by which the watermark
+    /// stays behind, would have let be on time.
     #[serde(default, skip_serializing_if = "is_default")]
     pub admit_late: bool,
     /// Whether a repair sends the module's safe HTTP calls, such as `GET`, that are new or have
@@ -283,10 +286,11 @@ pub struct ReplayDescription {
 }
 
 impl ReplayDescription {
-    /// The number of examples after which only samples of rare kinds are added. See [`KeptExamples`].
+    /// The number of differing outcomes that a replay keeps as examples. Beyond it, the replay adds
+    /// only a few for each kind of difference that has too few. See [`KeptExamples`].
     pub const EXAMPLES_MAX: usize = 1000;
-    /// The total size of the examples' outputs after which only samples of rare kinds are added, in
-    /// bytes.
+    /// The total size of the outputs in a replay's examples of differing outcomes, in bytes, beyond
+    /// which it adds only a few for each kind of difference that has too few.
     pub const EXAMPLES_BYTES_MAX: usize = 4 << 20;
 
     /// Adds another shard's part of a spread replay. The merged replay ends with its last part, and
@@ -421,7 +425,8 @@ pub struct ReplayRemoval {
 pub struct ReplayCounts {
     /// The number of records and timers that were handled.
     pub records: u64,
-    /// The number of records and timers that were skipped for a [`SkipReason`].
+    /// The number of records and timers that were not passed to the module for a [`SkipReason`],
+    /// for example because they had expired or their dead letter was purged.
     pub skipped: u64,
     /// The number of records whose outcome could not be compared, because none is recorded.
     pub not_compared: u64,
@@ -432,8 +437,9 @@ pub struct ReplayCounts {
     pub omitted: u64,
     /// The number of records whose outcome differs from the baseline.
     pub differences: u64,
-    /// The number of `differences` that are sampled records and timers which only the candidate
-    /// fails on, given the deployment's current state. No other count includes them.
+    /// The number of sampled records and timers that only the candidate fails on when it is tried
+    /// with the deployment's current state. They also count as `differences`, but in no other
+    /// count.
     #[serde(default, skip_serializing_if = "is_default")]
     pub state_failures: u64,
     /// The number of records and timers that a candidate was tried with on the current state;

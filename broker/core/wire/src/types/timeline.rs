@@ -156,7 +156,8 @@ pub enum TimelineKind {
         version: u32,
         /// The position of the attempted record or timer.
         record: RecordSource,
-        /// Number of the attempt, from 1, or [`TracedAttempt::LATE_ACK`].
+        /// Number of the attempt, from 1. It is 0 ([`TracedAttempt::LATE_ACK`]) for an ack that
+        /// arrived after its lease had expired.
         attempt: u32,
         /// The attempt's outcome.
         verdict: TracedVerdict,

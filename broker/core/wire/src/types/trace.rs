@@ -32,7 +32,8 @@ pub struct Trace {
     /// The record's status as a dead letter, if it is one in the dead-letter topic of a deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dead_letter: Option<DeadLetterStatus>,
-    /// Whether the trace covers all decisions since the record was appended, and all links to other shards.
+    /// Whether the trace is complete: it covers all decisions since the record was appended, and
+    /// has found the related records in other shards.
     pub is_whole: bool,
 }
 
@@ -110,7 +111,8 @@ pub struct TracedDecision {
     pub offset: Offset,
     /// The version of the deployment that made the attempt.
     pub version: u32,
-    /// Number of the attempt, from 1, or [`TracedAttempt::LATE_ACK`].
+    /// Number of the attempt, from 1. It is 0 ([`TracedAttempt::LATE_ACK`]) for an ack that arrived
+    /// after its lease had expired.
     pub attempt: u32,
     /// Whether the record was redriven from its dead letter. A redrive numbers its attempts from 1 again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -131,7 +133,8 @@ pub struct TracedAttempt {
     pub deployment: DeploymentName,
     /// The version of the consumer that made the attempt.
     pub version: u32,
-    /// Number of the attempt, from 1, or [`TracedAttempt::LATE_ACK`].
+    /// Number of the attempt, from 1. It is 0 ([`TracedAttempt::LATE_ACK`]) for an ack that arrived
+    /// after its lease had expired.
     pub attempt: u32,
     /// Whether the record was redriven from its dead letter. A redrive numbers its attempts from 1 again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -145,8 +148,8 @@ pub struct TracedAttempt {
     pub ts: Timestamp,
     /// The records that the attempt wrote: the module's outputs, or the dead letter.
     pub outputs: Vec<TracedOutput>,
-    /// The result of the HTTP call that the attempt had waited for, if this entry continues an
-    /// earlier one.
+    /// The result of the HTTP call that the attempt had waited for, if the attempt continues here.
+    /// A trace lists an attempt once more after each of its calls.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub call_result: Option<TracedCallResult>,
     /// The HTTP call that the module made in this step, and whose result the attempt waits for.
@@ -245,7 +248,8 @@ pub struct TracedOutput {
     pub topic: Option<TopicName>,
     /// The output's partition.
     pub partition: u32,
-    /// The output's offset; `None` if the record was removed, or if `forwarding` is set.
+    /// The output's offset; `None` if the record was removed, or if it is for another shard and was
+    /// not found there (see `forwarding`).
     pub offset: Option<Offset>,
     /// The reason why an output for a partition of another shard has no offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -304,7 +308,8 @@ impl From<Decision> for TracedVerdict {
 pub enum Decision {
     /// The consumer processed the record.
     Done,
-    /// The module dropped the record.
+    /// The module returned the verdict `drop`, or a queue or webhook dropped the record, for
+    /// example because it does not match the filter.
     Dropped,
     /// The attempt failed, and the record will be retried.
     Retried(FailureReason),
@@ -314,7 +319,7 @@ pub enum Decision {
     /// not called.
     Duplicate,
     /// The record was dropped without calling the module, because it is already the dead letter of
-    /// a record that had passed through too many modules. This ends a loop.
+    /// a record that had reached the limit of 16 hops. This ends a loop.
     TooManyHops,
     /// The record was dropped without calling the module, because its time to live had expired.
     Expired,

@@ -1,7 +1,10 @@
-//! The topics that a deploy creates implicitly or takes over, and their [lifetimes](TopicLifetime).
+//! The topics that a deploy creates implicitly or takes over, and their [lifetimes](TopicLifetime):
+//! the conditions under which the broker deletes them by itself.
 //!
 //! A *declared* topic is one whose policy and lifetime a protocol such as AMQP or SNS predefines. A
-//! *client's queue* was declared through such a protocol, and reads the topic of its own name.
+//! *client's queue* was declared through such a protocol, and reads the topic of its own name. That
+//! topic is *vacant* while the queue does not exist. A topic's *shard offset* selects the shard of
+//! its partition 0.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,12 @@
 //! Authorizes the name of a new deployment.
 //!
-//! A token without grants on deployments may choose any name, since a name as such gives access to nothing. But
-//! some names also occupy a topic, or a place in the namespace of another protocol. Taking one of those could
-//! deprive another tenant of its name, or receive the requests of its clients.
+//! A token without grants on deployments may choose any name, since a name as such gives access to
+//! nothing. But some names also occupy a topic, or a place in the namespace of another protocol.
+//! Taking one of those could deprive another tenant of its name, or receive the requests of its
+//! clients.
+//!
+//! A *reserved* name has a form that another protocol gives to its resources. A *reader* is a
+//! deployment through which such a protocol's client reads a topic.
 
 use logmill_model::{
     DeploymentName, DeploymentSpec, ForeignName, ReaderNaming, ResourceKind, Right, TopicName,

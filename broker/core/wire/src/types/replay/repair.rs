@@ -112,8 +112,8 @@ pub struct RepairCounts {
     /// The number of safe HTTP calls that were new or had changed, and that the repair has sent.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub calls_refetched: u64,
-    /// The number of outputs of timers that fire only in the repair, and that a queue, webhook,
-    /// binding or consumer group therefore never gets.
+    /// The number of outputs of timers that fire only in the repair. They are written only as
+    /// corrections, so a queue, webhook, binding or consumer group never gets them.
     pub missed_timer_outputs: u64,
     /// The number of keys in compacted output topics that get a new last value or a tombstone.
     pub last_values: u64,
@@ -130,8 +130,9 @@ pub struct RepairCounts {
     pub without_content: u64,
     /// The number of dead letters that are closed because their records and timers no longer fail.
     pub dead_letters_closed: u64,
-    /// The number of dead letters that stay open, and get another value or the reason
-    /// `probable-duplicate`.
+    /// The number of dead letters that stay open but change: their record gets another content, or
+    /// they get the reason `probable-duplicate`, which warns that a redrive would probably repeat
+    /// an effect.
     pub dead_letters_updated: u64,
     /// The number of records and timers that fail now, and did not before.
     pub new_failures: u64,
@@ -149,12 +150,12 @@ pub struct RepairRemainder {
     pub withheld_for_readers: u64,
     /// Failed records that stay dead letters, because another record took their idempotency key outside the window.
     pub probable_duplicates: u64,
-    /// Records and timers that await a retry, a redrive or a response, so the repair leaves them
-    /// out. Only those count that another version has failed on, or whose content the repair would
-    /// change.
+    /// Records and timers that await a retry, a redrive or the response to a call, so the repair
+    /// leaves them out. One counts only if a version other than the active one has failed on it, or
+    /// if the repair would change its content.
     pub awaiting_retry: u64,
-    /// Records that a correction has added to an input topic, and that the module fails on or
-    /// cannot handle in the past.
+    /// Records that a correction has added to an input topic, and that the module fails on or that
+    /// cannot be handled at their place in the past.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub withheld_additions: u64,
     /// Late or moved records that keep their original outcome, because they cannot be handled in
@@ -168,7 +169,8 @@ pub struct RepairRemainder {
     /// They stay claimed until their window ends.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub obsolete_claims: u64,
-    /// Records that count as duplicates because their key is one of the
+    /// Records that count as duplicates because an earlier version has claimed their idempotency
+    /// key for a record for which the active version does not; see
     /// [`obsolete_claims`](Self::obsolete_claims).
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub blocked_by_obsolete_claims: u64,
@@ -226,8 +228,8 @@ pub struct Downstream {
     /// The name of the deployment or consumer group; None if the token that started the replay may not see it.
     pub name: Option<String>,
     /// Whether the records that this reader gets leave the broker, directly or through later
-    /// stages. A record that it misses is then an action that never happens. False if only other
-    /// versions of the deployment write the topic.
+    /// stages. A record that it misses is then an action that never happens. False if the replayed
+    /// version does not write the topic, and only other versions of the deployment do.
     pub acts: bool,
     /// Whether the reader is a module that affects the outside only through its own HTTP requests
     /// and those of later stages. Their repairs report each request that is missed.

@@ -16,8 +16,8 @@ pub struct DifferenceKind {
     before: ReplayVerdict,
     after: ReplayVerdict,
     outputs: OutputsChange,
-    /// Whether the difference comes from a trial on the deployment's current state: see
-    /// [`ReplayDifference::on_current_state`].
+    /// Whether the difference comes from trying a version that is not deployed on the deployment's
+    /// current state, and not from replaying history.
     on_current_state: bool,
 }
 

@@ -424,8 +424,8 @@ impl RepairSummary {
         ]
     }
 
-    /// Returns the next step for records that could not be handled in their right place, with the
-    /// first cause.
+    /// Returns the advice for the added, moved or late records that the repair could not handle at
+    /// the point in the past where they belong, with the first cause.
     fn advice_for_not_inserted(&self) -> String {
         let Some(StillFailing { cause, example, .. }) = self.not_inserted.first() else {
             return "the next repair tries again".to_owned();
