@@ -57,7 +57,8 @@ pub(crate) struct Member {
     /// are the facts that other shards need, such as tokens and end offsets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) contents: BTreeMap<ShardId, ContentsVersion>,
-    /// The load of each shard that the broker owns or hands off, in KiB per second.
+    /// The load of each shard that the broker owns or hands off: its average write rate, in KiB per
+    /// second.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) loads: BTreeMap<ShardId, u64>,
     /// The ID of the next owner of each shard that the broker is handing off.
@@ -70,7 +71,8 @@ pub(crate) struct Member {
     /// there are none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) probation: BTreeSet<ShardId>,
-    /// The ID of a peer that does not respond to this broker's probes, although another peer does.
+    /// The ID of a peer that did not respond when this broker last tried to reach it, although
+    /// another peer did. `None` if there is no such peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unreachable_peer: Option<u32>,
 }
@@ -89,7 +91,8 @@ pub(crate) struct Peer {
     /// The state in the peer's latest heartbeat.
     pub(crate) member: Member,
     /// When the peer's heartbeat last changed, as time since this machine's boot. It is moved
-    /// forward by any time in which this broker could not observe heartbeats.
+    /// forward by any time in which this broker could not observe heartbeats, so that such time
+    /// does not count against the peer.
     pub(crate) changed: Duration,
 }
 
@@ -114,7 +117,8 @@ pub(crate) struct View<'a> {
 pub(crate) struct Plan {
     pub(crate) owns: BTreeSet<ShardId>,
     pub(crate) claims: BTreeSet<ShardId>,
-    /// The shards in `owns` that their former owners have just handed off to this broker.
+    /// The shards that this broker should own because their former owners have just handed them off
+    /// to it. They are a subset of `owns`.
     pub(crate) received: BTreeSet<ShardId>,
     /// The ID of the next owner of each shard that this broker should hand off.
     pub(crate) handoffs: BTreeMap<ShardId, u32>,
@@ -213,7 +217,7 @@ impl<'a> View<'a> {
     }
 
     /// Whether a peer that is not dead claims this shard, believes that it owns it, or hands it off
-    /// to a third broker.
+    /// to a broker other than the observing one.
     pub(crate) fn is_disputed(self, shard: ShardId) -> bool {
         let wants = |member: &Member| {
             member.owns.contains(&shard)
@@ -314,11 +318,11 @@ fn is_at_rest(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> boo
         && view.shards().all(|shard| owners(active, &shard) == 1 && owners(takers, &shard) == 1)
 }
 
-/// Starts the plan of the observing broker: it keeps its shards, and takes or claims its part of
-/// those that have no active owner.
+/// Computes the first part of the observing broker's plan: it keeps its shards, and takes or claims
+/// its part of those that have no active owner.
 ///
-/// A shard goes to the broker that a handoff names. The others are divided by count, on which
-/// different views agree more often than on loads.
+/// A shard goes to the broker that a handoff names. The others go to the brokers with the fewest
+/// shards, since different views agree on those counts more often than on loads.
 fn take_unowned(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> Plan {
     let View { id, me, others, now, .. } = view;
     let mut plan = Plan { owns: me.owns.clone(), ..Plan::default() };

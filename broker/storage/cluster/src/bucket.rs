@@ -11,7 +11,7 @@
 //! | `restoring` | names a backup until all shards are restored |
 //! | `restored` | names the backup from which the cluster was restored |
 //! | `shards/N/log/…` | the database of a shard's log |
-//! | `shards/N/objects/…` | its modules |
+//! | `shards/N/objects/…` | its modules and state checkpoints |
 
 mod self_test;
 
@@ -39,7 +39,8 @@ pub(crate) const RESTORING: &str = "restoring";
 /// The name of the object that identifies the backup from which the cluster was restored. It lets a
 /// broker restart with the same `--restore-from` option.
 pub(crate) const RESTORED: &str = "restored";
-/// The default interval at which a busy log writes small commits to a remote store.
+/// The default interval at which a busy log writes its small commits together, if the store is not
+/// a local directory. The store bills each request.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Prefixes of the environment variables for credentials and endpoints, as read by the vendors' own
 /// tools.
@@ -49,7 +50,8 @@ const VARIABLES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
 #[derive(Debug)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
-    /// The same store behind the disk cache, or `store` itself if there is no such cache.
+    /// The object store, read through the broker's disk cache. If there is no such cache, this is
+    /// the plain store.
     cached_store: Arc<dyn ObjectStore>,
     caches: Arc<Caches>,
     /// Tracks the store requests that are slow or fail.
@@ -99,7 +101,7 @@ impl Bucket {
     /// gets one shard.
     ///
     /// # Errors
-    /// See [`open`](Self::open).
+    /// If the bucket is unusable. It is then left unchanged, except for self-test objects.
     pub async fn in_store(
         store: Arc<dyn ObjectStore>,
         prefix: Path,
@@ -109,8 +111,9 @@ impl Bucket {
         Self::open_in(store, prefix, url, is_local, None).await
     }
 
-    /// Like [`in_store`](Self::in_store), but with the shard count that the operator has `asked`
-    /// for, if any. A store must be empty and pass a self-test before a cluster is created in it.
+    /// Opens or creates the cluster under `prefix` in a store that is already connected. `asked` is
+    /// the shard count that the operator has requested, if any. The prefix must be empty, and the
+    /// store must pass a self-test, before a cluster is created there.
     pub(crate) async fn open_in(
         store: Arc<dyn ObjectStore>,
         prefix: Path,
@@ -310,7 +313,7 @@ fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
 }
 
 /// Fails if there is any object under `prefix`, other than the leftovers of a self-test or the
-/// entries that a new volume has.
+/// entries that a newly formatted disk volume has in its root.
 async fn ensure_empty(
     store: &dyn ObjectStore,
     prefix: &Path,

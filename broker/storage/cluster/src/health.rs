@@ -25,9 +25,9 @@ const PROBATION_SECONDS: [u64; 5] = [15, 60, 240, 900, 3600];
 /// The longest probation for a fault that the broker would notice if it persisted: one of the whole
 /// broker, or of a shard that it still owns.
 const OBSERVED_PROBATION_MAX: Duration = Duration::from_secs(60);
-/// How long a broker's probation for a shard lasts while no other broker serves that shard either.
-/// The fault probably affects all brokers, so trying again soon would only move the shard. But this
-/// broker may have recovered, and the shard then waits this long for it.
+/// The total time for which a shard may be served by no broker before this broker's probation for
+/// it ends. Such a fault probably affects all brokers, so trying again soon would only move the
+/// shard. But this broker may have recovered, and the shard then waits this long for it.
 const SHARED_FAULT_PROBATION: Duration = Duration::from_secs(600);
 /// The time without an impairment after which the next probation counts as the first.
 const FORGET_AFTER: Duration = Duration::from_secs(3 * 3600);

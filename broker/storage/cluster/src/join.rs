@@ -77,13 +77,16 @@ async fn with_retry<T, F: Future<Output = Result<T, Error>>>(
 /// Opens or creates the cluster at `url`, and returns this broker's membership. Locks the data
 /// directory `data` until the process exits.
 ///
-/// - `data` must have passed [`logmill_log::require_format`].
+/// - `data` must have passed the check of its storage format, [`logmill_log::require_format`].
 /// - `restore_from` is a backup, or a stopped broker's directory, that is restored if the cluster
 ///   has no log yet. If the cluster has one, it must stem from that same restore.
-/// - With `is_backup`, the cluster must not have a log at all.
-/// - `write_interval` and `shard_count` are as for [`Bucket::with_write_interval`] and
-///   [`Bucket::open`].
-/// - `list_imports` is needed to split a backup that has fewer shards than the cluster.
+/// - With `is_backup`, a cluster that already has a log is rejected even if it stems from
+///   `restore_from`.
+/// - `write_interval` is the [interval](Bucket::with_write_interval) at which a busy log writes
+///   small commits, and `shard_count` is the number of shards, which an [existing
+///   cluster](Bucket::open) must have.
+/// - `list_imports` lists the interfaces that a module imports. It is needed to split a backup that
+///   has fewer shards than the cluster.
 ///
 /// # Errors
 /// If the store or the directory is unusable.

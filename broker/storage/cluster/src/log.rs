@@ -93,9 +93,11 @@ struct Shared {
     cache_id: u64,
     /// The total memory in bytes of all rows that were written since the log was opened.
     written_bytes: AtomicU64,
-    /// The value of `written_bytes` at the start of the latest memtable flush.
+    /// The total memory in bytes of the rows that had been written when the latest flush of the
+    /// memtable started.
     frozen_bytes: AtomicU64,
-    /// The value of `written_bytes` at the start of the latest completed memtable flush.
+    /// The total memory in bytes of the rows that had been written when the latest completed flush
+    /// of the memtable started.
     flushed_bytes: AtomicU64,
     partitions: Partitions,
     times: TimeCorrections,

@@ -13,6 +13,10 @@
 //! A broker whose rounds keep failing cannot serve reads, and cannot arrange a handoff. Its writes
 //! may still arrive, though, and make it look alive. It therefore stops its heartbeats until a
 //! trial round succeeds, so that its peers take over as if it had crashed.
+//!
+//! A *symptom* is a sign of a fault, such as a slow round, and a broker becomes impaired if they
+//! last. A *drained* broker is one that an operator has told to hand off its shards. A *retired*
+//! broker has been gone for so long that its peers have removed its heartbeat object.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -61,9 +65,10 @@ const REQUEST_MAX: Duration = Duration::from_secs(2);
 const TIMELY_ROUND: Duration = READ_LEASE.checked_div(2).expect("the divisor is not zero");
 /// The number of consecutive failed rounds after which a broker stops its heartbeats.
 const FAILED_ROUNDS_MAX: u32 = 3;
-/// How long an impaired broker stops its heartbeats after one has failed: long enough for healthy
-/// peers to consider it dead and take over. That is more reliable than a handoff, whose several
-/// rounds an erratic connection may not complete for minutes.
+/// How long an impaired broker sends no heartbeat after a failed round, if a healthy peer could
+/// take its shards. That is long enough for the peers to consider it dead and take over, which is
+/// more reliable than a handoff, whose several rounds an erratic connection may not complete for
+/// minutes.
 const STEP_DOWN_SILENCE: Duration = Duration::from_secs(6);
 
 /// This broker's cluster membership.
@@ -80,7 +85,8 @@ pub struct Members {
     published: watch::Sender<u64>,
     /// Wakes the heartbeat task early, because there is new state to publish.
     changed: Notify,
-    /// The latest known contents of each shard, such as its tokens and end offsets.
+    /// The latest known facts that each shard publishes to the others, such as its access tokens
+    /// and end offsets.
     contents: Arc<KnownContents>,
     /// The lock on the data directory, which guarantees that no other process uses this broker's
     /// ID.
@@ -203,7 +209,8 @@ impl Members {
         self.bucket.path(&format!("{DIRECTORY}/{id}.drained"))
     }
 
-    /// The path of the object that a broker writes in a [trial round](Self::trial_round).
+    /// The path of the object that a broker writes in place of a heartbeat, to
+    /// [test](Self::trial_round) whether the store responds again.
     fn probe_path(&self, id: u32) -> Path {
         self.bucket.path(&format!("{DIRECTORY}/{id}.probe"))
     }
@@ -282,9 +289,9 @@ impl Members {
         }
     }
 
-    /// Runs one heartbeat round: publishes this broker's state, polls its peers and updates the
-    /// plan. `written` is the revision of this broker's previous heartbeat object, which is deleted
-    /// once a newer revision replaces it.
+    /// Runs one heartbeat round: publishes this broker's state, polls its peers and decides which
+    /// shards to own. `written` is the revision of this broker's previous heartbeat object, which
+    /// is deleted once a newer revision replaces it.
     async fn round(&self, beat: u64, written: &mut Option<u64>) -> Result<(), object_store::Error> {
         let begin = now();
         let (member, revision) = {
@@ -403,8 +410,8 @@ impl Members {
     }
 
     /// Acts on a successful round: records the peers' heartbeats, renews the read leases, and
-    /// computes and applies a new plan. The round started at `begin`, and wrote the state
-    /// `published` under `revision`.
+    /// decides which shards this broker takes, claims and hands off. The round started at `begin`,
+    /// and wrote the state `published` under `revision`.
     fn decide(&self, begin: Duration, published: &Member, revision: u64, found: PolledHeartbeats) {
         let state = &mut *self.state.lock();
         let now = now();
@@ -471,7 +478,8 @@ impl Members {
         replace(&self.assigned, BTreeSet::new());
     }
 
-    /// Waits until a released shard has its next owner, and the end of the handoff is published.
+    /// Waits until a shard that this broker has closed for a handoff has its next owner, and a
+    /// heartbeat has published the end of the handoff.
     async fn finish_handoff(&self, shard: ShardId) {
         let mut rounds = self.published.subscribe();
         let revision = loop {

@@ -37,7 +37,8 @@ pub(crate) struct MeteredStore {
 struct Kind(&'static str);
 
 impl Kind {
-    /// Classifies an object or a directory by the layout in `bucket.rs`.
+    /// Classifies an object or a directory by its path below the cluster's `prefix`, such as a
+    /// heartbeat, a write-ahead log object or a module.
     fn from_path(prefix: &Path, path: &Path) -> Self {
         let parts: Vec<_> = path.prefix_match(prefix).into_iter().flatten().take(4).collect();
         let names: Vec<&str> = parts.iter().map(AsRef::as_ref).collect();

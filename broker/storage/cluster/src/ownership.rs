@@ -14,8 +14,8 @@ use logmill_model::{Csn, as_ms};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-/// The fixed cost of a commit in a shard's load, expressed in bytes. The commit's actual size is
-/// added to it.
+/// The fixed number of bytes that each commit counts for, besides its actual size, in the write
+/// load by which shards are balanced among brokers.
 const ENTRY_WORK: u64 = 1024;
 
 /// Milliseconds since boot, including time spent suspended.
@@ -40,11 +40,12 @@ pub struct Ownership {
     /// A description of the shard's location, for error messages.
     place: String,
     lease: Mutex<Lease>,
-    /// A counter of the changes of `lease`, by which tasks wait for one.
+    /// A counter of the changes of the read lease, by which tasks wait for one.
     changes: watch::Sender<u64>,
     /// The sequence number of the shard's newest durable commit, which heartbeats publish.
     newest: AtomicU64,
-    /// The total work done for the shard, in bytes, from which its load is computed.
+    /// The total bytes committed to the shard, plus a fixed amount for each commit. The load by
+    /// which shards are balanced is the rate at which this grows.
     work: AtomicU64,
     /// Notifies the shard's log that it is about to be handed off to another broker.
     leaving: Notify,
@@ -58,7 +59,8 @@ enum Lease {
     Until(u64),
     /// The lease has run out or was disputed, so the store must be checked for fencing.
     Doubtful,
-    /// Another broker owns the shard.
+    /// This broker no longer owns the shard: another broker has taken it over, or this one has
+    /// given it up.
     Lost,
 }
 
@@ -89,7 +91,8 @@ impl Ownership {
         self.leaving.notify_one();
     }
 
-    /// Waits until [`prepare_to_leave`](Self::prepare_to_leave) has been called.
+    /// Waits until the shard is about to be handed off to another broker, which
+    /// [`prepare_to_leave`](Self::prepare_to_leave) signals.
     pub(crate) async fn wait_for_handoff(&self) {
         self.leaving.notified().await;
     }
@@ -149,7 +152,8 @@ impl Ownership {
         self.change(|lease| if lease == Lease::Doubtful { Lease::Until(0) } else { lease });
     }
 
-    /// Records that another broker now owns the shard.
+    /// Ends the lease for good, because another broker has taken over the shard or this one has
+    /// given it up.
     pub(crate) fn lose(&self) {
         self.change(|_| Lease::Lost);
     }
@@ -162,7 +166,7 @@ impl Ownership {
     /// Waits until the lease is valid, so that reads may be served.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if another broker owns the shard.
+    /// [`Error::Fenced`] if this broker no longer owns the shard.
     pub(crate) async fn confirmed(&self) -> Result<(), Error> {
         let mut changes = self.changes.subscribe();
         loop {

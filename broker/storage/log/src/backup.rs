@@ -3,8 +3,8 @@
 //! [`JournalLog::pin`](crate::JournalLog::pin) *pins* the files that hold all durable entries. The
 //! cleaner may replace them meanwhile, but they stay on disk until the [`PinnedLog`] is dropped.
 //! [`PinnedLog::copy_to`] copies them to the *target* directory, and verifies every entry. The copy
-//! of the active file ends with the last pinned entry and the seal of a closed log, so a broker
-//! opens the copy like its own directory after a shutdown.
+//! of the active file ends with the last pinned entry and a *seal*, the entry that closes a file,
+//! so a broker opens the copy like its own directory after a shutdown.
 //!
 //! While a backup is in progress, the target either contains the file [`INCOMPLETE`], which
 //! prevents opening a log there, or the previous backup. **A target is always a complete backup or
@@ -13,7 +13,7 @@
 //! state of the same log** (`previous.rs`).
 //!
 //! A backup contains the log and the objects, such as modules, that its entries reference. It omits
-//! what a broker regenerates: its certificate, tokens, compiled code and snapshots.
+//! what a broker regenerates: its certificate, tokens, compiled code and snapshots of its views.
 
 mod copy;
 mod directory;
@@ -66,7 +66,8 @@ pub struct Copied {
 }
 
 impl JournalLog {
-    /// Backs up the log, blocking the thread. See [`Log::back_up`](crate::Log::back_up).
+    /// Copies everything that is durable now to the directory that `request` names, and verifies
+    /// the copy. This is the blocking form of [`Log::back_up`](crate::Log::back_up).
     ///
     /// # Errors
     /// Same as the trait method.
@@ -136,7 +137,8 @@ impl PinnedLog {
         self.files.sealed.iter().map(|file| file.sealed_bytes()).sum()
     }
 
-    /// Copies the log. `on_progress` receives the number of copied bytes, and returns `false` to cancel.
+    /// Copies the log's files to `target`. After each sealed file, `on_progress` receives the bytes
+    /// done so far, including those that the target already had, and returns `false` to cancel.
     ///
     /// # Errors
     /// [`Error::BackupRejected`] if the target holds a backup that this log is not proven to
@@ -186,8 +188,8 @@ impl PinnedLog {
     }
 
     /// Copies the index of a log file if it is intact, which saves a scan when the backup is first
-    /// opened. The index gets its final name together with its file, since an index without a file
-    /// implies that the file is missing.
+    /// opened. The copy keeps a temporary name for as long as that of the log file does, since
+    /// recovery takes an index without a log file as proof that the file is missing.
     fn copy_index(&self, file: &Arc<LogFile>, target: &Target) -> Result<(), Error> {
         let files = &self.visible.files;
         let path = index_path(&file.path);

@@ -70,10 +70,11 @@ const GAIN_PART: u64 = 128;
 
 /// The state of the engine that determines which records the cleaner must retain.
 pub struct CleanerInputs<'a> {
-    /// The time of the newest entry, or a little earlier.
+    /// The current time, from which the ages of records are computed. It is the Unix epoch while
+    /// the broker does not trust the wall clock, so that nothing expires.
     pub now: Timestamp,
-    /// The sequence number of the newest commit that all of the engine's views have durably
-    /// checkpointed. The cleaner does not touch later commits.
+    /// The sequence number of the commit up to which the engine has durably saved the state of
+    /// producers. The cleaner does not touch later commits, from which recovery derives the rest.
     pub views_csn: Csn,
     /// Returns whether a partition is compacted by key.
     pub is_compacted: &'a dyn Fn(PartitionId) -> bool,
@@ -111,7 +112,7 @@ pub struct Cleaner {
     superseded: HashMap<(u64, PartitionId), u64>,
     /// The keys that the last scan has collected. They are dropped once the cleaner is idle.
     keys: Option<Arc<KeyMap>>,
-    /// The partitions that the last scan covered, whose keys are in `keys`.
+    /// The partitions that the last scan covered. The cleaner has their keys until it is idle.
     keyed: HashSet<PartitionId>,
     /// The partitions whose last scan could hold only a sample of their keys.
     partial: Vec<PartitionId>,
@@ -125,7 +126,8 @@ pub struct Cleaner {
     /// The time of the latest step of a lag pass.
     lag_pass_time: Option<Timestamp>,
     backlog_bytes: u64,
-    /// The value of the log's change counter when the last job was planned.
+    /// The log's count of changes that may create work (trims, deleted partitions and sealed files)
+    /// when the last job was planned.
     planned_at: u64,
 }
 
@@ -259,8 +261,8 @@ impl Cleaner {
         self.backlog_bytes
     }
 
-    /// Prepares the job that drops the files at these indexes of `view`, with the records that
-    /// commit it.
+    /// Prepares the job that drops the files at these positions in `view`'s list, with the
+    /// `_segments` records that commit it.
     fn dropping(&self, view: &CleanerView, files: &[usize]) -> Dropping {
         let files: Vec<_> = files.iter().map(|at| Arc::clone(&view.files[*at].file)).collect();
         let mut removed = self.removed.clone();

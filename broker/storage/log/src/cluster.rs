@@ -43,8 +43,9 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     /// The dead brokers, and the shards without an owner.
     fn health(&self) -> ClusterHealth;
 
-    /// Drains a broker, or ends that. A drained broker hands off its shards, and takes none while
-    /// another broker can. Returns `false` if the store did not confirm the change.
+    /// Marks a broker as drained, or removes that mark. A drained broker hands off its shards, and
+    /// takes none while another broker can. Returns `false` if the store did not confirm the
+    /// change.
     fn set_drained(&self, broker: u32, is_drained: bool) -> TaskFuture<'_, bool>;
 
     /// Whether `token` is the SHA-256 of a token that a broker of this cluster has created.

@@ -125,7 +125,9 @@ pub enum Error {
     /// The content of an object, such as a module, is corrupt.
     #[error("{name} is damaged; upload it again")]
     ObjectDamaged { name: String },
-    /// The operation was canceled. Nothing was changed.
+    /// The operation ended early: it was canceled, the runtime is shutting down, or its blocking
+    /// task panicked. The log's contents are unchanged, but a backup keeps the files that it has
+    /// copied.
     #[error("interrupted; finished parts are kept or redone")]
     Interrupted,
     /// A task has panicked, and only recovery can restore the log's state.

@@ -168,7 +168,7 @@ impl Files {
     }
 
     /// Builds the index of a sealed file from all its readable entries. Verifies their headers and
-    /// tables, but not their batches.
+    /// lists of batches, but not the batches themselves.
     fn scan(&self, file: &Arc<LogFile>, seal: &Seal) -> Result<IndexBuilder, Error> {
         let mut buffer = file.buffer(self.open(file)?);
         let mut index = IndexBuilder::default();

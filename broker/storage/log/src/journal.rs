@@ -30,7 +30,7 @@ use queue::Pending;
 #[derive(Debug)]
 pub(crate) struct Journal {
     queue: Arc<Queue>,
-    /// The preallocated files, whose number determines the disk level.
+    /// The preallocated journal files. Their number shows how full the disk is.
     pool: Arc<FilePool>,
     /// The commit sequence number of the last entry that was appended, durable or not.
     last_csn: Csn,

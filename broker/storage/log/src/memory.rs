@@ -26,9 +26,10 @@ pub struct MemoryLog(Arc<Shared>);
 struct Shared {
     state: Mutex<State>,
     /// The commits that are not durable yet. The lock is held while their completion callbacks run,
-    /// so that those run in order. It is separate from `state`, which the callbacks read.
+    /// so that those run in order. It is separate from the lock on the log's contents, which the
+    /// callbacks read.
     queue: Mutex<Queue>,
-    /// Notified when the queue has changed.
+    /// Notified when a commit is appended, and when commits are no longer held back.
     queued: Condvar,
     times: TimeCorrections,
 }

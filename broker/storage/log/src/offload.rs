@@ -11,7 +11,7 @@ use crate::{TaskFuture, run_blocking};
 /// Polls `work` on the blocking thread pool, so that its computations delay no other task.
 ///
 /// Unlike `block_on` in a blocking task, it holds no thread while `work` waits, and dropping it
-/// cancels `work`. A wait for the store must not hold a thread, because resolving the store's host
+/// cancels `work`. A wait for the object store must not hold a thread, because resolving its host
 /// name needs one too. Returns `None` if the runtime is shutting down, and passes on a panic.
 pub async fn offload<T: Send + 'static>(mut work: TaskFuture<'static, T>) -> Option<T> {
     let wakeup = Arc::new(Wakeup::default());

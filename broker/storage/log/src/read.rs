@@ -58,8 +58,8 @@ impl JournalLog {
         self.visible.is_accepted(corruption)
     }
 
-    /// Like [`Log::read`], but returns the batches with the times that they were written with,
-    /// without time corrections.
+    /// Reads a partition's batches from the offset `from` like [`Log::read`], but leaves them with
+    /// the times that they were written with, even if the log's time was later set back.
     fn read_written(
         &self,
         partition: PartitionId,

@@ -66,7 +66,7 @@ pub struct Opened {
     pub recovered: Recovered,
     /// The work that recovery had to do.
     pub repairs: Repairs,
-    /// The preallocated journal files, whose number determines the disk level.
+    /// The preallocated journal files. Their number shows how full the disk is.
     pub(crate) pool: Arc<FilePool>,
 }
 
@@ -96,8 +96,8 @@ pub fn open(storage: Arc<dyn Storage>, settings: Settings) -> Result<Opened, Err
     open_expecting(storage, settings, &ExpectedState::default())
 }
 
-/// Like [`open`], but also verifies the log against what a snapshot or a backup's manifest says it
-/// must contain.
+/// Like [`open`], but also verifies the log against what it must contain according to a backup's
+/// manifest, or to a snapshot, the engine's saved copy of its views.
 ///
 /// # Errors
 /// As [`open`]. Also [`Error::Missing`] if the log ends before an expected entry, and
@@ -234,7 +234,8 @@ struct FoundLog {
     gaps: MissingEntries,
     /// The paths of the files that are no longer part of the log, and are to be removed.
     dead: Vec<String>,
-    /// The paths of the files that have no valid header, and nothing that recovery must keep.
+    /// The paths of the files whose creation a power failure may have interrupted: journal files
+    /// with neither a valid header nor entries, and all segments without a valid header.
     blank: Vec<String>,
     /// The paths of the indexes whose log file is missing.
     stray_indexes: Vec<String>,

@@ -39,8 +39,8 @@ pub struct Settings {
     /// leaves more disk bandwidth to producers and readers.
     pub cleaner_bytes_per_second: u64,
     /// The memory in bytes that the cleaner uses for the keys of compacted partitions. If the keys
-    /// do not fit, compaction needs more passes. The default is 1/32 of the machine's memory, but
-    /// between 16 MiB and 2 GiB.
+    /// do not fit, compaction needs more passes. The default is 1/32 of the machine's memory,
+    /// clamped to between 16 MiB and 2 GiB.
     pub compaction_bytes: usize,
     /// How long tombstones are retained, so that readers see them.
     pub tombstones_kept: Duration,

@@ -62,7 +62,8 @@ pub trait LogStore: fmt::Debug + Send + Sync {
         not_shared()
     }
 
-    /// Deletes a checkpoint, so that its space is reclaimed before it expires.
+    /// Deletes the contents that [`Log::checkpoint`] preserved for a backup, so that their space is
+    /// reclaimed before they expire.
     ///
     /// # Errors
     /// If the store fails.
@@ -127,11 +128,12 @@ pub trait LogHost: Send + Sync {
     /// of earlier entries to rebuild it.
     fn checkpoint(&self) -> TaskFuture<'_, Result<(), NotCommitted>>;
 
-    /// The CSN up to which all of the host's views of the log are durably checkpointed. The cleaner
-    /// must not change later entries, since recovery reads them.
+    /// The CSN up to which the state of producers is durably saved. The cleaner must not change
+    /// later entries, since recovery derives the rest of that state from them.
     fn checkpointed_csn(&self) -> Csn;
 
-    /// The time of the newest entry, or a little earlier.
+    /// The current time, for computing the ages of records. It is the Unix epoch while the broker
+    /// does not trust the wall clock, so that nothing expires.
     fn confirmed_now(&self) -> Timestamp;
 
     /// Returns a predicate for whether a partition is compacted by key, under the topic policies

@@ -157,7 +157,8 @@ pub trait Log: fmt::Debug + Send + Sync {
     /// # Errors
     /// [`Error::BackupRejected`], [`Error::ObjectDamaged`], or [`Error::NotAccepted`] for
     /// corruption whose loss was not accepted. After [`Error::Interrupted`], [`Error::Io`] or
-    /// [`Error::Sync`], the directory is flagged as incomplete, and the next backup continues it.
+    /// [`Error::Sync`], the directory either still holds its previous backup or is flagged as
+    /// incomplete, and the next backup reuses the files that were copied.
     fn back_up(&self, request: BackupRequest) -> LogFuture<'_, BackupReport>;
 
     /// Preserves the durable contents of a shared log as they are now, so that
@@ -195,7 +196,7 @@ pub trait Log: fmt::Debug + Send + Sync {
         self.ends(partition).start
     }
 
-    /// The offset after a partition's last durable batch: its high watermark.
+    /// The offset after a partition's last durable batch, which Kafka calls its high watermark.
     fn end_offset(&self, partition: PartitionId) -> Offset {
         self.ends(partition).end
     }
@@ -242,9 +243,9 @@ pub trait LogWriter: fmt::Debug + Send {
     /// `logmill_model::limits`.
     fn append(&mut self, entry: NewEntry, done: Completion) -> Result<(), Stopped>;
 
-    /// Reports that a caller is waiting for the pending entries to become durable, and has had more
-    /// to commit for the duration `_lasted`. A log that delays writes in order to combine them can
-    /// then write sooner, so that it does not limit the caller's throughput.
+    /// Reports that a caller has more to commit, but is waiting for the pending entries to become
+    /// durable. `_lasted` is how long it has had such a backlog. A log that delays writes in order
+    /// to combine them can then write sooner, so that it does not limit the caller's throughput.
     fn report_backlog(&self, _lasted: Duration) {}
 
     /// Reports how full the disk is. An entry that is appended to a full disk waits for space, so

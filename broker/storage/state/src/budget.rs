@@ -11,6 +11,9 @@
 //! tenant's holders may together use eight ninths, so that one of them does not block the rest.
 //! This is the dynamic threshold of Choudhury and Hahne, "Dynamic queue length thresholds for
 //! shared-memory packet switches" (1998), with α = 4 and 8.
+//!
+//! A *ledger* is the bookkeeping of one budget. A holder's *share* is its entry there: the memory
+//! that all its accounts use together.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -196,7 +199,9 @@ impl Drop for Account {
 struct Ledger {
     max_bytes: u64,
     used_bytes: u64,
-    /// The rights on a topic that let a token make the topic's holders grow in this budget.
+    /// The rights that make a holder belong to a tenant in this budget, if the tenant's token has
+    /// one of them on the holder's topic. They are those with which a token can cause the holder to
+    /// use more memory.
     rights: &'static [Right],
     shares: HashMap<Holder, Share>,
     tenants: HashMap<TokenName, Tenant>,
@@ -206,9 +211,10 @@ struct Ledger {
 #[derive(Debug)]
 struct Share {
     bytes: u64,
-    /// The topic that determines the holder's tenants; see [`Account::topic`].
+    /// The topic that determines the holder's tenants: the holder itself, or a deployment's first
+    /// source. `None` if the holder is a token, or has no source.
     topic: Option<TopicName>,
-    /// The tenants that have a right on `topic`.
+    /// The tenants that the holder belongs to, because their tokens have a right on its topic.
     tenants: Vec<TokenName>,
 }
 

@@ -8,6 +8,9 @@
 //!
 //! **The cache holds only durable changes, and is discarded on any doubt.** [`store`](crate::store)
 //! fills it from the log.
+//!
+//! Here, an *entry* is any key of the state with its value. The *index by due time* consists of
+//! additional keys, which are derived from the entries that have a due time.
 
 pub(crate) mod budget;
 pub(crate) mod change;
@@ -111,8 +114,8 @@ pub(crate) struct Cache {
     /// The directory that has a subdirectory for each state that was flushed. It is created on
     /// demand.
     pub(crate) dir: PathBuf,
-    /// The prefix of the subdirectories of private states. It differs at each start, so that
-    /// leftovers can be told apart.
+    /// The prefix of the names of the subdirectories of private states. It differs at each start of
+    /// the shard, so that those which an earlier start has left behind can be recognized.
     pub(crate) scratch: String,
     pub(crate) log: Arc<dyn Log>,
     /// The files next to the log, among which the checkpoints are stored.
@@ -135,9 +138,10 @@ impl Cache {
         if has_space { Ok(()) } else { Err(StateUnavailable::DiskFull) }
     }
 
-    /// Builds the [`Stamp`] for a copy of a state that has every change before the start of
-    /// `position`, and some of those before its end. Returns `None` if the log has no batch that
-    /// ends there, or has a loss that an operator has not accepted.
+    /// Builds the [`Stamp`], which identifies a position in the log, for a copy of a state that has
+    /// every change before the start of `position`, and some of those before its end. Returns
+    /// `None` if the log has no batch that ends there, or has a loss that an operator has not
+    /// accepted.
     pub(crate) async fn stamp(
         &self,
         partition: PartitionId,

@@ -3,6 +3,9 @@
 //! A *proposer* passes a commit to the sequencer, which either rejects it or *sequences* it: gives
 //! it a commit sequence number (CSN), a time and offsets. The commit is then *in flight* until it
 //! is durable.
+//!
+//! If the copies that bindings make do not fit their commit, they are *deferred*: that commit
+//! assigns their offsets, and later commits write them.
 
 use bytes::Bytes;
 use logmill_model::{
@@ -43,13 +46,13 @@ pub struct Append {
     /// The ID, epoch and first sequence number of the batch's producer, if that is an idempotent
     /// producer.
     pub producer: Option<ProducerStamp>,
-    /// How many modules the records have passed through.
+    /// How many hops the records have taken, through modules, bindings or dead-lettering.
     pub hops: u8,
     /// The idempotency keys of the batch's records, if the topic has a dedupe window.
     pub keys: Option<BatchKeys>,
-    /// The records in earlier appends from which this batch's records derive, as a router's outputs
-    /// or a binding's copies. It is set if those may be duplicates, in which case the derived
-    /// records are not stored either.
+    /// For a batch of a router's outputs or a binding's copies, the records in earlier appends of
+    /// the commit that they were made from. It is set if those records may turn out to be
+    /// duplicates, in which case the outputs or copies are not stored either.
     pub sources: Option<OutputSources>,
     /// If true, and the topic was deleted since the proposer looked it up, this append is omitted
     /// instead of failing the commit. The result is the same as if the commit had preceded the
@@ -64,7 +67,9 @@ pub struct Append {
     /// Whether the batch goes to a forwarding queue, and the shard that receives it must still
     /// apply the topic's bindings.
     pub awaits_routing: bool,
-    /// See [`Envelope::watermark`](logmill_model::Envelope::watermark).
+    /// The lowest output watermark, before this commit, of the stream modules that write to the
+    /// topic; `None` if the batch has none. It is stored as
+    /// [`Envelope::watermark`](logmill_model::Envelope::watermark).
     pub watermark: Option<Timestamp>,
     /// The base offset that the batch must get, instead of the partition's end. It is set for the
     /// local copy of a table, which keeps the offsets of another shard, and for deferred copies,
@@ -76,9 +81,9 @@ pub struct Append {
     /// If the batch belongs to a Kafka transaction: that transaction's producer, and the batch's
     /// role in it.
     pub transaction: Option<(ProducerIdentity, TransactionRole)>,
-    /// If set, the append consists of these copies, which [later commits
-    /// write](crate::commit::deferred). `batch` then only spans their offsets, and another append
-    /// of the commit stores their originals in `_copies`.
+    /// If set, the append consists of these deferred copies, which [later commits
+    /// write](crate::commit::deferred). The append's `batch` then only spans their offsets, and
+    /// another append of the commit stores their originals in `_copies`.
     pub deferred: Option<Vec<CopyRun>>,
 }
 
@@ -156,8 +161,9 @@ pub struct RevisionKey {
     pub key: Bytes,
 }
 
-/// The version of an internal record, as a pair of its generation and its revision number. It is
-/// `(0, 0)` if the record does not exist.
+/// The version of an internal record, as a pair of its generation and its revision number. The
+/// generation of a cursor grows when an operator moves it, and the revision number of any record
+/// with each commit that changes it. The pair is `(0, 0)` if the record does not exist.
 pub type Revision = (u32, u64);
 
 /// The result of a commit that is durable: its position in the log, and the records that were not
@@ -180,7 +186,8 @@ pub struct Committed {
     /// [topic](Append::ends_with_topic) or [queue](Append::ends_with_queue) was deleted, or a queue
     /// was full.
     pub omitted: Vec<usize>,
-    /// The appends among `omitted` that were omitted because a [queue was full](OnFullQueue::Omit).
+    /// The appends that were omitted because a [queue was full](OnFullQueue::Omit). Their indices
+    /// are also listed in `omitted`.
     pub overflowed: Vec<Overflowed>,
 }
 
@@ -326,8 +333,9 @@ pub enum Rejection {
     /// An append cannot be part of its Kafka transaction, or a transaction cannot be changed.
     #[error(transparent)]
     Transaction(TransactionError),
-    /// The disk is too full for a commit of this class. This is checked before all other
-    /// conditions.
+    /// The disk is too full for a commit of this class. This is checked before the commit's
+    /// preconditions. A resent batch that is already stored gets [`Duplicate`](Self::Duplicate)
+    /// instead.
     #[error("disk full; free space or delete a topic, and writes resume automatically")]
     DiskFull,
     /// A binding that would have to copy a lane's output records cannot do so now, for example

@@ -12,6 +12,9 @@
 //! reboot, the downtime is unknown. If the newest entry is then more than an hour from the wall
 //! clock, that clock is *unconfirmed*: **age-based retention is suspended** for ten minutes, or
 //! until an operator accepts the clock. If that entry is in the future, time continues from there.
+//!
+//! The *guarded* or *believed* time is the result of these rules, and is the time that the broker
+//! uses.
 
 mod boot_time;
 
@@ -103,7 +106,8 @@ struct Inner {
     /// The file that saves the time for the next start. It has its own lock, so that reading the
     /// time does not wait for a write.
     boot_time: Mutex<BootTime>,
-    /// See [`Clock::gains`].
+    /// Notified when this clock has run ahead of Tokio's timers, so that sleeping tasks set their
+    /// timers again. See [`Clock::gains`].
     gains: watch::Sender<()>,
 }
 
@@ -209,7 +213,8 @@ impl Clock {
         self.0.gains.subscribe()
     }
 
-    /// Polls the clock to detect [gains](Self::gains), so that no other task has to. Never returns.
+    /// Polls the clock, and sends the notifications of [`gains`](Self::gains) whenever it has run
+    /// ahead of Tokio's timers, so that no other task has to poll. Never returns.
     pub async fn detect_gains(self) {
         let started = Instant::now();
         // The smallest difference between this clock and the timers' clock since the last gain.

@@ -21,6 +21,11 @@
 //! The sequencer also appends entries of its own: pages of [idempotency keys](crate::keys), and
 //! *producer checkpoints*, which save the sequence numbers of idempotent producers to the internal
 //! topic `_producers`.
+//!
+//! A *window* has the recent idempotency keys of one topic or consumer, and a *page* is a record
+//! that saves many of them. If the copies that bindings make do not fit their commit, they are
+//! *deferred*: the commit stores only a *plan* of them, and later entries write them. Their
+//! partitions are *reserved* until then.
 
 mod bounded_queues;
 mod capacity;
@@ -239,8 +244,9 @@ impl Sequencer {
         self.propose_in(reserve(&self.module_bytes, permits).await?, commit).await
     }
 
-    /// Tells the journal that a proposer is waiting for the entries in flight, and has had more
-    /// work for the time `lasted`. See [`LogWriter::report_backlog`].
+    /// Tells the journal that a proposer is waiting for the entries in flight, and has had more to
+    /// commit for the duration `lasted`. A log that delays writes in order to combine them can then
+    /// write sooner. See [`LogWriter::report_backlog`].
     pub fn report_backlog(&self, lasted: Duration) {
         // A closed journal has no pending entries.
         let _ = self.with_state(|state| state.journal.report_backlog(lasted));
@@ -298,7 +304,8 @@ impl Sequencer {
     }
 
     /// Writes a producer checkpoint, which saves the changed producers to `_producers`, and waits
-    /// until it is durable.
+    /// until it is durable. If no producer has ever registered, writes nothing and returns
+    /// [`Outcome::Unknown`].
     pub async fn checkpoint(&self) -> Result<Outcome, Error> {
         let (reply, handle) = CommitHandle::new();
         self.with_state(|state| state.checkpoint(reply))?;
@@ -366,7 +373,7 @@ struct SequencerState {
     /// The log's writer, which makes sequenced entries durable in their order.
     journal: Box<dyn LogWriter>,
     views: Arc<Views>,
-    /// The epoch of this run of the shard, which each [`Committed`] reports.
+    /// The epoch that the shard got when it was opened, which each [`Committed`] reports.
     epoch: Epoch,
     clock: Clock,
     held: Arc<HeldRejections>,

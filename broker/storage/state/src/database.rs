@@ -77,7 +77,7 @@ pub struct Database {
     /// The memory budgets, which all shards of the process share.
     pub budgets: Budgets,
     pub clock: Clock,
-    /// The components that are halted because internal records are lost.
+    /// The parts of the shard, such as lanes, that are halted because internal records are lost.
     pub quarantine: Arc<Quarantine>,
 
     pub reader: Reader,
@@ -89,7 +89,8 @@ pub struct Database {
 
     pub committer: Committer,
     pub catalog_writer: CatalogWriter,
-    /// The idempotency keys that are taken, including those of commits that are not durable yet.
+    /// The idempotency keys in the dedupe windows of topics and the claims of consumers, including
+    /// those of commits that are not durable yet.
     pub keys: Arc<Keys>,
     pub schedule_ids: ScheduleIds,
     pub delivery_meter: Arc<DeliveryMeter>,

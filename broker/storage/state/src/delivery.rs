@@ -19,6 +19,9 @@
 //!
 //! This code is pure: it uses no threads, modules, log or clock. Nothing is rolled back: after a
 //! rejected commit, the driver drops the `Delivery` and [loads](Delivery::load) the durable state.
+//!
+//! A parked record is *due* once its retry time has come, and no other record of its key precedes
+//! it.
 
 mod attempt;
 mod changes;
@@ -118,7 +121,8 @@ pub struct Delivery {
     granted: u64,
     /// The records of `_cursors` that the next commit writes or deletes, besides the cursor.
     changed: BTreeSet<Change>,
-    /// An upper bound on the number of parked and leased records that `changed` covers.
+    /// An upper bound on the number of parked and leased records that the next commit writes or
+    /// deletes.
     changed_records: usize,
 }
 
@@ -189,8 +193,8 @@ impl Delivery {
     }
 
     /// Sets by how many bytes the [memory](Self::memory_bytes) of the parked and leased records may
-    /// grow from now on. One record is always allowed, so that a lane whose records succeed never
-    /// waits.
+    /// grow from now on. A lane that has no such records is always allowed one, so that a lane
+    /// whose records succeed never waits.
     pub fn set_room(&mut self, bytes: u64) {
         self.capacity = (self.open_records() + bytes / OPEN_RECORD_BYTES).max(1);
     }
@@ -318,7 +322,8 @@ impl Delivery {
     }
 
     /// Notes that the response to an HTTP call has arrived: makes the parked record at `offset`
-    /// due, if it awaits the call with this ticket number. This changes nothing durable.
+    /// due, if the call that it awaits has the number `ticket` among the record's calls. This
+    /// changes nothing durable.
     pub fn answer_call(&mut self, offset: Offset, ticket: u32) {
         let awaits = |record: &ParkedRecord| record.calls == Some(ParkedCalls::Awaiting(ticket));
         if self.parked.get(offset).is_some_and(awaits)
@@ -371,17 +376,17 @@ impl Delivery {
         }
     }
 
-    /// Whether a parked record was [moved to the back](Self::move_to_back), so that the next new
-    /// record goes first. The parked record still counts as due, so that it can make room if no new
-    /// record is admitted.
+    /// Whether a parked record was [moved to the back](Self::move_to_back), behind new records that
+    /// are not fetched yet, so that the next new record goes first. The parked record still counts
+    /// as due: if the limit of open records blocks new ones, delivering it makes room for them.
     pub fn is_behind_new(&self, offset: Offset) -> bool {
         let requeued = self.parked.get(offset).and_then(|record| record.requeued.as_deref());
         requeued.is_some_and(|requeued| self.cursor.next < requeued.end)
     }
 
-    /// Chooses a parked record with which to probe a failing host: the one whose last attempt is
-    /// the oldest, or one that was never tried. Considers only the records that have been due the
-    /// longest, and are first for their keys.
+    /// Chooses a parked record to send as a test of whether a failing HTTP host has recovered: one
+    /// that was never tried, or else the one whose last attempt is the oldest. Considers only the
+    /// records that have been due the longest, and are first for their keys.
     pub fn least_recently_tried(&self, now: Timestamp) -> Option<Offset> {
         let due = self.parked.first_due(now).take(PROBE_CANDIDATES_MAX);
         due.min_by_key(|offset| (self.tried_ts(*offset), *offset))
@@ -455,12 +460,14 @@ impl Delivery {
         self.parked.len() as u64 + self.cursor.next.distance_to(end)
     }
 
-    /// Whether new records may be handled, or the parked and leased records are at their limit.
+    /// Whether new records may be handled. They may not while the parked and leased records are at
+    /// their limit.
     pub fn has_room(&self) -> bool {
         std::slice::from_ref(self).has_room()
     }
 
-    /// Describes for an operator why new records are blocked; see [`LaneDelivery::describe_limit`].
+    /// Describes for an operator which limit of parked and leased records blocks new records.
+    /// Returns `None` if they are not blocked, or if blocking is expected, as with partition order.
     pub fn describe_limit(&self) -> Option<String> {
         std::slice::from_ref(self).describe_limit()
     }

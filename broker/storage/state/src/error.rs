@@ -68,8 +68,8 @@ pub enum Error {
         /// The partition's durable end offset.
         end: Offset,
     },
-    /// A read was tried several times, and each time the cleanup of aborted transactions interfered
-    /// with it.
+    /// A read was tried several times, and each time the broker forgot an aborted transaction
+    /// meanwhile, so that the read might have returned its records.
     #[error(
         "the read was repeatedly interrupted by the cleanup of aborted transactions; try again"
     )]

@@ -45,8 +45,8 @@ impl From<u128> for Fingerprint {
 /// Computes the hash of the idempotency key of each record in a batch that has one.
 ///
 /// The result depends only on the stored bytes, so recovery finds the same keys that the sequencer
-/// was given. An empty key counts as none. Dead letters, routed or not, have none either, because
-/// each must be stored.
+/// was given. An empty key counts as none. Dead letters, and failed records that a queue has routed
+/// to another topic, count as having none too, because each must be stored.
 pub fn from_batch(records: PlainBatch, scope: IdempotencyScope) -> BatchKeys {
     let keys = keys(&records).filter(|(_, key)| Idempotency::is_key(key));
     let keys =

@@ -131,13 +131,15 @@ impl Keys {
 pub struct KeyWindow {
     /// The partition of `_keys` to which this window's keys are saved.
     pub(crate) pages: PartitionId,
-    /// The lock is held for the keys of at most one commit, so that the sequencer never waits long.
+    /// The keys and their bookkeeping. The lock is held for the keys of at most one commit, so that
+    /// the sequencer never waits long.
     state: Mutex<WindowState>,
 }
 
 struct WindowState {
     table: KeyTable,
-    /// The account in the memory budget for keys, which is charged for `table`.
+    /// The account in the memory budget for keys, which is charged for the window's keys and their
+    /// index.
     account: Account,
     /// How many of the newest keys are not saved to `_keys` yet.
     unsaved_keys: usize,

@@ -1,7 +1,13 @@
-//! The limits and thresholds of the sequencer, the views, maintenance and the delivery core.
+//! The limits and thresholds of the sequencer, the views, maintenance and the delivery of records.
 //!
 //! A commit is *in flight* from when it is proposed until it is durable. An *entry* is a commit as
-//! the log stores it.
+//! the log stores it. *Deferred copies* are the copies of bindings that do not fit their commit, so
+//! that later entries write them.
+//!
+//! Three mechanisms shorten the recovery at startup. A *snapshot* has the views of the internal
+//! topics. A *save* writes the new idempotency keys of a topic or consumer to `_keys`. A
+//! *checkpoint of the producers* writes the sequence numbers of idempotent producers to
+//! `_producers`.
 
 use std::time::Duration;
 
@@ -30,11 +36,13 @@ pub const OPEN_RECORD_BYTES: u64 = 400;
 /// takes up to 300 bytes.
 pub const OPEN_CHANGES_MAX: usize = 8192;
 
-/// The maximum number of due records among which one is chosen to probe a failing host.
+/// The maximum number of due parked records among which one is chosen to test whether a failing
+/// HTTP host has recovered.
 pub(crate) const PROBE_CANDIDATES_MAX: usize = 10_000;
 
-/// How many backward resets a lane's cursor keeps separately, before it merges the oldest. It must
-/// be at least 2. Each adds up to 80 bytes to every commit of the lane.
+/// How many backward resets a lane's cursor describes separately, with the offsets that each has
+/// made it repeat. Beyond that, it merges the oldest two. It must be at least 2. Each adds up to 80
+/// bytes to every commit of the lane.
 pub(crate) const PASSES_MAX: usize = 4;
 
 /// How many bytes of completed outgoing HTTP requests a deployment keeps for traces and replays.
@@ -47,8 +55,8 @@ pub(crate) const AUDIT_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 256 << 20 }
 /// keys. Each holds a few MB until its batches are used.
 pub(crate) const READS_MAX: usize = 8;
 
-/// How often a read is tried if the cleanup of aborted transactions interferes with it. One cleanup
-/// takes up to two commits.
+/// How often a read is tried if the broker forgets an aborted transaction during it, or if it has
+/// to wait for memory. One cleanup of aborted transactions takes up to two commits.
 pub(crate) const READ_TRIES_MAX: usize = 4;
 
 /// The size of each read of an internal topic during recovery, in bytes.
@@ -137,8 +145,9 @@ pub const FORWARDING_BYTES_MAX: u64 = 256 << 20;
 /// records to. All its transaction markers must fit in one commit.
 pub const TRANSACTION_PARTITIONS_MAX: usize = logmill_model::limits::APPENDS_MAX - 96;
 
-/// How many of the most recently deleted topics the sequencer remembers, so that it can omit late
-/// copies for them. A commit with a copy for a topic that was deleted earlier is rejected.
+/// How many of the most recently deleted topics the sequencer remembers, so that it can omit the
+/// copies that bindings made for them just before the deletion. A commit with a copy for a topic
+/// that was deleted earlier is rejected.
 pub(crate) const DELETED_TOPICS_MAX: usize = 4096;
 
 /// The least time for which a repair's correction is kept after its append, in milliseconds, even

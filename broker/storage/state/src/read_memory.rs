@@ -41,9 +41,9 @@ const PATIENCE: Duration = Duration::from_millis(500);
 pub(crate) struct ReadMemory {
     /// Limits the concurrent loads from storage. Each permit stands for [`BATCH_BYTES_MAX`] bytes.
     loads: Semaphore,
-    /// The memory for the large batches of any topic.
+    /// The memory for the large batches of any topic, apart from the reserve.
     common: Pool,
-    /// The memory for one large batch per topic, if `common` is full.
+    /// The reserve: memory for one large batch per topic, for when the other pool is full.
     reserve: Pool,
     /// For each topic, the lock that is held by the one reader which uses `reserve` or waits for
     /// it.

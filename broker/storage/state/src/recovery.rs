@@ -29,10 +29,11 @@ use expected::expected_state_with;
 pub struct RecoveredState {
     pub(crate) validator: CommitValidator,
     pub(crate) budgets: Budgets,
-    /// The plans of the deferred copies that are not completely written yet.
+    /// The plans, in `_copies`, of the copies that did not fit their commit and are not completely
+    /// written yet.
     pub(crate) plans: Vec<CopyPlan>,
     pub views: DurableViews,
-    /// The components that are halted because internal records are lost.
+    /// The parts of the shard, such as lanes, that are halted because internal records are lost.
     pub quarantine: Quarantine,
     /// The partitions that are still in the log, although their topic or deployment was deleted.
     pub deleted: Vec<PartitionId>,

@@ -48,7 +48,8 @@ impl ScheduleIds {
         ScheduleId::from_key(self.shard, fingerprint)
     }
 
-    /// Returns the ID under which a cron entry is locked.
+    /// Returns the ID under which a cron entry is locked, so that it can use the same locks as
+    /// delayed records.
     pub fn for_cron(&self, name: &CronName) -> ScheduleId {
         self.for_key(fingerprints::from_key(format!("cron/{name}").as_bytes()))
     }

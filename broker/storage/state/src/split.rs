@@ -108,8 +108,8 @@ impl Split {
         if reasons.is_empty() { Ok(split) } else { Err(reject(reasons)) }
     }
 
-    /// Returns the topics that stay in one shard although they were allowed to spread, each with
-    /// the reason.
+    /// Returns the topics that stay in one shard although their settings allow them to be spread
+    /// over several, each with the reason.
     pub fn confined(&self) -> &BTreeMap<TopicName, String> {
         &self.layout.confined
     }
@@ -158,8 +158,9 @@ struct Lanes<'a> {
     name: &'a DeploymentName,
     /// The deployment's record after the split.
     record: &'a DeploymentRecord,
-    /// The parent's new shards that run the deployment; never empty. The first also gets whatever
-    /// belongs to none of its source partitions.
+    /// The parent's new shards that run the deployment; never empty. The first also gets the
+    /// deployment's data that belongs to none of its source partitions, such as its counts of HTTP
+    /// requests.
     heirs: Vec<ShardId>,
 }
 

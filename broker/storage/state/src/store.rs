@@ -36,8 +36,9 @@ pub use crate::cache::layer::InlineKey;
 pub use crate::cache::{DiskReads, KEY_OVERHEAD_BYTES, KeyRange, StateUnavailable, cost};
 pub use task::StateTask;
 
-/// The total [`cost`] of changes at which a commit of [`DeploymentState::write`] takes no more, in
-/// bytes. With its last change, the commit still fits one batch.
+/// The size of changes at which a commit of [`DeploymentState::write`] takes no more, in bytes as
+/// they count toward the state quota ([`cost`]). With its last change, the commit still fits one
+/// batch.
 const WRITE_BYTES: u64 = 512 << 10;
 
 /// Creates an empty private state. If it grows large, it moves to temporary files, which are

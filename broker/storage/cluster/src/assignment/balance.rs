@@ -1,7 +1,8 @@
 //! Measures the load of shards, and chooses the moves between brokers that balance it.
 //!
-//! A shard's *load* is its write rate in KiB per second, and its *weight* is its load plus a
-//! constant. The *takers* are the brokers that may be given more shards.
+//! A shard's *load* is the rate of its *work* in KiB per second: the bytes that it writes, plus a
+//! fixed amount for each commit. Its *weight* is its load plus a constant. The *takers* are the
+//! brokers that may be given more shards.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -31,7 +32,7 @@ pub(super) struct Move {
 pub(crate) struct Meter {
     /// The average load, in KiB per second.
     average: u64,
-    /// The value of the shard's work counter at the last sample, in bytes.
+    /// The total work that had been done for the shard by the last sample, in bytes.
     work: u64,
     /// The time of the last sample.
     sampled: Duration,
@@ -58,7 +59,7 @@ impl Meter {
     }
 }
 
-/// The weight of a shard, according to the load that this broker has published for it.
+/// The weight of a shard, according to the load that the broker `member` has published for it.
 fn weight(member: &Member, shard: ShardId) -> u64 {
     IDLE_WEIGHT + member.loads.get(&shard).copied().unwrap_or_default()
 }
@@ -72,8 +73,8 @@ fn total(member: &Member) -> u64 {
 /// worthwhile one. Returns `None` if the load is balanced well enough.
 ///
 /// A move is worthwhile if the weight that the giving broker keeps exceeds the receiving broker's
-/// by more than a quarter. It is then an improvement even if every load is off by a tenth, so noise
-/// never reverses it.
+/// by more than a quarter, and the shard is not a negligible part of the giving broker's weight. It
+/// is then an improvement even if every load is off by a tenth, so noise never reverses it.
 pub(super) fn next_move(takers: &Brokers<'_>) -> Option<Move> {
     let (to_weight, to) = takers.iter().map(|(id, member)| (total(member), *id)).min()?;
     let mut moves = Vec::new();

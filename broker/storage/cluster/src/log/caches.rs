@@ -31,7 +31,7 @@ const ENTRY_BYTES: u64 = 256;
 #[derive(derive_more::Debug)]
 #[debug("Caches")]
 pub(crate) struct Caches {
-    /// The cache of decoded blocks, indexes and filters of tables.
+    /// The cache of the decoded parts of tables: their blocks, indexes and Bloom filters.
     pub(super) blocks: Arc<dyn DbCache>,
     pub(super) read_ahead: ReadAhead,
     /// The memory in bytes for caching the newest batches, which is divided equally among the logs.
@@ -61,7 +61,7 @@ impl Default for Caches {
 }
 
 impl Caches {
-    /// Returns an ID that separates the entries of a log from those of all other logs, including
+    /// Returns an ID that separates the cached data of a log from that of all other logs, including
     /// earlier ones of the same shard.
     pub(super) fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)

@@ -3,8 +3,8 @@
 //! The database stores batches by partition, so the export merges all partitions by commit sequence
 //! number (CSN) to rebuild the commits. They get new CSNs, because many commits are gone and a
 //! journal has no gaps. Offsets and timestamps are preserved. Two kinds of records refer to CSNs
-//! and are omitted: the journal's segment metadata, and the producer checkpoint, which recovery can
-//! do without.
+//! and are omitted: the journal's segment metadata, and the *producer checkpoint*, the saved state
+//! of all producers, which recovery can do without.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -36,9 +36,9 @@ const IN_FLIGHT: u64 = 4096;
 /// The log that an export reads.
 #[derive(Clone, Copy)]
 pub(super) enum Source<'a> {
-    /// A log that this broker owns, up to the entry that is durable when the copy begins.
+    /// A log that this broker owns, up to the last commit that is durable when the copy begins.
     Owned(&'a SlateLog),
-    /// A read-only checkpoint of a log, which another broker may own.
+    /// A read-only snapshot of the database of a log, which another broker may own.
     Checkpoint(&'a CheckpointLog<'a>),
 }
 

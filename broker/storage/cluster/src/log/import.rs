@@ -15,12 +15,14 @@ use super::rows;
 use super::writer::{Chunks, CurrentSlice};
 use super::{Shared, failed};
 
-/// The number of newest commits whose producer envelopes are copied. A producer that has been idle
-/// for longer must register again, unless a checkpoint has its state.
+/// The number of newest commits for which the envelopes of producers' batches are copied, so that
+/// retried batches are recognized. A producer that has been idle for longer must register again,
+/// unless the log has saved its state in a producer checkpoint.
 const PRODUCERS_ENTRIES: u64 = 1_000_000;
 
-/// Durably copies the log `source` into the database of `shared`, with new batches going to
-/// `slice`. With `part`, copies only what that split assigns to that shard.
+/// Durably copies the log `source` into the database of `shared`. `slice` is the separately stored
+/// part of that database that new batches go to. With `part`, copies only what that split assigns
+/// to that shard.
 pub(super) async fn import(
     shared: &Arc<Shared>,
     slice: CurrentSlice,
@@ -62,7 +64,8 @@ impl Sink for Import<'_> {
     }
 }
 
-/// Writes batches and their chunks to the database, without waiting until they are durable.
+/// Writes batches to the database, together with the index rows (chunks) that locate them, without
+/// waiting until they are durable.
 async fn append(
     shared: &Arc<Shared>,
     slice: &mut CurrentSlice,

@@ -44,8 +44,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const CHECKPOINT_ENTRIES: u64 = 50_000;
 /// Minimum interval between key compactions.
 const COMPACT_KEYS_EVERY: Duration = Duration::from_secs(60);
-/// The least new data in compacted partitions, in bytes, that is compacted soon. Less waits for
-/// [`COMPACT_LITTLE_EVERY`].
+/// The size in bytes that new data in compacted partitions must reach for a key compaction to run
+/// soon. With less, it waits for at least [`COMPACT_LITTLE_EVERY`].
 const NEW_BYTES_MIN: u64 = 64 << 10;
 /// The minimum interval between key compactions while there is less new data than
 /// [`NEW_BYTES_MIN`].
@@ -73,10 +73,11 @@ pub(super) struct Compactions {
     log: OnceLock<Weak<Shared>>,
     /// The keys that the latest key compaction has read; `None` before the first one.
     keys: RwLock<Option<Arc<KeyCompaction>>>,
-    /// Whether `keys` has changed since the last rewrite of the compacted partitions was scheduled.
+    /// Whether a key compaction has read the keys again since the last rewrite of the compacted
+    /// partitions was scheduled.
     has_new_keys: AtomicBool,
-    /// Whether tables are being replaced, so that the memtable must be flushed before SlateDB can
-    /// delete the old ones.
+    /// Whether SlateDB's table files are being replaced, so that the memtable must be flushed
+    /// before SlateDB can delete the old ones.
     has_garbage: AtomicBool,
 }
 
@@ -98,7 +99,8 @@ impl Compactions {
     }
 }
 
-/// The [`LogMaintenance`] of a shard's log.
+/// The background maintenance of a shard's log, which writes producer checkpoints, starts key
+/// compactions and flushes the memtable.
 #[derive(derive_more::Debug)]
 #[debug("SlateMaintenance({log:?})")]
 pub(super) struct SlateMaintenance {
@@ -129,7 +131,8 @@ struct Progress {
     /// Whether a minimum compaction lag or an open transaction kept some keys from being read the
     /// last time.
     has_unread_keys: bool,
-    /// How much of the keys fit in memory the last time: one in this many.
+    /// The fraction of the keys that fit in memory in the last key compaction, as its denominator:
+    /// 1 if all did, and 4 if a quarter did.
     sample_interval: u64,
     /// Tracks when each partition reaches the maximum compaction lag of its topic.
     lags: LagTracker,
@@ -265,7 +268,8 @@ impl SlateMaintenance {
         Ok(())
     }
 
-    /// Flushes the memtable if that allows WAL objects or tables to be deleted.
+    /// Flushes the memtable if that allows SlateDB to delete objects of its write-ahead log, or
+    /// table files that it has replaced.
     async fn release_garbage(&self) -> Result<(), slatedb::Error> {
         let shared = &self.log.0;
         // SlateDB deletes only tables that are older than the latest flush, so an idle log needs
@@ -312,8 +316,8 @@ fn stored_bytes(segment: &Segment) -> u64 {
     new + segment.compacted().iter().map(SortedRun::estimate_size).sum::<u64>()
 }
 
-/// The sequence number of the newest commit that the producer checkpoint covers; 0 if the log has
-/// no host yet.
+/// The sequence number of the newest commit that the producer checkpoint covers; 0 if no engine is
+/// attached to the log yet.
 fn checkpointed(shared: &Shared) -> Csn {
     let host = shared.host.get().and_then(Weak::upgrade);
     host.map_or(Csn::ZERO, |host| host.checkpointed_csn())

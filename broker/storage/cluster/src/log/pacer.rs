@@ -1,8 +1,10 @@
 //! Limits the rate of small writes to a shard's log, because the object store bills each request.
 //!
 //! Without a limit, a fast store receives one PUT per commit. With it, a log makes one write per
-//! interval, unless its queue is [urgent](Queue::wait_until_urgent) or it has a *lone client*: one
-//! that waits for each ack, and would be slowed down without sharing any write.
+//! interval, unless its *queue* of *entries*, the commits that wait to be written, is
+//! [*urgent*](Queue::wait_until_urgent): it is large, or one of its commits must not wait. The
+//! limit is also lifted for a *lone client*: one that waits for each ack, and would be slowed down
+//! without sharing any write.
 
 use std::time::Duration;
 
@@ -15,7 +17,8 @@ use super::queue::{PendingEntry, Queue};
 const BURST: u32 = 10;
 /// The number of writes that skip the delay once two delays in a row have found a lone client.
 const EXEMPT_WRITES: u32 = 200;
-/// How long after a commit of a lane or a forwarder no client counts as a lone client.
+/// How long no client counts as a lone client after a background commit: one of a lane, or of the
+/// task that forwards records to another shard.
 const SHARED_FOR: Duration = Duration::from_secs(5);
 
 /// A token bucket for writes, which gains one token per `interval` and holds at most [`BURST`].

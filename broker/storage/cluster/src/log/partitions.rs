@@ -47,8 +47,8 @@ struct Partition {
     chunks: VecDeque<Chunk>,
     /// The partition's batches in the tail cache, oldest first.
     tail: VecDeque<StoredBatch>,
-    /// The lowest offset that `tail` may serve. Cached batches before it may have records that
-    /// compaction has removed.
+    /// The lowest offset that may be served from the tail cache. Cached batches before it may have
+    /// records that compaction has removed.
     tail_from: Offset,
 }
 
@@ -58,7 +58,8 @@ impl Partition {
         self.chunks.front().map_or(self.end, |chunk| chunk.first).max(self.trimmed_to)
     }
 
-    /// The index in `chunks` of the chunk that contains `offset`, or else of the next one.
+    /// The index, among the partition's live chunks, of the one that contains `offset`, or else of
+    /// the next one.
     fn chunk_at(&self, offset: Offset) -> usize {
         self.chunks.partition_point(|chunk| chunk.end <= offset)
     }
@@ -137,8 +138,9 @@ impl Partitions {
             .unwrap_or_default()
     }
 
-    /// Reads a partition's batches from the tail cache; see
-    /// [`Log::read_tail`](logmill_log::Log::read_tail).
+    /// Reads up to `bytes_max` of a partition's batches from the tail cache, starting with the one
+    /// that contains the offset `from`. Returns no batches at the end of the partition, and `None`
+    /// if the cache cannot serve that offset.
     pub(crate) fn read_tail(
         &self,
         id: PartitionId,
@@ -196,8 +198,8 @@ impl Partitions {
         })?
     }
 
-    /// Returns the highest chunk boundary from which a partition still has `bytes` bytes, or else
-    /// its start. See [`Log::retained_from`](logmill_log::Log::retained_from).
+    /// Returns the highest chunk boundary after which a partition still has at least `bytes` bytes,
+    /// or its start if it has fewer. Retention by size may trim the partition to that offset.
     pub(crate) fn retained_from(&self, id: PartitionId, bytes: u64) -> Offset {
         let find = |partition: &Partition| {
             let mut from = partition.end;

@@ -17,8 +17,9 @@ use tokio::sync::Notify;
 const GROUP_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of entries in one write.
 const GROUP_ENTRIES_MAX: usize = 16 * 1024;
-/// The size in bytes at which the queued entries are worth a request of their own. A forwarder with
-/// a backlog sends at least that much, or [`LARGE_BATCHES`], at once.
+/// The size in bytes at which the queued entries are worth a request of their own. The task that
+/// forwards records from another shard sends at least that much at once, or [`LARGE_BATCHES`]
+/// batches, if it has a backlog.
 const LARGE_BYTES: usize = 1 << 20;
 /// The number of queued batches for user topics at which the entries are worth a request of their
 /// own.
@@ -48,8 +49,8 @@ impl PendingEntry {
         self.entry.iter().flat_map(|entry| &entry.appends).map(|stored| stored.partition.topic)
     }
 
-    /// Whether the entry moves a cursor or the start of a partition, as the commits of lanes and
-    /// forwarders do.
+    /// Whether the entry moves a cursor or the start of a partition, as the commits of lanes do,
+    /// and those of the tasks that forward records between shards.
     pub(super) fn is_background(&self) -> bool {
         self.topics().any(|topic| [TopicId::CURSORS, TopicId::SEGMENTS].contains(&topic))
     }

@@ -27,8 +27,8 @@ const CHARGE_MIN: usize = 16 << 10;
 /// the next.
 const GROWTH_MAX: u64 = 16;
 
-/// Identifies a partition among all logs of a broker: the cache ID of its log, and the partition's
-/// ID.
+/// Identifies a partition among all logs of a broker: the number that distinguishes its log in the
+/// shared caches, and the partition's ID.
 pub(super) type Source = (u64, PartitionId);
 
 /// The planned size of a window.
@@ -36,8 +36,8 @@ pub(super) type Source = (u64, PartitionId);
 pub(super) struct Extent {
     /// The intended total size of the window's batches.
     pub(super) bytes: usize,
-    /// The size that the window's range of offsets had when it was appended. This exceeds `bytes`
-    /// if compaction has removed records.
+    /// The total size of the batches in the window's range of offsets when they were appended. This
+    /// exceeds their present size if compaction has removed records.
     pub(super) appended_bytes: u64,
     /// The cache's count of invalidations when the window was planned. If it has changed since, the
     /// window is not cached.

@@ -3,7 +3,8 @@
 //!
 //! A *window* is the range of a partition's offsets that one scan reads and caches. A *chunk* is an
 //! entry of the in-memory index, which describes a run of one partition's batches. Reads wait until
-//! the broker's read lease shows that it still owns the shard.
+//! the broker has a valid *read lease*: the time-limited proof, renewed by its heartbeats, that it
+//! still owns the shard.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,10 +24,12 @@ use super::read_ahead::{Extent, WINDOW_BYTES_MAX, Window};
 use super::rows::{self, Chunk, Slice};
 use super::{Shared, checkpoint, failed, io_error};
 
-/// The size in bytes at which a page of producer envelopes ends.
+/// The size in bytes at which one read of the envelopes of producers' batches ends. Recovery
+/// rebuilds the producers' state from them.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 
-/// The [`Log`] of a shard in a cluster. Clones are cheap and can read concurrently.
+/// The reader of a shard's [`Log`] in a cluster, which is stored in a SlateDB database. Clones are
+/// cheap and can read concurrently.
 #[derive(Clone, derive_more::Debug)]
 #[debug("SlateLog({:?})", _0.place)]
 pub(super) struct SlateLog(pub(super) Arc<Shared>);
@@ -40,8 +43,8 @@ pub(super) struct Rows {
 
 /// Reads the durable rows in a range of `keys`, until their values exceed `bytes_max` in total.
 ///
-/// Each table in the range is prefetched by up to [`WINDOW_BYTES_MAX`], so the range should not be
-/// much larger than the rows that are needed.
+/// Up to [`WINDOW_BYTES_MAX`] bytes are prefetched from each of the database's table files in the
+/// range, so the range should not be much larger than the rows that are needed.
 pub(super) async fn scan(
     db: &slatedb::Db,
     keys: Range<&[u8]>,
@@ -161,7 +164,9 @@ impl SlateLog {
         Ok(())
     }
 
-    /// Reads a partition's batches from the offset `from` on; see [`Log::read`].
+    /// Reads up to `bytes_max` of a partition's batches from the offset `from` on, but at least one
+    /// batch if any exists. Fails if `from` is before the partition's start, or another broker has
+    /// taken over the shard.
     pub(super) async fn read(
         &self,
         id: PartitionId,
@@ -187,7 +192,8 @@ impl SlateLog {
         self.0.partitions.find_chunk(id, reaches_time)
     }
 
-    /// Finds the first offset that was appended at `time` or later; see [`Log::offset_at`].
+    /// Finds the first offset that was appended at `time` or later, or the partition's end offset
+    /// if there is none.
     async fn find_time(&self, id: PartitionId, time: Timestamp) -> Result<Offset, Error> {
         let Some(Range { start: mut from, end }) = self.first_chunk_since(id, time) else {
             return Ok(self.end_offset(id));
@@ -290,9 +296,10 @@ impl Log for SlateLog {
         Box::pin(std::future::ready(Ok(from)))
     }
 
-    /// Returns `None` for compacted partitions, which include most internal topics, because
-    /// compaction may have removed any later record. Snapshots are therefore neither written nor
-    /// trusted in a cluster.
+    /// Identifies the commit that wrote the batch with this offset, provided that no later batch of
+    /// the partition can have changed. So it returns `None` for compacted partitions, which include
+    /// most internal topics. Snapshots of the views of those topics are therefore neither written
+    /// nor trusted in a cluster.
     fn entry_of(&self, partition: PartitionId, offset: Offset) -> LogFuture<'_, Option<EntryId>> {
         Box::pin(async move {
             let run = self.0.partitions.run_from(partition, offset, 1);

@@ -54,9 +54,11 @@ pub(crate) const OPENED: &[u8] = b"\0\0\0\0o";
 pub(crate) const CHUNKS: &[u8] = b"\0\0\0\0p";
 /// The first key after all chunks.
 pub(crate) const CHUNKS_END: &[u8] = b"\0\0\0\0q";
-/// The key of a dummy row, which is written so that the next flush of the memtable creates a table.
+/// The key of a dummy row, which is written so that the next flush of the database's memtable
+/// creates a table file even if the log is idle.
 pub(crate) const TOUCHED: &[u8] = b"\0\0\0\0t";
-/// Key prefix of producer envelopes.
+/// The key prefix of the rows that hold, for each entry, the envelopes of its batches that have a
+/// producer.
 const ENVELOPES: &[u8] = b"\0\0\0\0e";
 const PARTITION_BYTES: usize = 12;
 const CHUNK_BYTES: usize = 44;

@@ -5,6 +5,9 @@
 //! *epoch*, which counts the times that the log was opened. A *slice* is a part of the database
 //! that is stored and deleted separately. The *manifest* is SlateDB's list of its table files, and
 //! WAL stands for its write-ahead log.
+//!
+//! The *read lease* is the owner's time-limited right to serve reads. It is *doubtful* once it has
+//! run out or a peer has disputed the shard, until the store shows that the log is not fenced.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
@@ -43,7 +46,7 @@ use crate::objects::BucketObjects;
 use crate::ownership::Ownership;
 
 /// The size in bytes at which SlateDB itself flushes a memtable. The log's writer flushes earlier,
-/// so this applies only to WAL replays and restores.
+/// so this applies only during a restore, and while a new owner replays the WAL.
 const MEMTABLE_BYTES_MAX: usize = 128 << 20;
 /// The time between SlateDB's polls of the manifest. Each poll is a request to the store.
 const POLL_EVERY: Duration = Duration::from_secs(30);
@@ -84,7 +87,8 @@ enum EpochIncrement {
     ClockBehind(Timestamp),
 }
 
-/// The [`LogStore`] of one shard of a cluster, backed by SlateDB.
+/// The storage of one shard's log in a cluster, through which the log is opened and exported. It is
+/// a SlateDB database in the cluster's bucket.
 #[derive(Debug, Clone)]
 pub struct SlateStore {
     bucket: Arc<Bucket>,
@@ -110,7 +114,8 @@ impl PrefixExtractor for BySlice {
 }
 
 impl SlateStore {
-    /// Creates the store for `shard`. The log serves reads only while `ownership` is confirmed.
+    /// Creates the store for `shard`. The log serves reads only while the read lease in `ownership`
+    /// is valid.
     #[must_use]
     pub fn new(bucket: Arc<Bucket>, shard: ShardId, ownership: Arc<Ownership>) -> Self {
         Self { bucket, shard, ownership, sizes: Sizes::default(), clock_from: Timestamp::ZERO }
@@ -377,8 +382,8 @@ async fn watch_ownership(log: Weak<Shared>, on_fatal: OnFatal) {
     }
 }
 
-/// The task that flushes the memtable when a handoff is announced, so that the next owner has less
-/// WAL to replay.
+/// The task that flushes the memtable once this broker is about to hand the shard to another one,
+/// so that the next owner has less WAL to replay.
 async fn flush_before_handoff(log: Weak<Shared>) {
     let Some(ownership) = log.upgrade().map(|log| Arc::clone(&log.ownership)) else { return };
     ownership.wait_for_handoff().await;

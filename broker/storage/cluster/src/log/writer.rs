@@ -29,11 +29,11 @@ use super::queue::{PendingEntry, Queue};
 use super::rows::{self, Chunk, Slice};
 use super::{Shared, failed, memory_bytes};
 
-/// The number of writes after which the memtable is flushed, which bounds the objects that a
-/// failover must replay.
+/// The number of writes after which the memtable is flushed, which bounds the number of write-ahead
+/// log objects that the next owner must replay after a failover.
 const FLUSH_AFTER: u64 = 500;
-/// The number of write intervals for which a caller may have a backlog before its entries no longer
-/// wait for the pacer.
+/// How long a proposer may have had more to commit than it could, before its entries no longer wait
+/// for the pacer. It is a multiple of the interval at which the log makes small writes.
 const BACKLOG_INTERVALS: u32 = 2;
 /// The duration of a write after which a warning is logged, and then repeated.
 const SLOW: Duration = Duration::from_secs(10);
@@ -289,8 +289,8 @@ struct SlateWriter {
     db: Db,
     /// The sequence number of the last entry that was queued.
     last: Csn,
-    /// How long a caller may have a backlog before its entries are written without waiting for the
-    /// pacer.
+    /// How long a proposer may have had more to commit than it could, before its entries are
+    /// written without waiting for the pacer.
     backlog_max: Duration,
 }
 

@@ -23,8 +23,8 @@ use super::{FAST_POLL_INTERVAL, Members};
 use crate::assignment::ContentsVersion;
 use crate::bucket::read;
 
-/// How long the exchange task waits for a change before it checks whether the membership still
-/// exists.
+/// How long the task that exchanges contents waits for a change, before it checks whether this
+/// broker's `Members` has been dropped, so that it must exit.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The newest contents of each shard that this broker knows.

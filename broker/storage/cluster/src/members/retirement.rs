@@ -1,10 +1,11 @@
 //! *Retires* brokers that are long gone: removes their heartbeat objects, without losing what those
 //! record.
 //!
-//! A heartbeat records the versions of the contents that its shards have published, their newest
-//! commits, and the hash of the token that the broker created. Live brokers first copy the former
-//! two into their own heartbeats, and the token hash into the name of an object under `retired/`,
-//! which is listed only rarely.
+//! A heartbeat records the versions of the facts that its broker's shards have published to the
+//! others, the numbers of those shards' newest commits, and the *token hash*: the SHA-256 of the
+//! access token that the broker created. Live brokers first copy the former two into their own
+//! heartbeats, and the token hash into the name of an object under `retired/`, which is listed only
+//! rarely.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;

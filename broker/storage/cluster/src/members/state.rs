@@ -7,6 +7,10 @@
 //! live broker. A shard's *contents* are the facts that it publishes to the others, such as tokens
 //! and end offsets.
 //!
+//! A *symptom* is a sign of a fault of this broker, such as a slow round. A *drained* broker is one
+//! that an operator has told to hand off its shards. A *retired* broker has been gone for so long
+//! that its peers have removed its heartbeat object. A shard's *load* is its write rate.
+//!
 //! All times are durations since this machine booted. CSN stands for commit sequence number.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +45,8 @@ pub(super) struct State {
     pub(super) shard_count: u16,
     /// The state that this broker publishes in its heartbeat.
     pub(super) me: Member,
-    /// The revision of `me`, which is incremented whenever it changes.
+    /// The revision of the state that this broker publishes, which is incremented whenever that
+    /// state changes.
     pub(super) revision: u64,
     /// The peers by broker ID, including dead ones whose heartbeat object still exists.
     pub(super) others: BTreeMap<u32, Peer>,
@@ -62,12 +67,13 @@ pub(super) struct State {
     pub(super) health: Health,
     /// The IDs of the brokers that an operator has drained.
     pub(super) drained: BTreeSet<u32>,
-    /// The ID and the token hash of each retired broker.
+    /// The ID of each retired broker, with the hash of the access token that it created, which
+    /// stays valid.
     pub(super) retired: BTreeSet<(u32, String)>,
     /// When the loads of the shards were last measured.
     pub(super) measured: Duration,
-    /// The time since which this broker has had a reason to hand off a shard; see
-    /// [`Plan::move_wanted_since`].
+    /// The time since which this broker has had a reason to hand off a shard: its load, or a fault
+    /// that keeps it from serving the shard. `None` if it has no such reason.
     pub(super) move_wanted_since: Option<Duration>,
 }
 
@@ -294,8 +300,7 @@ impl State {
         }
     }
 
-    /// Applies a plan: takes, claims and hands off shards as it says, and updates the state to
-    /// publish.
+    /// Takes, claims and hands off the shards that `plan` lists, and updates the state to publish.
     pub(super) fn apply_plan(&mut self, plan: Plan, bucket: &Bucket, now: Duration) {
         let Plan { owns, claims, received, handoffs, move_wanted_since } = plan;
         let before = self.me.clone();

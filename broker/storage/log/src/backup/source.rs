@@ -1,5 +1,8 @@
 //! Reads a log file for a backup. Verifies each entry, passes corruption that an operator has
 //! accepted through unchanged, and fails for any other.
+//!
+//! An entry's *table* follows its header, and lists its batches. The *seal* is the entry that ends
+//! a sealed file.
 
 use std::sync::Arc;
 

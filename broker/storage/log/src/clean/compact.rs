@@ -3,13 +3,18 @@
 //! A record is *superseded*, and is removed, when a newer record has the same key. A reader that
 //! starts at the beginning therefore always ends up with the last value of each key, regardless of
 //! cleaning progress. Records without a key are retained. A tombstone is removed once its retention
-//! has expired, all of the engine's views have checkpointed it, and no older record of its key
-//! remains that could reappear.
+//! has expired, recovery no longer needs its commit to rebuild the state of producers, and no older
+//! record of its key remains that could reappear.
 //!
 //! A batch is *held* while it is younger than its topic's minimum compaction lag, or at or after
 //! the first offset of an open transaction. It then stays as it is, and supersedes nothing. The
 //! records of aborted transactions never supersede others, and are removed. CSN stands for commit
 //! sequence number.
+//!
+//! A batch is *deferred* if it is held, or is in the recent history of the internal topic `_state`,
+//! which replays need: it may not supersede older records yet. The cleaner's *scan* collects the
+//! keys of whole partitions, and its *rewrite* copies the retained records of some files to a
+//! segment.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,10 +31,10 @@ use crate::{CompactionRules, CompactionTimes, StoredBatch, TimeCorrections};
 /// The boundary between the commits that have reached a given age and those that have not.
 #[derive(Debug, Clone, Copy)]
 struct Cutoff {
-    /// The latest time at which a commit has reached the age.
+    /// The time up to which commits are old enough: the current time minus the age.
     time: Timestamp,
-    /// The CSN before which all commits have reached the age, whatever time they were written with,
-    /// because of a time correction.
+    /// The CSN before which all commits are old enough, whatever time they were written with,
+    /// because an operator has since set the log's time back. It is 0 if that applies to none.
     corrected: Csn,
 }
 
@@ -56,15 +61,16 @@ pub(super) struct Horizon {
     rules: CompactionRules,
     topics: BTreeMap<TopicId, TopicCutoffs>,
     other_topics: TopicCutoffs,
-    /// The CSN up to which all of the engine's views are durably checkpointed.
+    /// The CSN up to which the engine has durably saved the state of producers. Tombstones of later
+    /// commits are retained.
     pub(super) synced: Csn,
     /// The batches that are so old that their producer's state has expired.
     producers: Cutoff,
 }
 
 impl Horizon {
-    /// Evaluates `rules` for the time `now`. `synced` is the commit up to which all views are
-    /// durably checkpointed, and `tombstones_kept` is the default retention of tombstones.
+    /// Evaluates `rules` for the time `now`. `synced` is the commit up to which the state of
+    /// producers is durably saved, and `tombstones_kept` is the default retention of tombstones.
     pub(super) fn new(
         now: Timestamp,
         rules: CompactionRules,
@@ -132,8 +138,8 @@ impl Horizon {
         envelope.transaction.is_some() && self.rules.transactions.is_aborted(partition, envelope)
     }
 
-    /// Whether the tombstones in a batch are old enough to be removed, and all views have
-    /// checkpointed them.
+    /// Whether the tombstones in a batch are old enough to be removed, and recovery no longer needs
+    /// the batch's commit to rebuild the state of producers.
     fn have_tombstones_expired(&self, partition: PartitionId, envelope: &Envelope) -> bool {
         self.cutoffs(partition).tombstones.includes(envelope.csn, envelope.append_ts)
             && envelope.csn <= self.synced
@@ -163,8 +169,9 @@ pub(super) struct LatestKeys<'a> {
     pub(super) scanned: Option<&'a KeyMap>,
     /// The keys in the files that are being rewritten, if this is a rewrite.
     pub(super) here: Option<&'a KeyMap>,
-    /// The offset from which all superseded records are removed no later than this batch. A
-    /// tombstone may be removed only if its key has no record before that offset.
+    /// The lowest offset whose superseded records are certain to be gone once the batch at hand is
+    /// compacted. A tombstone may be removed only if its key has no record before this offset,
+    /// since such a record could reappear.
     pub(super) cleaned_from: Offset,
     pub(super) horizon: &'a Horizon,
 }

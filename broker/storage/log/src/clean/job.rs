@@ -26,8 +26,8 @@ pub(super) enum Task {
     Drop(Dropping),
     Scan(DirtyScan),
     Rewrite(Rewriting),
-    /// Has the journal's writer seal the active file, so that it can be cleaned. These records are
-    /// committed afterward.
+    /// Asks the journal's writer, through its queue, to seal the active file, so that it can be
+    /// cleaned. Also holds the `_segments` records to commit afterward.
     Roll(Arc<Queue>, Vec<SegmentsRecord>),
 }
 

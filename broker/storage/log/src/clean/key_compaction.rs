@@ -68,8 +68,9 @@ impl KeyCompaction {
         self.keys.sample_interval()
     }
 
-    /// Returns the state of the compaction lags once this round is applied. `ends` has the offset
-    /// up to which the batches of each partition were added.
+    /// Returns a tracker that records this round as the last compaction of each partition, from
+    /// which it tells when a topic's maximum compaction lag requires the next one. `ends` has the
+    /// offset up to which the batches of each partition were added.
     #[must_use]
     pub fn lags(&self, ends: &[(PartitionId, Offset)]) -> LagTracker {
         let has_all_keys = self.keys.sample_interval() == 1;

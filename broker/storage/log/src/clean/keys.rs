@@ -85,7 +85,8 @@ impl KeyMap {
         u64::from_le_bytes(hash[1]) & self.left_out == 0
     }
 
-    /// The offset of the newest record with this key; `None` if the key is not tracked.
+    /// The offset of the newest record with this key that supersedes earlier ones, or 0 if none
+    /// does. Returns `None` if the key is not tracked.
     pub(crate) fn newest(&self, partition: PartitionId, key: &[u8]) -> Option<Offset> {
         Some(self.offsets.get(&self.hash(partition, key))?.newest)
     }

@@ -44,7 +44,8 @@ pub(super) struct LagPass {
 }
 
 impl LagPass {
-    /// Flags those of `parts` that this pass compacts as being cleaned in the order of their files.
+    /// Marks those of a job's partitions, `parts`, that this pass compacts: their files are cleaned
+    /// oldest first, so no superseded record remains in an earlier file.
     fn flag_cleaned_in_order(&self, parts: &mut [Part]) {
         for part in parts {
             part.is_cleaned_in_order = self.partitions.contains_key(&part.partition);

@@ -32,7 +32,8 @@ const CLEAN_EVERY: Duration = Duration::from_millis(200);
 /// How often the cleaner plans a job although the log has not changed, since tombstones expire with
 /// time.
 const CLEAN_AGAIN_EVERY: Duration = Duration::from_secs(600);
-/// Replaces [`CLEAN_AGAIN_EVERY`] while any topic has a maximum compaction lag.
+/// How often the cleaner plans a job although the log has not changed, while any topic has a
+/// maximum compaction lag (a deadline for removing superseded records).
 const CHECK_LAGS_EVERY: Duration = Duration::from_secs(5);
 /// How long the cleaner waits after a failure, such as a full disk.
 const CLEAN_FAILED_WAIT: Duration = Duration::from_secs(5);

@@ -25,8 +25,8 @@ pub(super) struct Part {
     pub(super) start: Offset,
     /// The partition's end offset.
     pub(super) end: Offset,
-    /// Whether a [lag pass](super::lag_pass) removes the partition's superseded records from all
-    /// files, oldest first.
+    /// Whether the cleaner removes the partition's superseded records from all files, oldest first.
+    /// A [lag pass](super::lag_pass) does so, to meet the topic's maximum compaction lag.
     pub(super) is_cleaned_in_order: bool,
     /// Whether the partition is compacted by key.
     pub(super) compacted: bool,
@@ -52,7 +52,8 @@ impl Part {
     }
 
     /// The offset from which no superseded record remains after a rewrite that begins with the span
-    /// `first`. In a lag pass, that is 0, since all earlier files have been cleaned.
+    /// `first`. That is the span's first offset, or 0 if the partition's files are cleaned oldest
+    /// first, since all earlier ones are then done.
     pub(super) fn cleaned_from(&self, first: &Span) -> Offset {
         if self.is_cleaned_in_order { Offset::ZERO } else { first.base }
     }

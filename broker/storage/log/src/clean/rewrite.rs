@@ -35,7 +35,8 @@ pub(super) struct Rewrite {
     pub(super) parts: Vec<Part>,
     pub(super) horizon: Horizon,
     pub(super) keys_bytes_max: usize,
-    /// The keys that the cleaner's last scan has collected, if there was one.
+    /// The keys of whole compacted partitions, as the cleaner's last scan has collected them;
+    /// `None` if it has none. They reveal the records that a later file supersedes.
     pub(super) scanned: Option<Arc<KeyMap>>,
 }
 

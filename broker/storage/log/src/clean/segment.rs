@@ -1,7 +1,8 @@
 //! Writes a *segment*: the file into which the cleaner rewrites older *source files*.
 //!
-//! It consists of *blocks*, which are entries with the batches of one partition, then the
-//! *coverage*, which lists the offsets of each partition that it covers, and finally a *seal*.
+//! It consists of *blocks*, which are entries with the batches of one partition and a *table* that
+//! lists them, then the *coverage*, which lists the offsets of each partition that it covers, and
+//! finally a *seal*, the entry that ends a file.
 //!
 //! The file has its final name from the beginning, but becomes part of the log only once its record
 //! in the internal topic `_segments` is durable. That record is committed after

@@ -24,8 +24,9 @@ pub(super) struct CleanerView {
     /// The compacted partitions that are due for a scan, because at least half of their data is new
     /// since the last one.
     pub(super) due: Vec<PartitionId>,
-    /// The compacted partitions that have more than a quarter of their size as superseded records
-    /// in half-dead files. They are worth another scan, so that those files can be rewritten.
+    /// The compacted partitions that are worth another scan, so that files can be rewritten: more
+    /// than a quarter of the partition's size consists of superseded records in files that are more
+    /// than half dead.
     pub(super) wasteful: Vec<PartitionId>,
 }
 
@@ -34,7 +35,8 @@ pub(super) struct CleanerView {
 struct LiveBytes {
     /// The estimated size of the batches that are still needed.
     needed: u64,
-    /// An upper bound for that size: the total of all spans that are not entirely trimmed.
+    /// An upper bound for the size of the batches that are still needed: the total of all spans
+    /// that are not entirely trimmed.
     most: u64,
 }
 
@@ -138,8 +140,8 @@ impl Cleaner {
         files.iter().enumerate().map(stats_for).collect()
     }
 
-    /// Whether a file may be cleaned: it has no corruption, and the engine's views have
-    /// checkpointed all its commits.
+    /// Whether a file may be cleaned: it has no corruption, and recovery no longer needs its
+    /// commits to rebuild the state of producers.
     fn is_cleanable(&self, file: &LogFile, inputs: &CleanerInputs<'_>) -> bool {
         let seen = file.seal().is_some_and(|seal| seal.newest.csn <= inputs.views_csn);
         seen && !self.is_avoided(file)

@@ -69,7 +69,8 @@ impl Throttle {
 #[derive(Debug)]
 struct Pace {
     bytes_per_second: u64,
-    /// When the bytes so far will have been paid for; `None` before the first.
+    /// When the bytes scheduled so far have used up their time at the rate, so that further ones
+    /// may start; `None` before the first.
     free_at: Option<Instant>,
 }
 

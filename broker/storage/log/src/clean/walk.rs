@@ -25,7 +25,8 @@ pub(super) fn joined(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     joined
 }
 
-/// A callback that receives each batch, with the row of its entry's table that describes it.
+/// A callback that receives each batch, with its partition and envelope as the log entry lists
+/// them.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(&Row, RecordBatch) -> Result<(), Error>;
 
 /// A reader of one log file, whose rate the throttle limits.

@@ -32,8 +32,8 @@ pub(crate) const MISSING_BYTES_MAX: u64 = 1 << 40;
 const HIDDEN_OFFSETS_MAX: u64 = 1 << 46;
 /// The size of the smallest entry with a record.
 const ENTRY_BYTES_MIN: u64 = (ENTRY_HEADER_BYTES + ROW_BYTES_MIN + BATCH_BYTES_MIN) as u64;
-/// The size of the smallest stored batch: its packed header, which has two tag bytes and the
-/// version.
+/// The size in bytes of the smallest stored batch. It has only its header, which is stored without
+/// its zero bytes: two bytes that mark where those were, and the version.
 const BATCH_BYTES_MIN: usize = 3;
 
 /// A corrupt region of a file.
@@ -89,7 +89,8 @@ impl Corruption {
         );
     }
 
-    /// The number of entries that were lost completely, at most.
+    /// An upper bound for the number of entries that were lost completely; 0 if none are known to
+    /// be.
     pub(crate) fn entries_max(&self) -> u64 {
         match self.csns {
             Some(CsnRange { first, last }) => last.0 - first.0 + 1,
@@ -100,8 +101,9 @@ impl Corruption {
     /// Upper bound of the offsets that the lost entries used in one partition. Unless a later batch
     /// proves the partition's end, the end advances by this much so that no offset is reused.
     ///
-    /// Each append takes a row and at least a batch header, and has at most `BATCH_RECORDS_MAX`
-    /// records. The size of the corruption is a limit only if no bytes are missing.
+    /// Each append takes at least an envelope and a batch header in the file, and has at most
+    /// `BATCH_RECORDS_MAX` records. The size of the corruption is a limit only if no bytes are
+    /// missing.
     pub(crate) fn offsets_max(&self) -> u64 {
         let by_entries = self.entries_max().saturating_mul(limits::APPENDS_MAX as u64);
         let bytes = if self.is_cut { MISSING_BYTES_MAX } else { self.bytes };

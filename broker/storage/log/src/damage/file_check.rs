@@ -2,6 +2,8 @@
 //!
 //! It does not tell corruption from a torn write, which damage at the end of the last file may be.
 //! It keeps only one entry and the end offset of each partition in memory.
+//!
+//! An entry's *table* follows its header, and lists its batches.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;

@@ -26,8 +26,8 @@ pub(crate) struct Entries<'a> {
 type Next<T> = Result<Option<Result<T, EntryError>>, Error>;
 
 impl ReadBuffer {
-    /// Returns a cursor over the entries in this byte range of the file. `salt` is from the file's
-    /// header.
+    /// Returns a cursor over the entries in this byte range of the file. `salt` is the random value
+    /// in the file's header that is part of the checksum of each entry's header.
     pub(crate) fn entries(&mut self, salt: Salt, Range { start, end }: Range<u64>) -> Entries<'_> {
         Entries { buffer: self, salt, position: start, next: start, end }
     }

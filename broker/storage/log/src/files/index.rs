@@ -99,8 +99,8 @@ pub(crate) struct IndexEntry {
     /// The length of the part of the file that holds the batches. That part may also hold batches
     /// of other partitions.
     pub(crate) bytes: u32,
-    /// The total size of the batches, as counted by
-    /// [`StoredBatch::bytes`](crate::StoredBatch::bytes).
+    /// The total size of the point's batches in bytes, with a fixed size for the envelope of each,
+    /// as [`StoredBatch::bytes`](crate::StoredBatch::bytes) counts it.
     pub(crate) batch_bytes: u32,
 }
 
@@ -121,8 +121,8 @@ pub(crate) struct PartitionIndex {
     pub(crate) base: Offset,
     pub(crate) end: Offset,
     pub(crate) records: u64,
-    /// The total size of the partition's batches in the file, as counted by
-    /// [`StoredBatch::bytes`](crate::StoredBatch::bytes).
+    /// The total size of the partition's batches in the file in bytes, with a fixed size for the
+    /// envelope of each, as [`StoredBatch::bytes`](crate::StoredBatch::bytes) counts it.
     pub(crate) bytes: u64,
     pub(crate) first_time: Timestamp,
     pub(crate) last_time: Timestamp,

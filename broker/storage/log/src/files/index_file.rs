@@ -100,8 +100,8 @@ fn read_exactly(file: &dyn StorageFile, position: u64, length: usize) -> Option<
 }
 
 /// Verifies the index of the log file at `path`, and returns the position of its first corrupt
-/// part. Returns `None` if the index is intact or missing, or if its summary is
-/// [hidden](hide_summary).
+/// part. Returns `None` if the index is intact or missing, or if its summary was
+/// [erased](hide_summary) on purpose because the log file is corrupt.
 pub(crate) fn first_bad(
     storage: &dyn Storage,
     path: &str,

@@ -24,7 +24,8 @@ pub(crate) struct LogFile {
     seal: OnceLock<Seal>,
     /// The open file, if it was read recently.
     handle: Mutex<Option<Arc<dyn StorageFile>>>,
-    /// The value of the log's read counter at the file's last read.
+    /// When the file was last read, on a clock that counts the reads of all files. It identifies
+    /// the least recently used file, which is closed first.
     pub(crate) used: AtomicU64,
     /// Set once the file is no longer part of the log. Dropping the last handle then removes it
     /// from this storage.

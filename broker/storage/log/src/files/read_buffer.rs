@@ -41,7 +41,7 @@ impl ReadBuffer {
         Self { chunk_bytes: bytes, ..self }
     }
 
-    /// Like [`with_chunk_bytes`](Self::with_chunk_bytes), for the following reads.
+    /// Sets the minimum size in bytes of each following read from the file.
     pub(crate) fn set_chunk_bytes(&mut self, bytes: usize) {
         self.chunk_bytes = bytes;
     }
@@ -81,8 +81,8 @@ impl ReadBuffer {
         Ok(0)
     }
 
-    /// Reads the header and table of the log entry at `position`. The outer error is an I/O
-    /// failure; the inner one says why there is no valid entry.
+    /// Reads the header of the log entry at `position`, and the table after it that lists its
+    /// batches. The outer error is an I/O failure; the inner one says why there is no valid entry.
     pub(crate) fn head(
         &mut self,
         position: u64,

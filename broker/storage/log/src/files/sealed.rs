@@ -17,8 +17,8 @@ use super::log_file::LogFile;
 #[derive(Debug, Clone)]
 pub(crate) struct SealedFile {
     pub(crate) file: Arc<LogFile>,
-    /// The total size of the file's batches, needed or not, as counted by
-    /// [`StoredBatch::bytes`](crate::StoredBatch::bytes).
+    /// The total size of the file's batches in bytes, needed or not, with a fixed size for the
+    /// envelope of each, as [`StoredBatch::bytes`](crate::StoredBatch::bytes) counts it.
     pub(crate) data_bytes: u64,
 }
 

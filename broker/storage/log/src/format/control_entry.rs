@@ -1,6 +1,6 @@
-//! *Control entries*: entries that consist of only a header. They are checkpoints, seals and the
-//! completion record of a recovery, and each proves that the entries before it in its file are
-//! durable.
+//! *Control entries*: entries that consist of only a header, and prove that the entries before them
+//! in their file are durable. A *checkpoint* does only that, a *seal* also ends the file, and a
+//! *completion record* ends the commits that a recovery has copied.
 //!
 //! A commit's *entry CRC* is the checksum that identifies it. Every entry repeats the entry CRC of
 //! the commit before it, so that the entries form a chain.

@@ -21,7 +21,8 @@ use logmill_model::{Offset, PartitionId, Timestamp, TopicId};
 
 use super::layout::{u32_at, u64_at};
 
-/// The size of a row of the table of a coverage entry.
+/// The encoded size in bytes of one partition's coverage, which is one row of a segment's coverage
+/// entry.
 pub(crate) const COVERAGE_BYTES: usize = 80;
 const FIELDS_BYTES: usize = 48;
 

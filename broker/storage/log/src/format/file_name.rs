@@ -10,8 +10,8 @@ use logmill_model::{Csn, Epoch};
 /// The directory of journal files.
 pub(crate) const FOLDER: &str = "journal";
 pub(crate) const SUFFIX: &str = ".journal";
-/// The suffix that is added to a file's name for the file that keeps the bytes which recovery cut
-/// off it.
+/// The suffix of a file that keeps the bytes which recovery has cut off a journal file. It is added
+/// to that journal file's name.
 pub(crate) const TORN_SUFFIX: &str = ".torn";
 /// The directory of segments.
 pub(crate) const SEGMENT_FOLDER: &str = "segments";

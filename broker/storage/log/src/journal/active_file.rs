@@ -30,11 +30,12 @@ const TRAILER_BYTES: u64 = 2 * ENTRY_HEADER_BYTES as u64;
 const PAGE_BYTES: u64 = 4096;
 /// The number of bytes that one call of [`ActiveFile::prewrite`] fills with zeros.
 const PREWRITE_BYTES: u64 = 256 * 1024;
-/// The largest write, in bytes, that counts as small for [`ActiveFile::prewrite`]. Larger writes
-/// are limited by the disk's bandwidth, which prewriting would halve.
+/// The largest write, in bytes, that counts as small. After many small writes,
+/// [`ActiveFile::prewrite`] fills the space ahead with zeros to speed up syncs. Larger writes are
+/// limited by the disk's bandwidth, which that would halve.
 const SMALL_WRITE_BYTES: u64 = 32 * 1024;
 /// The number of consecutive small writes after which [`ActiveFile::prewrite`] expects more of
-/// them, and begins to write zeros.
+/// them, and begins to fill the space ahead with zeros, which speeds up their syncs.
 const SMALL_WRITES_MIN: u64 = 32;
 
 /// The write handle of the active file.
@@ -223,8 +224,9 @@ impl ActiveFile {
     }
 }
 
-/// Seals a file of an earlier run after the commit `newest`, whose entry ends at `position`. The
-/// rest of the file is cut off, so any commits in it must be durable in a newer file.
+/// Seals a file from an earlier start of the broker after the commit `newest`, whose entry ends at
+/// `position`. The rest of the file is cut off, so any commits in it must be durable in a newer
+/// file.
 pub(crate) fn seal_superseded(
     storage: &dyn Storage,
     path: &str,

@@ -99,7 +99,7 @@ impl PreallocatedFile {
     }
 }
 
-/// Removes the preallocated files of an earlier run, except for spare files.
+/// Removes the preallocated files that an earlier broker process has left, except for spare files.
 pub(crate) fn clear(storage: &dyn Storage) -> Result<(), Error> {
     for name in storage.names(FOLDER)? {
         let path = format!("{FOLDER}/{name}");

@@ -63,7 +63,8 @@ impl Drop for Pending {
 pub(crate) enum Work {
     /// Write the entries that were just taken from the queue.
     Entries,
-    /// Nothing was appended for the requested time, so the writer can write a checkpoint.
+    /// Nothing was appended for the requested time, so the writer can write a checkpoint: an empty
+    /// entry that proves the last commits durable.
     Idle,
     /// Begin a new journal file, and then drop the sender, which wakes the thread that requested
     /// it.

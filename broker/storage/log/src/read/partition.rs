@@ -95,7 +95,7 @@ impl Partition {
         state.tail.push_back(batch);
     }
 
-    /// Like [`push`](Self::push), without keeping the batch in memory.
+    /// Makes a durable batch visible like [`push`](Self::push), but does not cache it in the tail.
     pub(crate) fn push_uncached(
         &self,
         file: &Arc<LogFile>,

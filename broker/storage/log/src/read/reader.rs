@@ -198,8 +198,8 @@ struct Walk<'a> {
     partition: PartitionId,
     /// The offset after the partition's last batch in the file.
     end: Offset,
-    /// The offset from which the visitor reads batches. Earlier batches do not count against
-    /// `wanted_bytes`.
+    /// The offset from which the visitor reads batches. It skips earlier ones, so they do not
+    /// reduce the read-ahead.
     from: Offset,
     /// The bytes of batches that the visitor is still expected to read, which determines the
     /// read-ahead.

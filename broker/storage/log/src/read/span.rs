@@ -21,8 +21,8 @@ pub(crate) struct Span {
     pub(crate) first_time: Timestamp,
     /// The append time of the span's last batch.
     pub(crate) last_time: Timestamp,
-    /// The total size of the span's batches, as counted by
-    /// [`StoredBatch::bytes`](crate::StoredBatch::bytes).
+    /// The total size of the span's batches in bytes, with a fixed size for the envelope of each,
+    /// as [`StoredBatch::bytes`](crate::StoredBatch::bytes) counts it.
     pub(crate) bytes: u64,
     pub(crate) file: Arc<LogFile>,
     /// The location of the span's index points in the file's index.

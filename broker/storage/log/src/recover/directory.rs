@@ -54,8 +54,8 @@ impl JournalFile {
         Ok(self.buffer()?.zeros_from(begin)? == begin)
     }
 
-    /// Reads the points of one partition from the file's index, at the location `place`. Returns
-    /// `None` if they are missing or corrupt.
+    /// Reads the locations of one partition's batches from the part `place` of the file's index.
+    /// Returns `None` if they are missing or corrupt.
     pub(super) fn points(&self, place: IndexRange) -> Option<Vec<IndexEntry>> {
         index_file::read_points(&*self.storage, &self.path, place)
     }

@@ -1,5 +1,6 @@
 //! The facts that a snapshot or a backup's manifest gives about a directory's log. Recovery uses
-//! them to detect missing or modified files.
+//! them to detect missing or modified files. A *snapshot* is the engine's saved copy of its views,
+//! and a *manifest* lists the files of a backup and its last commit.
 
 use crate::error::IoContext as _;
 use logmill_model::internal::CatalogRecord;

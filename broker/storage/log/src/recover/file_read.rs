@@ -55,9 +55,9 @@ pub(super) struct FileRead {
     pub(super) end: End,
     /// The file position at which the last intact entry ends, not counting the seal.
     pub(super) position: u64,
-    /// The file's last commit, proven or not, or `before` if it has none.
+    /// The file's last commit, proven or not. If it has none, the last commit before the file.
     pub(super) newest: CommitInfo,
-    /// The file's last proven commit, or `before` if it has none.
+    /// The file's last proven commit. If it has none, the last commit before the file.
     pub(super) proven: CommitInfo,
     pub(super) corruptions: Vec<Corruption>,
 }

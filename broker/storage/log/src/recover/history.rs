@@ -30,7 +30,8 @@ pub(super) struct History {
     /// The newest commit, proven or not. After lost entries at the end, this is the last one that
     /// they can have had.
     pub(super) newest: CommitInfo,
-    /// The last journal file of the previous run. `None` if the log is new or its end is lost.
+    /// The last journal file that the previous broker process wrote. `None` if the log is new or
+    /// its end is lost.
     pub(super) tail: Option<Tail>,
     /// The older files whose end a newer file replaces, and that still lack a seal at that
     /// position.
@@ -54,7 +55,7 @@ pub(super) struct History {
     pub(super) scanned_bytes: u64,
 }
 
-/// The last journal file of the previous run, and how it ends.
+/// The last journal file that the previous broker process wrote, and how it ends.
 pub(super) struct Tail {
     pub(super) file: JournalFile,
     /// Whether the file was sealed by a clean shutdown.
@@ -266,7 +267,8 @@ impl History {
         Ok(())
     }
 
-    /// Adds the last journal file of the previous run, and records it as the [`Tail`].
+    /// Adds the last journal file that the previous broker process wrote, and records it as the
+    /// [`Tail`].
     fn end(
         &mut self,
         file: JournalFile,
@@ -328,7 +330,8 @@ impl RemainingFiles {
     }
 }
 
-/// The key that orders files in the log: by their first CSN, and then by the run that created them.
+/// The key that orders files in the log: by their first CSN, and then by the epoch in which they
+/// were created.
 fn sort_key(name: FileName) -> (Csn, Epoch) {
     (name.first, name.epoch)
 }

@@ -4,7 +4,8 @@
 //! Commits form a chain: each has the next commit sequence number (CSN), and repeats the checksum
 //! (*entry CRC*) of the previous commit. An entry CRC of 0 means that it is unknown, because that
 //! commit is lost. A *control entry* has no batches, and repeats the CSN and entry CRC of the
-//! commit before it. An *epoch* is one run of the broker.
+//! commit before it. An *epoch* is one run of the broker. An entry's *table* follows its header,
+//! and lists its batches.
 
 use std::fmt::Display;
 
@@ -26,7 +27,8 @@ pub(super) struct Scan<'a> {
     position: u64,
     /// The last commit of the earlier files.
     before: CommitInfo,
-    /// The last commit that was read or skipped, or `before` if there is none yet.
+    /// The last commit that was read or skipped. Until there is one, the last commit before the
+    /// file.
     newest: CommitInfo,
     /// The newest commit that the entries read so far prove durable.
     durable_csn: Csn,

@@ -2,7 +2,8 @@
 //!
 //! A *segment* is a file into which the cleaner rewrote older *source files*. It consists of
 //! *blocks*, which are entries with the batches of one partition, then *coverage* entries, which
-//! list the offsets of each partition that it covers, and finally a *seal*.
+//! list the offsets of each partition that it covers, and finally a *seal*. An entry's *table*
+//! follows its header, and lists its batches or those offsets.
 //!
 //! A segment becomes part of the log only once it is durable, so unreadable data in it is always
 //! corruption, never a torn write. Its partitions are stored one after another, so a lost entry
@@ -78,7 +79,7 @@ struct SegmentScan<'a> {
     /// The partition and end offset of the last batch that was read.
     last: Option<(PartitionId, Offset)>,
     corruptions: Vec<Corruption>,
-    /// The neighbors of each unreadable region.
+    /// For each unreadable region, the batches on either side of it.
     neighbors: Vec<Neighbors>,
     /// Whether an unreadable region directly precedes the next entry.
     is_behind_corruption: bool,

@@ -1,5 +1,5 @@
-//! The second phase of recovery: creates the journal file of the new run, and seals the previous
-//! one, the *tail*.
+//! The second phase of recovery: creates the journal file for this start of the broker, and seals
+//! the previous one, the *tail*.
 //!
 //! A commit is *proven* if something written later shows that it was durable. After an unclean
 //! shutdown, the unproven commits at the end of the tail may exist only in the page cache, so they

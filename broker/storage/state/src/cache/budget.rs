@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::hot::Hot;
 
 /// The memory up to which the changes of a state are never flushed just to free memory, in bytes.
-/// In a small budget, the threshold is lower.
+/// If 1/128 of the budget is less, that is the threshold instead.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 
 /// The limits for the module state of all shards in a process.
@@ -65,9 +65,10 @@ impl StateBudget {
         })
     }
 
-    /// Returns after how many bytes of changes a state of `state_bytes` that has files is flushed,
-    /// even if memory is plentiful. This is a compromise: a restart has to read those changes from
-    /// the log, but each flush of a large state leads to a long compaction.
+    /// Returns after how many bytes of changes a state is flushed even if memory is plentiful, if
+    /// it already has files and its size is `state_bytes`. This is a compromise: a restart has to
+    /// read those changes from the log, but each flush of a large state leads to a long compaction
+    /// of its files.
     pub(super) fn tail_bytes(&self, state_bytes: u64) -> u64 {
         (state_bytes / 8).clamp(self.checkpoint_bytes / 2, self.checkpoint_bytes.saturating_mul(2))
     }

@@ -15,7 +15,7 @@ use super::{KeyRange, cost};
 use crate::internal::{DueTime, StateKey};
 
 /// The size of the *head* of a packed change: a little-endian u32 with the length of its key,
-/// shifted left by [`FLAG_BITS`], and the two flags below.
+/// shifted left by [`FLAG_BITS`], and the flags [`HAS_VALUE`] and [`EXISTED`].
 const HEAD_BYTES: usize = 4;
 const HAS_VALUE: u32 = 1;
 const EXISTED: u32 = 2;
@@ -46,7 +46,8 @@ pub struct StateChanges {
 }
 
 impl StateChange<'_> {
-    /// Returns the [`cost`] of the key and its new value, in bytes.
+    /// Returns the [`cost`] of the key and its new value: the bytes that they count toward the
+    /// module's state quota.
     #[inline]
     pub fn cost(&self) -> u64 {
         cost(self.key, self.value.unwrap_or_default())
@@ -224,8 +225,8 @@ impl StateChanges {
         }
     }
 
-    /// Moves the changes after those at the indices `positions`, so that the buffer has `length`
-    /// bytes in place of those.
+    /// Makes the changes at the indices `positions` take `length` bytes of the buffer, by moving
+    /// all later changes.
     fn resize(&mut self, positions: Range<usize>, length: usize) {
         let from = self.start(positions.end);
         let to = self.start(positions.start) + length;

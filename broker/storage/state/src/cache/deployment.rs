@@ -8,6 +8,10 @@
 //!
 //! A state is *ready* once it is recovered. After any failure of its files other than a full disk,
 //! it is *invalid* until it is recovered again.
+//!
+//! A *retired* state is closed for good. An *entry* is any key of the state with its value. A
+//! *stamp* is a position in `_state`, with the identity of the log's batch there. `writer` is the
+//! lock that serializes the flushes and recoveries of a logged state.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -54,8 +58,8 @@ pub struct DeploymentState {
     pub(crate) writer: Arc<tokio::sync::Mutex<()>>,
     /// The lock that is held to flush a private state.
     spilling: Mutex<()>,
-    /// This lock is taken before that of any lane's layers, and is never held while the disk is
-    /// used.
+    /// The lanes, the files and the position of the state. This lock is taken before that of any
+    /// lane's data, and is never held while the disk is used.
     inner: Mutex<Inner>,
 }
 
@@ -267,7 +271,8 @@ impl DeploymentState {
     }
 
     /// Applies a lane's durable commit, which has the offsets `logged` in `_state`, and leaves the
-    /// lane with the size `bytes`. Skips a commit that recovery has loaded, or is going to.
+    /// lane with the size `bytes`. Skips a commit that recovery has loaded, or is going to load
+    /// because the state is not ready.
     pub(super) fn apply(
         &self,
         lane: &Lane,
@@ -362,8 +367,8 @@ impl DeploymentState {
         })
     }
 
-    /// Whether a logged state must be flushed: to free memory, to keep the next start short, or to
-    /// repair its files.
+    /// Whether a logged state must be flushed: to free memory, to limit how much of the log the
+    /// next start must read, or because its files must be reopened after a failure.
     pub(crate) fn needs_flush(&self) -> bool {
         let is_due = self.is_due(&self.inner.lock().contents);
         is_due || (self.is_ready() && self.disk().is_some_and(|disk| disk.needs_repair()))
@@ -546,7 +551,7 @@ impl DeploymentState {
     }
 
     /// Returns the prefix of the name of the state's directory: the number of its partition of
-    /// `_state`, or for a private state the shard's scratch prefix.
+    /// `_state`, or the prefix that all private states of the shard share.
     pub(crate) fn prefix(&self, cache: &Cache) -> String {
         match self.partition {
             Some(partition) => partition.index.to_string(),
@@ -557,8 +562,9 @@ impl DeploymentState {
 
 /// Recovery. The caller of these methods must hold `writer`, unless stated otherwise.
 impl DeploymentState {
-    /// Empties the state, makes it not ready, and closes its files. A retired state never removes
-    /// them, since they may belong to its successor.
+    /// Empties the state, makes it not ready, and closes its files. With [`OnReset::RemoveFiles`],
+    /// also removes them, unless the state is retired: they may then belong to a newer state of the
+    /// same deployment.
     pub(crate) async fn reset(self: &Arc<Self>, files: OnReset) -> Result<(), StateUnavailable> {
         let state = Arc::clone(self);
         blocking(move || {

@@ -11,6 +11,9 @@
 //! and drops the error. In both cases the database is reopened without a worker, which would only
 //! fill the disk again. Once there is space, a flush compacts it in the foreground, where damage
 //! shows as an error.
+//!
+//! Here, a *table* is one of the sorted files of the LSM tree, a *compaction* merges such files,
+//! and an *entry* is any key of the state with its value.
 
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -194,8 +197,8 @@ impl Disk {
         }
     }
 
-    /// Reopens the database without background compaction, if it [needs a
-    /// repair](Self::needs_repair).
+    /// Reopens the database without background compaction, if such a compaction or an earlier
+    /// reopening has [failed](Self::needs_repair).
     pub(super) fn repair(&self) -> Result<(), StateUnavailable> {
         if !self.needs_repair() {
             return Ok(());

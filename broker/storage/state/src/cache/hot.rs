@@ -11,8 +11,8 @@ use super::layer::InlineKey;
 /// and its allocations.
 const ENTRY_BYTES: u64 = 176;
 
-/// The recently read values, by the ID of a lane's layers and their key. A cached value of `None`
-/// means that the key is known to be absent.
+/// The recently read values, by an ID of their lane and by their key. A lane gets a new ID when its
+/// state is rebuilt. A cached value of `None` means that the key is known to be absent.
 pub(super) struct Hot(Cache<(u64, InlineKey), Option<Bytes>, Memory>);
 
 /// Weighs a cached entry by its memory.

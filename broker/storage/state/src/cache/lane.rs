@@ -3,6 +3,11 @@
 //! The state consists of *layers*: changes in memory, and files on disk once those were *flushed*.
 //! It also has an *index* of its entries by due time, which is derived from them and never logged.
 //! A *private* state is a temporary copy that is not logged, as for a replay.
+//!
+//! Here, an *entry* is any key of the state with its value, and its *cost* is the bytes that it
+//! counts toward the module's state quota. A state is *ready* once it is recovered, and while its
+//! files are intact. The *revision* of a lane's cursor is a number that grows with each commit of
+//! the lane.
 
 use std::ops::Bound::{Excluded, Included};
 use std::ops::Range;
@@ -35,9 +40,10 @@ const RESTORED_MAX: usize = 256;
 enum Purpose {
     /// An ordinary read. A value from disk is kept among the recently read entries.
     Read,
-    /// The value is about to change, so it is not kept among the recently read entries.
+    /// The value is about to change, so it is not added to the cache of recently read entries.
     Update,
-    /// Like `Update`, and also allowed while the state is not ready.
+    /// Recovery reads the value before it changes it. The read is allowed while the state is not
+    /// ready, and the value is not added to the cache of recently read entries.
     Recovery,
 }
 
@@ -55,8 +61,8 @@ pub(super) struct Lane {
     pub(super) source: PartitionId,
     /// The lane's entries. This lock is never held while the disk is used.
     pub(super) layers: RwLock<Layers>,
-    /// The total cost of the lane's entries after its last commit, in bytes. Unlike the size in
-    /// `layers`, it stays valid during a rebuild.
+    /// The total cost of the lane's entries after its last commit, in bytes. Unlike the size that
+    /// the layers keep, it stays valid while they are emptied and rebuilt.
     pub(super) bytes: AtomicU64,
     /// The revision of the lane's cursor up to which its commits are applied.
     pub(super) revision: watch::Sender<u64>,

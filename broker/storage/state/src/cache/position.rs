@@ -56,14 +56,14 @@ pub(crate) struct Stamp {
     pub(crate) low: Offset,
     /// The copy has no change from this offset on.
     pub(crate) high: Offset,
-    /// The commit number of the batch that ends at `high`.
+    /// The CSN of the batch that ends at `high`.
     pub(crate) csn: Csn,
     /// The append time of the batch that ends at `high`.
     pub(crate) time: Timestamp,
-    /// The checksum of the batch that ends at `high`, extended by the cluster's ID.
+    /// The CRC-32C of the batch that ends at `high`, continued over the cluster's ID.
     pub(crate) crc: u64,
     /// The number of offsets in the partition whose loss an operator has accepted. A copy from
-    /// before such a loss may have changes whose cursor is lost.
+    /// before such a loss must not be used: it may have changes of commits whose cursors are lost.
     pub(crate) lost: u64,
 }
 

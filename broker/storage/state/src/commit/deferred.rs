@@ -257,7 +257,8 @@ pub(super) struct CopyWriter {
     pub(super) state: Weak<Mutex<Option<SequencerState>>>,
     /// The sequencer's budget for bytes in flight.
     pub(super) bytes: Arc<Semaphore>,
-    /// The proposer that awaits the plan. `None` for a recovered plan, and once it has its outcome.
+    /// The proposer that awaits the plan's copies. `None` for a recovered plan, and once the
+    /// proposer has its outcome.
     pub(super) reply: Option<PendingReply>,
 }
 
@@ -265,7 +266,8 @@ pub(super) struct CopyWriter {
 pub(crate) struct PendingReply {
     /// Resolves to the outcome of the entry that has the plan.
     pub(super) plan_commit: CommitHandle,
-    /// Receives that outcome once the copies are written.
+    /// Sends the outcome of the entry that has the plan to the proposer, once the copies are
+    /// written.
     pub(super) proposer: OutcomeSender,
 }
 

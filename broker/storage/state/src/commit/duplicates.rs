@@ -174,9 +174,10 @@ impl CommitValidator {
 /// Adds a commit's duplicates to its record for `_decisions`, in which a lane logs the outputs of a
 /// run for traces and replays. The lane built that record before the duplicates were known.
 ///
-/// `proposed` has the partition and record count of each append, and `duplicates` the index of each
-/// duplicate's append. Returns `None` if `batch` must stay as it is. The commit does not grow,
-/// since a dropped record is larger than its note in the decisions.
+/// `batch` has that record. `proposed` has the partition and record count of each append, and
+/// `duplicates` the index of each duplicate's append. Returns the new batch; `None` if `batch` must
+/// stay as it is. The commit does not grow, since a duplicate, which is not stored, is larger than
+/// its note in the decisions.
 pub(super) fn add_to_decisions(
     batch: &RecordBatch,
     proposed: &[(PartitionId, u32)],

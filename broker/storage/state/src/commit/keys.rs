@@ -73,8 +73,8 @@ impl CommitValidator {
         windows
     }
 
-    /// Adds the size of each batch of an entry to the unsaved bytes of its window, and returns the
-    /// windows that now have enough for a save.
+    /// Adds the size of each batch of an entry to the bytes that its window has seen appended since
+    /// its last save. Returns the windows for which those are now enough for another save.
     pub(super) fn windows_to_save_after(&self, entry: &NewEntry) -> Vec<Arc<KeyWindow>> {
         let mut due = Vec::new();
         for stored in &entry.appends {

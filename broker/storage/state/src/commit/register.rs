@@ -54,8 +54,8 @@ impl CommitValidator {
     /// producer's ID and epoch.
     ///
     /// # Errors
-    /// [`Rejection::UnknownProducer`] if a forgotten ID names this shard, which cannot have issued
-    /// it.
+    /// [`Rejection::UnknownProducer`] if the ID of a [`Registrant::Forgotten`] has this shard's
+    /// number in its upper bits, but is not one that this shard can have issued.
     pub fn register(
         &mut self,
         registrant: Registrant,

@@ -41,14 +41,15 @@ pub struct CommitValidator {
     revisions: HashMap<RevisionKey, Revision>,
     /// The idempotent producers and their sequence numbers.
     pub(super) producers: Producers,
-    /// The idempotency keys that are taken.
+    /// The idempotency keys that are taken: those in the dedupe windows of topics, and the claims
+    /// of consumers.
     pub(crate) keys: Arc<Keys>,
     /// The Kafka transactions that this shard takes part in.
     pub(super) participants: Participants,
     pub(super) reserved: Reservations,
     catalog: Catalog,
-    /// The most recently deleted topics, oldest first, so that late copies for them can be omitted.
-    /// The list is not stored, since no proposal outlives a restart.
+    /// The most recently deleted topics, oldest first, so that appends which were planned before a
+    /// deletion can be omitted. The list is not stored, since no proposal outlives a restart.
     deleted: VecDeque<TopicId>,
     /// The CSN of the newest entry.
     last_csn: Csn,
@@ -353,8 +354,8 @@ impl CommitValidator {
     }
 
     /// Checks that each append that is not omitted goes to an existing partition, which proposers
-    /// may write to and which has offsets left. A commit cannot write to a topic that it creates:
-    /// the topic's partitions exist from the next commit on.
+    /// may write to and whose offsets would not overflow. A commit cannot write to a topic that it
+    /// creates: the topic's partitions exist from the next commit on.
     fn check_appends(&self, commit: &Commit) -> Result<(), Rejection> {
         let stored = commit.appends.iter().filter(|append| !self.omits(append));
         let mut reserved = HashSet::new();

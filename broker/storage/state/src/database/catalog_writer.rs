@@ -57,7 +57,8 @@ pub struct CatalogWriter {
     views: Arc<Views>,
     quarantine: Arc<Quarantine>,
     clock: Clock,
-    /// The shard's [backup gate](Peers::gate), which is read-locked during a change.
+    /// The shard's [backup gate](Peers::gate): a lock that a cluster backup write-locks while it
+    /// chooses its point in each log. A change read-locks it.
     backup_gate: Arc<RwLock<()>>,
     /// Serializes catalog changes, since each is planned against the result of the previous one.
     pub(super) lock: Arc<Mutex<()>>,
@@ -104,8 +105,8 @@ impl CatalogWriter {
         planned.expect("a change succeeds only after it is planned")
     }
 
-    /// Calls [`try_plan`](Self::try_plan), and boxes its future, so that it is compiled only once
-    /// for all callers.
+    /// Plans and commits a change with [`try_plan`](Self::try_plan). Boxes its future, so that it
+    /// is compiled only once for all callers.
     fn commit_plan<'a>(&'a self, plan: &'a mut Plan<'a>) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(self.try_plan(plan))
     }

@@ -97,10 +97,11 @@ impl ClusterDefinitions {
 
     /// Calls `read` with the catalog of the whole cluster.
     ///
-    /// Outside the controller shard, this is a copy that may be a moment old, and whose topics have
-    /// the controller shard's [layouts](crate::internal::TopicLayout::here). Until the first copy
-    /// has arrived after a start, it is this shard's own catalog, which has only the definitions
-    /// that this shard uses.
+    /// Outside the controller shard, this is a copy that may be a moment old. In the
+    /// [layouts](crate::internal::TopicLayout::here) of its topics, the controller shard's
+    /// partitions count as the local ones, and not this shard's. Until the first copy has arrived
+    /// after a start, it is this shard's own catalog, which has only the definitions that this
+    /// shard uses.
     pub fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
         let followed = self.followed.lock();
         let catalog = followed.revision.is_some().then(|| Arc::clone(&followed.catalog));

@@ -13,7 +13,8 @@ use crate::{CatalogError, Error};
 /// Identifies this shard, and answers questions about the other shards of its cluster.
 pub struct Directory {
     pub shard: ShardId,
-    /// The number of this run of the shard. It grows with each start or change of owner.
+    /// The epoch that the shard got when it was opened. It grows with each start or change of
+    /// owner.
     pub epoch: Epoch,
     /// The connection to the cluster's shared state; `None` in a standalone broker.
     pub cluster: Option<Arc<dyn Cluster>>,

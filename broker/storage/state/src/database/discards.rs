@@ -53,7 +53,7 @@ pub struct Discarder {
     reader: Reader,
     committer: Committer,
     meter: Arc<DeliveryMeter>,
-    /// The requests that the next holder of `commit_lock` commits.
+    /// The requests that wait for the lock. The next request that gets it commits them all.
     waiting: parking_lot::Mutex<Vec<Request>>,
     /// Held while a change is planned and committed.
     commit_lock: Arc<tokio::sync::Mutex<()>>,
@@ -62,7 +62,8 @@ pub struct Discarder {
 /// A guard for discards that were added to a [`JointCommit`]. It blocks all other discards of the
 /// shard, so keep it until that commit has its outcome, and no longer.
 pub struct JointDiscards {
-    /// For each selection, how many records it newly discards.
+    /// For each partition and list of offsets that was passed to [`Discarder::discard_in`], how
+    /// many records it newly discards.
     pub counts: Vec<u64>,
     _commit_lock: OwnedMutexGuard<()>,
 }
@@ -98,7 +99,8 @@ impl Extent {
 }
 
 impl Plan {
-    /// Adds a selection to the plan, and returns how many records it newly discards.
+    /// Adds the records that `discard` selects to the planned change, and returns how many of them
+    /// are newly discarded.
     fn add(&mut self, discard: &Discard) -> u64 {
         let Range { start, end: stable_end } = self.after.offsets;
         match discard {
@@ -172,7 +174,7 @@ impl Discarder {
         Ok(Extent { offsets, discarded })
     }
 
-    /// Discards records, and waits until that is durable. Returns for each selection how many
+    /// Discards records, and waits until that is durable. Returns for each of `discards` how many
     /// records it has newly discarded.
     ///
     /// # Errors

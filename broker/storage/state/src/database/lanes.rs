@@ -177,8 +177,8 @@ impl LaneCursors {
     }
 
     /// Returns the current end of a deployment's partition of `_decisions`, and the current time. A
-    /// lane that is created, or reset without its state, stores this as the point at which its
-    /// replayable history begins.
+    /// lane that is created, or whose module state a reset deletes, stores this as the point at
+    /// which its replayable history begins.
     pub fn history_start(&self, id: DeploymentId) -> HistoryStart {
         let decisions = PartitionId::decisions_of(id)
             .map_or(Offset::ZERO, |partition| self.reader.log.end_offset(partition));

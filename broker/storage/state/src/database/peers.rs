@@ -11,6 +11,10 @@
 //! - A *trace* follows the *links* of a record: to its source, from which it was derived or copied,
 //!   and to its copies.
 //! - A *CSN* is the sequence number of a commit in its shard.
+//!
+//! A *revision* of the catalog is an end offset of the controller shard's `_catalog`. A shard's
+//! *gate* is a lock that keeps it from committing anything that depends on other shards while a
+//! cluster backup chooses its point in each log.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -77,8 +81,8 @@ logmill_wire::request_table! {
     Room: room(topic: TopicName, id: TopicId, partitions: Vec<u32>) -> Vec<u64>;
     /// Resolves a position, such as a time, to an offset in each of these partitions.
     Offsets: offsets(topic: TopicName, partitions: Vec<u32>, at: StartPosition) -> Vec<Offset>;
-    /// Reads batches from partitions of a topic. `from` has the number and the first offset of each partition. A single
-    /// batch may exceed `bytes_max`.
+    /// Reads batches from partitions of a topic, for the sender's local copy of a table. `from` has
+    /// the number and the first offset of each partition. A single batch may exceed `bytes_max`.
     Table: table(topic: TopicName, from: Vec<(u32, Offset)>, bytes_max: usize) -> Vec<TableChunk>;
     /// Returns the changes of the controller shard's catalog since a revision. A sender that includes a `report` of its
     /// progress is polling, so the receiver waits a few seconds for a change.
@@ -95,9 +99,12 @@ logmill_wire::request_table! {
     Compile: compile(digest: ModuleDigest) -> bool;
     /// Makes the controller shard pause a deployment in all shards, if this version is still the active one.
     Pause: pause(name: DeploymentName, version: u32, reason: String) -> ();
-    /// Reports the sender's lanes of a stream module to the shard of lane 0. Returns the merged reports of all shards.
+    /// Reports to the shard that has lane 0 of a stream module whether the sender's lanes are busy
+    /// or idle, and what they know about the partitioner of the input. Returns the merged reports
+    /// of all shards.
     Lanes: lanes(name: DeploymentName, report: LaneReport) -> LaneReport;
-    /// Lists the receiver's part of each replay.
+    /// Lists the replays that run in several shards and have a part in the receiver, each with
+    /// whether that part has ended.
     Replays: replays() -> ReplayParts;
     /// Returns the receiver's progress with the repairs that write corrections for a topic.
     CorrectionsDelivery: corrections_delivery(topic: TopicName) -> CorrectionsDelivery;
@@ -175,7 +182,7 @@ pub struct ForwardedRecord {
     pub csn: Csn,
     /// When the record was appended to its partition, after it was forwarded.
     pub arrived_ts: Timestamp,
-    /// How many modules the record has passed through.
+    /// How many hops the record has taken, through modules, bindings or dead-lettering.
     pub hops: u8,
     /// The record's contents; `None` if retention or compaction has removed it.
     pub record: Option<Record>,
@@ -195,8 +202,7 @@ pub struct CommitQuery {
     pub csn: Csn,
     /// The time of the commit, or an earlier time, from which the search begins.
     pub ts: Timestamp,
-    /// If set, only records match that have passed through this number of modules, and equal this
-    /// record.
+    /// If set, only records match that have taken this number of hops, and equal this record.
     pub equal_to: Option<(u8, Record)>,
     /// The number of records after which the search ends.
     pub max: u64,
@@ -273,8 +279,9 @@ pub struct Forward {
     /// receiver must keep the sender's commits apart and in order.
     pub is_ordered: bool,
     /// For copies that the sender made of records which were themselves forwarded to it, how long
-    /// those originals were in transit. See
-    /// [`Catalog::is_relay`](logmill_catalog::Catalog::is_relay).
+    /// those originals were in transit. Such copies come from a
+    /// [relay](logmill_catalog::Catalog::is_relay): a topic whose bindings apply only once a record
+    /// has arrived in its shard.
     pub delays: Vec<Delay>,
     /// Consecutive batches of each forwarding queue, with their offsets in that queue, sorted by
     /// commit and then by queue.
@@ -330,8 +337,8 @@ pub struct TableChunk {
     /// The partition's last stable offset: its end, or the first offset of its oldest open
     /// transaction.
     pub end: Offset,
-    /// The open transactions that may hold `end` back, each as its producer's ID and its
-    /// [number](TransactionRef::number).
+    /// The open transactions that may keep the partition's stable end from advancing, each as its
+    /// producer's ID and its [number](TransactionRef::number) among that producer's transactions.
     pub open: Vec<(u64, u64)>,
     /// The batches from the requested offset on. They stop before `end` if the response has reached
     /// its size limit.
@@ -425,7 +432,8 @@ pub struct Peers {
     /// The watermarks that other shards have reported for their writers of local topics, by topic
     /// and reporting shard.
     pub upstream: Mutex<HashMap<(TopicId, ShardId), Upstream>>,
-    /// See [`is_current`](Self::is_current).
+    /// Whether this shard's catalog is current enough to run lanes and accept records. See
+    /// [`is_current`](Self::is_current).
     is_current: watch::Sender<bool>,
 }
 

@@ -80,8 +80,8 @@ impl Reader {
     }
 
     /// Implements [`read`](Self::read) and, if `client_permits` is set,
-    /// [`read_limited`](Self::read_limited). Reads again if the batches had to wait for memory, or
-    /// if an aborted range was forgotten during the read.
+    /// [`read_limited`](Self::read_limited). If there is no memory for the first batch, waits for
+    /// some and reads again. Also reads again if an aborted range was forgotten during the read.
     async fn read_with<'a>(
         &self,
         client_permits: Option<&'a Semaphore>,

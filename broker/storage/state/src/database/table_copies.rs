@@ -204,9 +204,9 @@ impl TableCopies {
         Ok(())
     }
 
-    /// Tells `shard` to commit the transactions that are open in its chunks, but already committed
-    /// in this shard. A lane may have read their records here, and those must find their table
-    /// rows.
+    /// Tells `shard` to commit the Kafka transactions that its chunks list as open, but that are
+    /// already committed in this shard. A lane may have read their input records here, and must
+    /// then find the table rows that the same transactions wrote.
     ///
     /// Returns whether the chunks are outdated, and must be fetched again.
     async fn pass_on_commits(&self, shard: ShardId, chunks: &[TableChunk]) -> Result<bool, Error> {

@@ -38,9 +38,9 @@ pub enum AttemptResult {
     /// The record was given back unhandled. It is parked, and due `after_ms` milliseconds after the
     /// time `at`. This does not count as an attempt.
     Postponed { at: Timestamp, after_ms: u64 },
-    /// The module has made the HTTP call with this [ticket number](crate::internal::ParkedCalls).
-    /// The record is parked until the [response arrives](super::Delivery::answer_call). This does
-    /// not count as an attempt.
+    /// The module has made an HTTP call, which has the [number](crate::internal::ParkedCalls)
+    /// `ticket` among the record's calls. The record is parked until the [response
+    /// arrives](super::Delivery::answer_call). This does not count as an attempt.
     Waiting { ticket: u32 },
 }
 
@@ -115,8 +115,9 @@ impl DeliveryPolicy {
     /// leased state; `None` for a new record.
     ///
     /// Returns the record's failed attempts including this one, and whether this was its last
-    /// attempt. Returns `None` if `result` is not a failure. A failure for a crash also adds each
-    /// of the record's earlier crashes as an attempt.
+    /// attempt. Returns `None` if `result` is not a failure. If the reason is a crash of the
+    /// broker, each of the record's earlier crashes also counts as an attempt. A failure before the
+    /// record was delivered, such as its expiry, does not count as one.
     pub fn fail(
         &self,
         offset: Offset,

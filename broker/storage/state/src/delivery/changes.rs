@@ -1,5 +1,9 @@
 //! Collects what a [`Delivery`] has changed since its last commit, as records for the internal
 //! topic `_cursors`: the cursor, parked records and leases.
+//!
+//! A lease is stored in *parts*, each with its records in one block of 32 offsets. A cursor's
+//! *revision* grows with each commit. The *driver* is the code that uses the `Delivery`, such as a
+//! lane.
 
 use logmill_model::{LaneId, Offset};
 
@@ -53,8 +57,8 @@ impl DeliveryChanges {
 }
 
 impl Delivery {
-    /// Whether anything has changed since the last [`commit`](Self::commit). Changed counts alone
-    /// do not qualify.
+    /// Whether anything has changed since the last [`commit`](Self::commit). A change of only the
+    /// cursor's counters of outcomes and attempts does not qualify.
     pub fn has_changes(&self) -> bool {
         let Self { cursor, committed, .. } = self;
         !self.changed.is_empty()

@@ -39,7 +39,7 @@ pub struct FailedRecord<'a> {
     pub offset: Offset,
     /// When the record was appended to its source partition, if that is known.
     pub append_ts: Option<Timestamp>,
-    /// How many modules the record has passed through.
+    /// How many hops the record has taken, through modules, bindings or dead-lettering.
     pub hops: u8,
     /// The record as it was read. If it was redriven, this is its previous dead letter.
     pub record: &'a Record,

@@ -36,12 +36,13 @@ impl ExpiryPolicy {
         Self { ttl_ms: self.ttl_ms.into_iter().chain(ttl_ms).min(), on_expired, is_routed }
     }
 
-    /// Returns when a record expires; `None` if it never does. `hops` is the number of modules that
-    /// it has passed through.
+    /// Returns when a record expires; `None` if it never does. `hops` is the number of hops that it
+    /// has taken.
     ///
-    /// A dead letter does not expire if that would drop it. And to end cycles of expiries, no
-    /// record is dead-lettered by expiry if its last failure was an expiry, or if it is at the hop
-    /// limit.
+    /// If expired records are dropped, a dead letter never expires. If they are dead-lettered, two
+    /// kinds of records never expire, so that cycles of expiries end: one whose last failure was an
+    /// expiry, and one at the hop limit, unless the queue routes its failed records to another
+    /// topic.
     #[inline]
     pub fn expires_at(
         self,

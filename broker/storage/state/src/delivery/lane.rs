@@ -6,6 +6,10 @@
 //!
 //! A stream module has two *clocks*, processing time and the watermark. A parked record holds them
 //! back for its key, so that a retry sees the same times as the first attempt.
+//!
+//! A record's *arrival* is the moment at which it was parked: a sequence number, and the lane's
+//! clocks at the time. With *partition order*, all records of a partition wait for a parked one,
+//! whatever their keys.
 
 use itertools::Itertools as _;
 use logmill_model::{Clocks, Offset, Order, Timestamp};
@@ -67,7 +71,8 @@ pub trait LaneDelivery {
     }
 
     /// Returns up to `max` parked records to read now, across all inputs, in the order in which to
-    /// handle them. See [`Delivery::due_records`].
+    /// handle them: those that are due, and the untried ones that will be due as soon as the one
+    /// before them with their key is settled.
     fn due_records(&self, now: Timestamp, max: usize) -> Vec<InputOffset>;
 
     /// Returns the clocks that apply to the key of a parked record: those from when the key's
@@ -79,8 +84,9 @@ pub trait LaneDelivery {
     /// back to the earliest clocks of its parked records.
     fn settled_clocks(&self, clocks: Clocks) -> Clocks;
 
-    /// Whether each blocked key is blocked by a record of its own that has had an attempt. The
-    /// attempts that the lane has logged then show which keys are blocked.
+    /// Whether each key that has parked records is blocked by a record of that key which has had an
+    /// attempt, rather than by an untried one or one whose key is unknown. The attempts that the
+    /// lane has logged then show which keys are blocked.
     fn blocks_only_retried_keys(&self) -> bool;
 }
 

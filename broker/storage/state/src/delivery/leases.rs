@@ -6,6 +6,8 @@
 //! so a lease that has ended cannot affect a later one. There are two exceptions for a slow worker:
 //! its [ack](Delivery::lease_for_ack) may still count, and its lease can be
 //! [resumed](Delivery::resume_lease) if the record has not been leased again.
+//!
+//! A lease is stored in *parts*, each with its records in one block of 32 offsets.
 
 use std::collections::BTreeSet;
 
@@ -38,8 +40,8 @@ pub(super) struct LeaseQueue {
 }
 
 impl LeaseQueue {
-    /// Creates a queue with these leases. Its indexes are empty until
-    /// [`build_index`](Self::build_index) is called.
+    /// Wraps these leases. The indexes are empty until [`build_index`](Self::build_index) is
+    /// called.
     pub(super) fn new(leases: Leases) -> Self {
         Self { leases, ..Self::default() }
     }

@@ -9,6 +9,10 @@
 //! The first record of a key is the one with the lowest offset, unless another one has made HTTP
 //! calls. A record that is redriven from a dead-letter topic must not overtake that one: it could
 //! change the key's state, and with it a call that was already sent.
+//!
+//! A queue can *move a record to the back*, behind all others that wait; a *sequence number* orders
+//! such records. In a stream module's lane, a record's *arrival* has the lane's clocks from when it
+//! was parked. The record holds the clocks back to those values.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -51,16 +55,18 @@ pub(super) struct ParkedQueue {
     keys_with_calls: ChunkSet<(u64, Offset)>,
     /// The due time and offset of the first record of each key, unless a lease blocks it.
     due: ChunkSet<(Timestamp, Offset)>,
-    /// The records in `due` that are due by `ready_ts`, ordered by [`position`]. Only queues use
-    /// it.
+    /// The first records of their keys that were due at the last call of
+    /// [`oldest_due_records`](Self::oldest_due_records), in the order in which a queue delivers
+    /// them; see [`position`]. Only queues use it.
     ready: ChunkSet<(u64, Offset)>,
-    /// The time of the last call of [`oldest_due_records`](Self::oldest_due_records). Until the
-    /// first call, it is `None`, and `ready` is not maintained.
+    /// The time of the last call of [`oldest_due_records`](Self::oldest_due_records), as of which
+    /// the index `ready` lists the due records. Until the first call, it is `None`, and that index
+    /// is not maintained.
     ready_ts: Option<Timestamp>,
     /// The highest sequence number among the records that were moved to the back of the queue.
     last_sequence: u64,
-    /// For each of the three [`clock_times`], how many parked records hold that clock back to each
-    /// time.
+    /// For the processing time, the time up to which processing-time timers are due, and the
+    /// watermark: how many parked records hold that clock back to each time.
     clocks: [ChunkMap<Timestamp, u64>; 3],
     /// The keys whose first record has changed since the last call of
     /// [`take_changed_keys`](Self::take_changed_keys); `None` until the first call.
@@ -71,8 +77,8 @@ pub(super) struct ParkedQueue {
 }
 
 impl ParkedQueue {
-    /// Creates a queue with these records. Its indexes are empty until
-    /// [`build_index`](Self::build_index) is called.
+    /// Wraps these records. The indexes are empty until [`build_index`](Self::build_index) is
+    /// called.
     pub(super) fn new(order: Order, records: ParkedRecords) -> Self {
         Self {
             order,
@@ -91,8 +97,8 @@ impl ParkedQueue {
         }
     }
 
-    /// Builds the indexes of a new queue. If a record's last failure is after `now`, because the
-    /// clock was ahead, moves its retry earlier by the difference.
+    /// Builds the indexes, which must still be empty. If a record's last failure is after `now`,
+    /// because the clock was ahead, moves its retry earlier by the difference.
     pub(super) fn build_index(&mut self, leases: &Leases, now: Timestamp) {
         let mut keys = Vec::with_capacity(self.records.len());
         for (offset, record) in self.records.clone().range(..) {
@@ -130,7 +136,7 @@ impl ParkedQueue {
         self.keys = keys.into_iter().map(|(key, offset, _)| (key, offset)).collect();
     }
 
-    /// Adds a record that is not in the queue yet.
+    /// Adds a record that is not parked yet.
     pub(super) fn insert(&mut self, offset: Offset, record: ParkedRecord) {
         let key = self.key_of(offset, &record);
         self.track_arrival_and_clocks(offset, &record);
@@ -164,7 +170,8 @@ impl ParkedQueue {
         Some(record)
     }
 
-    /// Adds a record that is being parked to `arrived_keys`, `last_sequence` and `clocks`.
+    /// Adds a record that is being parked to the indexes of arrivals and of held-back clocks, and
+    /// notes its sequence number if it was moved to the back.
     fn track_arrival_and_clocks(&mut self, offset: Offset, record: &ParkedRecord) {
         if record.arrival.is_some() {
             self.arrived_keys.insert((self.key_of(offset, record), offset), ());
@@ -253,8 +260,9 @@ impl ParkedQueue {
         queues.kmerge().take(max).collect()
     }
 
-    /// Returns up to `max` records that are first for their keys and due by `now`, ordered by
-    /// [`position`].
+    /// Returns up to `max` records that are first for their keys and due by `now`: the highest
+    /// priority first, and within a priority by offset, followed by those that were moved to the
+    /// back.
     pub(super) fn oldest_due_records(&mut self, now: Timestamp, max: usize) -> VecDeque<Offset> {
         let before = self.ready_ts.replace(now);
         // The records between the two times enter `ready`, or leave it if the clock has gone back.
@@ -301,9 +309,10 @@ impl ParkedQueue {
         !self.leased_keys.is_empty() && self.leased_with_key(key, Offset::ZERO).next().is_some()
     }
 
-    /// Iterates over the leased records that the parked record at `offset` has to wait for. Those
-    /// are all with its key. But if the parked record was itself leased together with later records
-    /// of its key, and came back, it waits only for earlier ones.
+    /// Iterates over the leased records that the parked record at `offset` has to wait for: all
+    /// that have its key. But if the parked record has itself returned from a lease, which may
+    /// still have later records of its key, it waits only for the earlier ones. That exception does
+    /// not apply to a redriven record.
     pub(super) fn blocking_leases(
         &self,
         key: u64,
@@ -393,7 +402,8 @@ impl ParkedQueue {
         updated
     }
 
-    /// Adds the first record of a key to the indexes `due` and `ready`, or removes it from them.
+    /// Adds the first record of a key to the indexes of due records if `is_due` is set, and
+    /// otherwise removes it from them.
     fn set_due(&mut self, first: FirstOfKey, is_due: bool) {
         let FirstOfKey { due_at, position } = first;
         let offset = first.offset();
@@ -413,7 +423,7 @@ impl ParkedQueue {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct FirstOfKey {
     due_at: Timestamp,
-    /// The record's sort key among the due records; see [`position`].
+    /// The record's sort key in the order in which a queue delivers due records; see [`position`].
     position: (u64, Offset),
 }
 

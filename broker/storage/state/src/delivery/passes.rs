@@ -24,9 +24,9 @@ pub(super) enum Repeated {
 }
 
 impl Pass {
-    /// Returns the initial passes for a new cursor that may replace a deleted one. They state that
-    /// any record before `end` may have been handled again since an existing dead letter was
-    /// written.
+    /// Returns the initial passes for a new cursor that may replace a deleted one, whose passes are
+    /// lost. They state that any record before `end` may have been handled again since an existing
+    /// dead letter was written.
     pub(crate) fn forgotten(end: Offset, now: Timestamp) -> Box<[Self]> {
         // The time precedes that of the new cursor's own dead letters. The second, empty pass is
         // the current one, so that skips and resets do not change the first.

@@ -4,6 +4,9 @@
 //! A record is *new* if it is at or after the cursor, and *lost* if it was removed or damaged
 //! before it had an outcome. A *redriven* record is read from its dead letter, so removing it from
 //! the source partition does not affect it.
+//!
+//! A cursor's *generation* grows when an operator moves it, which invalidates the commits that its
+//! lane has in flight.
 
 use logmill_model::{Offset, Timestamp};
 use logmill_wire::LostOffsets;
@@ -150,8 +153,8 @@ impl Delivery {
         Some(*dead_letter)
     }
 
-    /// Returns the changes that apply `update` to the progress of a stopped lane of a stream
-    /// module. The cursor stays where it is, and keeps its generation.
+    /// Returns the changes that apply `update` to the clocks and counters that a stopped lane of a
+    /// stream module stores in its cursor. The cursor stays where it is, and keeps its generation.
     pub fn change_progress(
         durable: &LaneCursor,
         update: impl FnOnce(&mut StreamProgress),

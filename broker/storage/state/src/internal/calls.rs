@@ -42,8 +42,8 @@ pub struct CallHistory {
     /// How many attempts at the record have ended, including those before a redrive.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub attempts: u32,
-    /// How many calls were sent in all attempts. This is also the [ticket
-    /// number](super::ParkedCalls) of the last one.
+    /// How many calls were sent in all attempts. Calls are numbered from 1, so this is also the
+    /// [number](super::ParkedCalls) of the last one.
     pub sent: u32,
     /// How many calls the current attempt has sent.
     pub sent_in_attempt: u32,
@@ -94,7 +94,8 @@ pub struct StoredCall {
     pub digest: Fingerprint,
     /// The size of the request's body, in bytes.
     pub request_bytes: u32,
-    /// The value of [`CallHistory::generation`] when the call was made.
+    /// The [`CallHistory::generation`] when the call was made: the number in its idempotency key
+    /// that sets it apart from discarded calls.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub generation: u32,
     /// The current time as the handler saw it before it made the call.
@@ -225,7 +226,7 @@ pub struct StoredInput {
     pub record: Record,
     /// When the record was appended to its source partition, if that is known.
     pub append_ts: Option<Timestamp>,
-    /// How many modules the record has passed through.
+    /// How many hops the record has taken, through modules, bindings or dead-lettering.
     pub hops: u8,
 }
 

@@ -8,6 +8,9 @@
 //! 2. the originals, unchanged;
 //! 3. a record for each set of headers that bindings set, with only those headers;
 //! 4. a [`DeferredBatch`] for each batch of copies.
+//!
+//! Here, a *run* is a [`CopyRun`]: the copies of consecutive originals that all get the same
+//! additional headers.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -142,11 +145,13 @@ fn seal<'a>(copies: impl Iterator<Item = Cow<'a, Record>>) -> RecordBatch {
 pub struct DeferredBatch {
     pub partition: PartitionId,
     pub base_offset: Offset,
-    /// How many modules the originals have passed through.
+    /// The number of hops that the copies get in their envelope.
     pub hops: u8,
-    /// See [`Append::awaits_routing`](crate::Append::awaits_routing).
+    /// Whether the batch goes to a forwarding queue, and the shard that receives it must still
+    /// apply the topic's bindings.
     pub awaits_routing: bool,
-    /// See [`Append::ends_with_queue`](crate::Append::ends_with_queue).
+    /// If set, the copies are not stored if the queue on their topic was deleted since they were
+    /// planned. The value is the topic's `queue_deleted_ts` at that time, or zero if it had none.
     pub ends_with_queue: Option<Timestamp>,
     /// The copies in the batch, in order. Never empty.
     pub runs: Vec<CopyRun>,

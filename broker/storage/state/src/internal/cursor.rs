@@ -14,6 +14,9 @@
 //!
 //! A *repair* reprocesses past input, and writes the outputs that have changed as *corrections* to
 //! `TOPIC.corrections`.
+//!
+//! A stream module's lane has a cursor on each partition that it reads, including its *timers
+//! partition*: its partition of the topic `NAME.timers`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -66,7 +69,8 @@ pub struct CursorRecord {
     /// When a queue or webhook last skipped records that retention had removed, if ever.
     pub removed_ts: Option<Timestamp>,
     /// For a source of a stream module: the highest event time read from the partition. If the
-    /// module follows the watermark of its upstream writers instead, that watermark as of `next`.
+    /// module follows the watermark of the deployments that write to the source instead, that
+    /// watermark as of the cursor's position.
     pub event_ts: Option<Timestamp>,
     /// The progress of a stream module's whole lane. It is set only in the cursor of the lane's
     /// timers partition.
@@ -173,21 +177,23 @@ impl From<StoredCounts> for Counts {
 pub struct CorrectionsProgress {
     /// The first offset in the partition of `TOPIC.corrections` that no repair has read.
     pub applied: Offset,
-    /// Set if the lane lacks some of the corrections before `applied`, to the time from which a
-    /// repair must reprocess its input. That happens if its last repair has withheld records, or if
-    /// a reset has made it read uncorrected records again.
+    /// Set if the lane lacks some of the corrections that count as applied. The value is the time
+    /// from which a repair must reprocess the lane's input. That happens if its last repair has
+    /// withheld records, or if a reset has made it read uncorrected records again.
     pub lacks_since: Option<Timestamp>,
     /// The time from which the lane's last repair reprocessed its input, if that repair was
     /// incomplete. Running the command again repeats that repair, and so lists what remains.
     pub incomplete_since: Option<Timestamp>,
     /// The offset at which the lane began to read, or to which it was last reset backward.
     pub start: Offset,
-    /// When the lane began to read at `start`; zero for a lane that was created at offset 0.
+    /// When the lane began to read, or was last reset backward; zero for a lane that was created at
+    /// offset 0.
     pub start_ts: Timestamp,
-    /// The time from which the lane was meant to read. Of the records that an upstream repair
-    /// inserts just before `start`, it would have read those from this time on.
+    /// The time from which the lane was meant to read. If a repair of an earlier stage inserts
+    /// records just before the lane's first offset, the lane would have read those from this time
+    /// on.
     pub reads_since: Timestamp,
-    /// Whether `start` was set by a reset, rather than by the creation of the lane.
+    /// Whether the lane's first offset was set by a reset, rather than by the creation of the lane.
     pub is_start_of_reset: bool,
 }
 
@@ -260,8 +266,9 @@ pub struct Pass {
     /// The smallest range that contains all records which this pass has skipped, such as removed,
     /// expired or unselected ones.
     pub skipped_span: Range<Offset>,
-    /// The number of records that this pass has skipped. If it is not the length of `skipped_span`,
-    /// any record in that span may have been handled.
+    /// The number of records that this pass has skipped. If it equals the length of `skipped_span`,
+    /// the pass has skipped that whole span. Otherwise it is unknown which records there were
+    /// handled.
     pub skipped: u64,
 }
 
@@ -399,8 +406,9 @@ pub struct ParkedRecord {
     /// The leases of the record that have ended without an outcome, since it was last fetched or
     /// redriven. A late ack is checked against them.
     pub ended_leases: Option<Box<EndedLeases>>,
-    /// When the record was parked. It is set only in the lanes of stream modules, and there not
-    /// before the first attempt after a redrive.
+    /// The record's order among the parked ones, and the lane's clocks when it was parked. It is
+    /// set only in the lanes of stream modules, and for a redriven record only from its first
+    /// attempt on.
     pub arrival: Option<Box<Arrival>>,
     /// The record's position at the back of its queue, from when it is moved there until its next
     /// lease.
@@ -619,7 +627,7 @@ impl LeasePart {
 /// same deadline, and no state besides their keys.
 struct LeaseLayout {
     since: Timestamp,
-    /// The deadline of the records in `plain`.
+    /// The deadline of the records that are stored in the compact form.
     until: Timestamp,
     lessee: Option<Lessee>,
     /// The records in the compact form, each as its offset relative to the part's start, and the

@@ -13,6 +13,9 @@
 //! A *claim* is an idempotency key that a module takes for a record. A stream module has two
 //! *clocks*, processing time and the watermark, and its state has *entries* that can be due by
 //! them, such as timers.
+//!
+//! In the decisions of a stream module, a *step* has the input partition and the clocks that apply
+//! to consecutive ranges.
 
 use logmill_model::{
     Clocks, Error, Offset, PartitionId, Record, Timestamp, TopicId, TopicName, serialize_as_array,
@@ -48,7 +51,7 @@ pub struct DecisionsRecord {
     /// The destination topic and due time of each delayed output.
     pub delayed: Vec<(TopicId, Timestamp)>,
     /// The offsets of the records that were handled as redriven dead letters. A stream module's
-    /// lane notes that in `stream` instead.
+    /// lane notes that in its steps instead.
     pub redriven: Vec<Offset>,
     /// The ID of the repair that has changed the outcomes of these records; `None` for the ordinary
     /// commit of a lane.
@@ -62,8 +65,9 @@ pub struct DecisionsRecord {
     /// Whether the lane had any module state before this commit. If not, a replay can start here
     /// without the history of that state.
     pub had_state: bool,
-    /// The lane's [`CursorRecord::history_ts`](super::CursorRecord::history_ts). A new value means
-    /// that a reset has deleted the module's state.
+    /// The time at which the history of the lane's module state begins, as in
+    /// [`CursorRecord::history_ts`](super::CursorRecord::history_ts). A new value means that a
+    /// reset has deleted the module's state.
     pub history_ts: Timestamp,
     /// The result of each claim that the module itself has made, in the order of the attempts.
     /// `_claims` is not enough for a replay, since it keeps only successful claims, and only within
@@ -180,7 +184,8 @@ pub struct StreamDecisions {
     /// them, and no parked record is behind them. Their watermark is the lane's output watermark.
     pub settled: Clocks,
     /// The clocks up to which the lane has handled all due entries after the commit, except those
-    /// of keys that await a retry. `None` unless they are ahead of `settled`.
+    /// of keys that await a retry. `None` unless they are ahead of `settled`, the clocks up to
+    /// which it has finished all work.
     pub swept: Option<Clocks>,
     /// The ID that the name of each of the module's tables stood for at the time of the commit.
     pub tables: Vec<(TopicName, TopicId)>,
@@ -214,7 +219,8 @@ struct Step {
     processing: i64,
     /// The watermark, in milliseconds after that of [`StreamDecisions::start`].
     watermark: i64,
-    /// See [`Clocks::held_ms`].
+    /// How far the clock for processing-time entries stays behind the processing time, in
+    /// milliseconds, because other shards may still forward older records. See [`Clocks::held_ms`].
     held_ms: u64,
     is_redriven: bool,
 }
@@ -445,7 +451,7 @@ impl DecisionsRecord {
     }
 
     /// Estimates the encoded size of the lists that a limit on the number of attempts does not
-    /// bound, such as the claims. The unit is 40 bytes.
+    /// bound, such as the claims. The result is in units of 40 bytes.
     #[inline]
     pub fn details(&self) -> usize {
         self.claims.len()

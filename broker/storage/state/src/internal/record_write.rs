@@ -11,7 +11,7 @@ pub struct RecordWrite {
     #[serde(deserialize_with = "HttpOutput::deserialize_destination")]
     pub topic: TopicName,
     pub record: Record,
-    /// How many modules the record has passed through.
+    /// How many hops the record has taken, through modules, bindings or dead-lettering.
     pub hops: u8,
     /// When to deliver the record to its topic; `None` means immediately.
     #[serde(default, skip_serializing_if = "is_default")]

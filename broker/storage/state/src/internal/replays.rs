@@ -12,6 +12,10 @@
 //!
 //! A replay commits its progress together with its outputs. Each commit is conditional on the
 //! revision of the previous one, so outputs are never duplicated.
+//!
+//! A repair also stores *restart points*: copies of a lane's corrected state, at which a later
+//! replay can start. A *candidate* is a version that was uploaded for a replay, and is not
+//! deployed.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -51,7 +55,7 @@ pub struct ReplayRecord {
     pub compare: ReplayBaseline,
     /// The maximum number of records to replay per second; `None` for no limit.
     pub rate: Option<u64>,
-    /// For a spread replay, the number of parts that share `rate` equally.
+    /// For a spread replay, the number of parts among which its maximum rate is divided equally.
     pub rate_shares: Option<u64>,
     /// The shards that each run a part of this replay, under the same ID. Empty unless the replay
     /// is spread.
@@ -59,8 +63,8 @@ pub struct ReplayRecord {
     pub shards: Vec<ShardId>,
     /// The version of the module that handles the records.
     pub version: ReplayedVersion,
-    /// The version whose outcomes those of `version` are compared with; `None` unless the replay
-    /// compares two versions.
+    /// The second version that the replay runs, as the baseline for the outcomes of the replayed
+    /// one; `None` unless the replay compares two versions.
     pub baseline: Option<ReplayedVersion>,
     /// The offsets to replay in each source partition.
     pub ranges: Vec<ReplayRange>,
@@ -145,8 +149,9 @@ pub struct RepairRecord {
     /// The source partition of each lane that the repair covers, with the time from which it has
     /// replayed that lane.
     pub starts: Vec<(PartitionId, Timestamp)>,
-    /// Whether the repair may have inserted attempts between the recorded ones, so that later
-    /// replays must [begin by time](ReplayLane::begins_at) too.
+    /// Whether the repair may have inserted attempts between the recorded ones. A later replay must
+    /// then also begin with each lane's state [at a time](ReplayLane::begins_at), instead of at its
+    /// first recorded attempt.
     pub begins_by_time: bool,
     /// When the repair was committed.
     pub applied_ts: Timestamp,
@@ -154,10 +159,11 @@ pub struct RepairRecord {
     pub swapped_ts: Option<Timestamp>,
     /// The output topics in which the repair has found wrong or missing records.
     pub corrected_topics: BTreeSet<TopicName>,
-    /// The topics among `corrected_topics` that are compacted, and have got new last values.
+    /// The compacted output topics in which the repair has found wrong or missing records, and to
+    /// which it has written new last values.
     pub rewritten_topics: BTreeSet<TopicName>,
     /// The output topics for which the repair retracts delayed records. No delayed record is
-    /// delivered to these topics until the repair is complete, and has canceled those.
+    /// delivered to these topics until the repair is complete, and has canceled the retracted ones.
     pub topics_with_delays: BTreeSet<TopicName>,
     /// The offset of the repair's first page in `_repairs`. The pages from here up to
     /// `restart_points` have the contents of its restart points.
@@ -230,8 +236,9 @@ pub struct ReplayLane {
     pub source: PartitionId,
     /// Whether the outcomes of the lane's timers are compared, and their outputs written.
     pub selects_timers: bool,
-    /// The offsets to replay in each input partition of the lane. Only the records in
-    /// [`ReplayRecord::ranges`] are compared, and have their outputs written.
+    /// The offsets to replay in each input partition of the lane. Among them, only the records in
+    /// [`ReplayRecord::ranges`], which the operator has requested, are compared and have their
+    /// outputs written.
     pub inputs: Vec<ReplayInput>,
     /// The point at which the lane's replay starts, if that is within the range of an earlier
     /// repair.
@@ -301,7 +308,8 @@ pub struct ReplayPosition {
     /// The time of the lane's original commit or, outside the recorded period, the time of the
     /// record.
     pub time: Timestamp,
-    /// The number of the event, such as an attempt, among those with the same `time`, from 1.
+    /// The number of the event, such as an attempt, among those of the lane at the same time, from
+    /// 1.
     pub event: u64,
     /// The number of the outcome within its event, from 0.
     pub outcome: u64,
@@ -336,7 +344,7 @@ pub struct ReplayProgressRecord {
     /// so, a restart reprocesses the records up to `position`, and discards their outputs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_state: bool,
-    /// The counts of the outcomes up to `position`.
+    /// The counts of the outcomes that the replay has committed so far.
     pub counts: ReplayCounts,
 }
 

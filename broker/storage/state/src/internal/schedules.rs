@@ -9,7 +9,7 @@
 //! | 2 | type and version |
 //! | 8 | when it is due |
 //! | 8, 4 | its topic and partition; `ffffffff` is by key |
-//! | 1 | how many modules it has passed through |
+//! | 1 | how many hops it has taken |
 //! | 1 | flags: 1 if it has a key, and 2 if it has a value |
 //! | 4 | the length of its key |
 //! | … | its key and its value |
@@ -55,7 +55,7 @@ pub struct ScheduleRecord {
     pub topic: TopicId,
     /// The number of the partition to deliver the record to; `None` chooses it by the record's key.
     pub partition: Option<u32>,
-    /// How many modules the record has passed through.
+    /// How many hops the record has taken, through modules, bindings or dead-lettering.
     pub hops: u8,
 }
 

@@ -144,8 +144,9 @@ impl<'a> StateKey<'a> {
     /// The inclusive lower and the exclusive upper bound of the keys of call histories.
     pub const CALLS: (&'static [u8], &'static [u8]) = (&[CALLS], &[INDEX]);
 
-    /// Returns the state key that lists the timers of a record `key` which a repair has armed
-    /// again. With an empty `key`, returns the common prefix of all such lists.
+    /// Returns the state key that lists the *rearmed* timers of a record `key`: those that had
+    /// already fired and sent HTTP requests, but that a repair has made pending again. With an
+    /// empty `key`, returns the common prefix of all such lists.
     pub fn rearmed(key: &[u8]) -> Vec<u8> {
         [&[REARMED][..], key].concat()
     }
@@ -302,11 +303,11 @@ pub struct StoredEntry {
     pub value: Bytes,
     /// When the entry is removed or, if it is a timer, fires; `None` if it is kept indefinitely.
     pub due: Option<Due>,
-    /// For a timer, how many modules the record that set it had passed through; 0 for other
-    /// entries.
+    /// For a timer, the hop count that it has inherited from the invocation that set it; 0 for
+    /// other entries.
     pub hops: u8,
-    /// For a timer, how many timers before it each set the next one to a time that had already
-    /// passed; 0 for other entries.
+    /// For a timer, the length of the chain of timers before it that each set the next one to a
+    /// time that had already passed. It is limited, to end loops. It is 0 for other entries.
     pub depth: u32,
 }
 

@@ -25,9 +25,9 @@ const ABORTED: Kind = Kind(53, "aborted range");
 /// An upper estimate of the memory for one item in the collections of a [`TransactionRecord`],
 /// without its texts, in bytes.
 const ENTRY_BYTES: usize = 64;
-/// An upper estimate of the memory for one partition of an open transaction, in bytes. The
-/// partition is also in a participant and in an open range, which the view and the sequencer each
-/// have, and in the index for readers.
+/// An upper estimate of the memory for one partition of an open transaction, in bytes. It includes
+/// the partition's other occurrences: in a participant's record and in an open range, of which the
+/// view and the sequencer each have a copy, and in the index for readers.
 const ACTIVE_PARTITION_BYTES: usize = 256;
 /// An upper estimate of the memory for one partition of a complete transaction, in bytes.
 const PARTITION_BYTES: usize = 16;
@@ -89,13 +89,14 @@ pub struct TransactionRecord {
     /// The access token that registered the producer; `None` for an operator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<TokenName>,
-    /// Whether the owner's token may produce to all topics, which exempts it from the memory quota
-    /// for transactional IDs.
+    /// Whether the token that registered the producer may produce to all topics, which exempts it
+    /// from the memory quota for transactional IDs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unrestricted: bool,
-    /// The topics that have been removed from `partitions` or `groups`, by the right that they
-    /// require. A client still needs those rights to use the ID. They are dropped when a later
-    /// transaction adds a partition.
+    /// The topics that earlier transactions of this ID have produced to or consumed, and that are
+    /// no longer among its partitions or group offsets, by the right that they require. A client
+    /// still needs those rights to use the ID. They are dropped when a later transaction adds a
+    /// partition.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub last_topics: BTreeMap<Right, BTreeSet<TopicName>>,
 }

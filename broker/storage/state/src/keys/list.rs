@@ -19,7 +19,8 @@ const TIME_BITS: u32 = 24;
 const SOURCE_BITS: u32 = 12;
 /// The bits of [`Entry::packed`] for the lower part of the offset. They span 268 million offsets.
 const OFFSET_BITS: u32 = 28;
-/// The maximum number of keys in a chunk. It leaves the index of [`Address::NONE`] unused.
+/// The maximum number of keys in a chunk. It is one less than an address can count, so that no
+/// entry gets the address [`Address::NONE`].
 const CHUNK_KEYS_MAX: usize = u16::MAX as usize;
 /// A chunk spans at most the window divided by this number, so that few expired keys stay in
 /// memory.
@@ -85,9 +86,11 @@ pub(super) struct KeyList {
     chunks: VecDeque<Chunk>,
     /// The number of the oldest chunk. It wraps around.
     first: u16,
-    /// The index of each source of the newest chunk. Empty if that chunk takes no more keys.
+    /// The index of each source of the newest chunk, in that chunk's table. Empty if that chunk
+    /// takes no more keys.
     open: HashMap<Source, u64>,
-    /// The source of the newest key, with its index. It saves most lookups in `open`.
+    /// The source of the newest key, with its index. It saves most lookups in the map of the newest
+    /// chunk's sources.
     last: Option<(Source, u64)>,
     len: usize,
     bytes: usize,

@@ -64,7 +64,8 @@ struct Recovery<'a> {
     window: Arc<KeyWindow>,
     /// The partitions whose records feed the window.
     sources: Vec<PartitionId>,
-    /// Determines how the keys are derived from the records of a topic.
+    /// For a topic, whether idempotency keys must be unique in the whole topic or only per record
+    /// key, which determines how they are hashed.
     scope: IdempotencyScope,
     now: Timestamp,
 }

@@ -53,8 +53,8 @@ impl KeyTable {
         (self.list.bytes() + (self.buckets.len - 1) * size_of::<Address>()) as u64
     }
 
-    /// Returns the newest key with this fingerprint that is within the window at `now`; `None` if
-    /// there is none, or if that one releases the key.
+    /// Returns the newest key with this fingerprint that has not expired at `now`. Returns `None`
+    /// if there is none, or if that one is a release, with which a repair has freed the key.
     pub(super) fn get(&self, fingerprint: Fingerprint, now: Timestamp) -> Option<StoredKey> {
         self.chain(self.buckets.index(fingerprint))
             .filter(|(_, entry)| entry.fingerprint == fingerprint)
@@ -119,7 +119,8 @@ impl KeyTable {
         }
     }
 
-    /// Adds a bucket, and moves the entries that now belong in it from its parent.
+    /// Adds a bucket, and moves into it the entries that now belong there, from its parent: the
+    /// bucket that it is split from.
     fn split(&mut self) {
         let parent = parent(self.buckets.len);
         let entries = self.chain(parent).map(|(address, _)| address).collect();
@@ -127,7 +128,7 @@ impl KeyTable {
         self.relink(parent, entries);
     }
 
-    /// Removes the last bucket, and moves its entries to its parent.
+    /// Removes the last bucket, and moves its entries back to the bucket that it was split from.
     fn merge(&mut self) {
         let last = self.buckets.len - 1;
         let both = self.chain(last).chain(self.chain(parent(last)));

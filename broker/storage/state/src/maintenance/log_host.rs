@@ -15,8 +15,8 @@ use crate::database::{CatalogChange, Database};
 use crate::internal::SegmentsRecord;
 use crate::{Error, Outcome};
 
-/// The margin by which compaction spares records that are older than what an unfinished repair
-/// holds, in milliseconds.
+/// How much further back compaction keeps all records than an unfinished repair needs, in
+/// milliseconds.
 const HOLD_SLACK_MS: u64 = 60_000;
 
 impl LogHost for Database {

@@ -57,8 +57,8 @@ pub async fn pass(db: &Database, subscriptions: &Subscriptions) -> Result<Pass, 
 struct Needed {
     /// The first offset that is still needed.
     from: Offset,
-    /// Whether the records before `from` may be removed, because the partition has a reader, or
-    /// clients have discarded them. A partition without either keeps all records.
+    /// Whether the records before the first needed one may be removed, because the partition has a
+    /// reader, or clients have discarded them. A partition without either keeps all records.
     is_given_up: bool,
 }
 
@@ -123,8 +123,9 @@ impl Candidates {
     }
 
     /// Accounts for consumer groups. A group reads all partitions of a topic in which it has an
-    /// offset or a reader record. The subscriptions of its current `members` count too, because the
-    /// reader record is written only after a topic's policy has changed.
+    /// offset, or for which `_groups` has a record of its subscription. The subscriptions of its
+    /// current `members` count too, because after a topic's policy has changed, that record may not
+    /// be written yet.
     fn add_groups(
         &mut self,
         reader: &Reader,
@@ -169,8 +170,9 @@ impl Candidates {
     }
 }
 
-/// Returns the partitions whose start can move, with their new starts. Skips the `held` topics.
-/// Reads only memory, and visits each topic, lane and committed offset once.
+/// Returns the partitions whose start can move, with their new starts. Skips the `held` topics, in
+/// which a consumer is being positioned. Reads only memory, and visits each topic, lane and
+/// committed offset once.
 fn starts(
     db: &Database,
     subscriptions: &Subscriptions,

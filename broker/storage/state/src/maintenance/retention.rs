@@ -13,6 +13,9 @@
 //!
 //! A deployment's *history* is what replays and traces need: its partitions of `_decisions` and
 //! `_repairs`, and its timers.
+//!
+//! A repair's *pages* are its records in `_repairs`. A deployment's *state history* is the period
+//! for which every change of its module state is retained.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -39,8 +42,9 @@ use crate::limits::{
 use crate::views::Views;
 use crate::{Append, Commit, Error, Rejection};
 
-/// How many times the age of a topic's records is checked within one retention time, unless that is
-/// long. A check may read from disk for each partition.
+/// How many times the age of a topic's records is checked within one retention time. If that would
+/// leave more than [`AGE_CHECK_MS_MAX`] between two checks, they are more frequent. A check may
+/// read from disk for each partition.
 const AGE_CHECKS: u64 = 20;
 
 /// Runs a pass of retention every `interval`, and after each change of a policy, until `stop` is
@@ -103,8 +107,8 @@ pub struct Retention {
     revision: Offset,
     /// The period from when the rules were last derived until the next check of an age is due.
     quiet: Range<Timestamp>,
-    /// The rules with only the size limits of topics, which are all that need checking during the
-    /// `quiet` period.
+    /// The rules with only the size limits of topics, which are all that need checking until the
+    /// next check of an age is due.
     by_size: Vec<RetentionRule>,
 }
 
@@ -369,7 +373,8 @@ struct RetentionRule {
     /// The size limit: the oldest records may be removed as long as each partition keeps at least
     /// this many bytes.
     bytes: Option<u64>,
-    /// For a deployment's history: records may be removed if they are older than all its sources.
+    /// For a deployment's history: a record may be removed if it is older than every record in the
+    /// deployment's input partitions.
     sources: Option<HistorySources>,
     /// A deployment whose unsettled records are kept, regardless of the limits.
     reader: Option<DeploymentId>,

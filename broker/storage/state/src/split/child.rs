@@ -219,8 +219,9 @@ impl<'a> Child<'a> {
     }
 
     /// Copies the receive cursors for the new shard's partitions, and resets them to offset 0,
-    /// where all forwarding queues begin again. They are kept only for their delays, which order
-    /// timers among the records of a backlog.
+    /// where all forwarding queues begin again. They are kept only because they record how long
+    /// forwarded records were in transit. A stream module's lane needs that to fire its timers in
+    /// the right order among the records that it has not read yet.
     fn restart_receive_cursors(&mut self) {
         for (lane, cursor) in &self.parent.views.cursors.snapshot().by_lane {
             if lane.deployment.is_forwarder() && self.is_local(lane.source) {
@@ -295,8 +296,9 @@ impl<'a> Child<'a> {
     /// Copies the records of a partition for which `is_own` is true. Does nothing if `partition` is
     /// `None`.
     ///
-    /// Readers would take a gap between batches for lost history. So where a whole batch is left
-    /// out, the later ones get lower offsets, and the offsets in `positions` are adjusted to match.
+    /// Readers would mistake a gap between batches for lost history. So where a whole batch is left
+    /// out, the later ones get lower offsets. `positions` are offsets in this partition that are
+    /// stored elsewhere, and are adjusted to match.
     async fn copy_part(
         &mut self,
         partition: Option<PartitionId>,

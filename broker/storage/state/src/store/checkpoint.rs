@@ -7,6 +7,8 @@
 //! is its position in the log, and for each chunk its CRC-32C and its first and last lane. A lane
 //! is identified by its source partition. The index by due time is not included, since it is
 //! derived.
+//!
+//! Here, an *entry* is any key of the state with its value.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;
@@ -165,9 +167,9 @@ impl Checkpoint {
         (0..self.chunks.len()).filter(|number| has_lane(&self.chunks[*number])).collect()
     }
 
-    /// Reads the entries of one chunk. Returns `None` if the checkpoint was pruned meanwhile, or
-    /// after a failure, which is logged. A checkpoint with a damaged chunk is withdrawn, so that it
-    /// is not tried again.
+    /// Reads the entries of one chunk. Returns `None` if the checkpoint was removed meanwhile, or
+    /// after a failure, which is logged. If the chunk is damaged, the checkpoint's manifest is
+    /// deleted, so that it is not tried again.
     pub(super) async fn read(&self, cache: &Cache, number: usize) -> Option<Vec<StateRecord>> {
         let chunk = path(&self.name, number);
         let bytes = cache.objects.get(&chunk).await;

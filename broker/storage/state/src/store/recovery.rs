@@ -230,8 +230,9 @@ impl Loader {
         self.selection?.lane
     }
 
-    /// Applies the changes in the log from the state's position to the end of the log, or of the
-    /// selection. Returns whether no record was missing.
+    /// Applies the changes in the log from the state's position to the end of the log or, for a
+    /// copy of an earlier state, up to the selected commit. Returns whether no record was missing.
+    /// With [`OnGap::Stop`], returns at the first missing one.
     pub(super) async fn fold_log(&self, on_gap: OnGap) -> Result<bool, Error> {
         let mut next = self.state.progress().low;
         let end = self.log.end_offset(self.partition);

@@ -1,8 +1,8 @@
 //! The background task for the module state of a shard.
 //!
-//! The task *flushes* changes from memory to local files, writes *checkpoints* of large states to
-//! the object store, and *sweeps*: it removes the files and checkpoints that are no longer needed,
-//! such as those of deleted deployments.
+//! The task *flushes* changes from memory to local files, writes *checkpoints* of large states as
+//! objects next to the log, and *sweeps*: it removes the files and checkpoints that are no longer
+//! needed, such as those of deleted deployments.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -238,8 +238,8 @@ impl StateTask {
         Ok(())
     }
 
-    /// Removes the cached state of deleted deployments, the files that replays of earlier runs left
-    /// behind, and the checkpoints that are no longer needed.
+    /// Removes the cached state of deleted deployments, the temporary files that replays left
+    /// behind before the shard was last opened, and the checkpoints that are no longer needed.
     pub(super) async fn sweep(&self) -> Result<(), Error> {
         for (partition, state) in self.states() {
             if !self.is_deployed(partition) {
@@ -265,7 +265,7 @@ impl StateTask {
 }
 
 /// Writes the changes of a module state to its files, and logs a failure. Skips a state that is
-/// retired or is being recovered; recovery does its own flushing.
+/// closed for good or is being recovered; recovery does its own flushing.
 async fn flush(partition: PartitionId, state: &Arc<DeploymentState>) {
     let Ok(_writer) = state.writer.try_lock() else { return };
     if !state.is_ready() || state.is_retired() {

@@ -8,6 +8,9 @@
 //!
 //! Deleting or resetting a lane turns its parked and leased records into *orphans*, which later
 //! commits delete.
+//!
+//! The parked and leased records that a lane has between two resets are one *set*. A lease is
+//! stored in *parts*. A cursor's *revision* grows with each commit.
 
 mod open;
 
@@ -38,7 +41,7 @@ pub type ParkedRecords = RecordMap<ParkedRecord>;
 #[derive(Debug, Clone, PartialEq)]
 pub struct LaneCursor {
     pub record: CursorRecord,
-    /// The records before `record.next` that have no outcome and are not leased.
+    /// The records before the cursor's position that have no outcome and are not leased.
     pub parked_records: ParkedRecords,
     pub leases: Leases,
 }
@@ -83,14 +86,14 @@ impl LaneCursor {
         self.parked_records.dead_letters().chain(self.leases.dead_letters())
     }
 
-    /// Returns the number of parked records: those that await a retry, or wait behind one that
-    /// does.
+    /// Returns the number of parked records: those that await a retry or the result of an HTTP
+    /// call, or wait behind an earlier record.
     pub fn parked(&self) -> u64 {
         self.parked_records.len() as u64
     }
 
     /// Returns the parked record with the lowest offset, and its failed attempts. Returns `None` if
-    /// no record is parked, or if that one has not failed.
+    /// no record is parked, or if that one has neither failed nor been postponed.
     pub fn first_failed(&self) -> Option<(Offset, &FailedAttempts)> {
         let (offset, parked_record) = self.parked_records.range(..).next()?;
         Some((offset, parked_record.failed.as_deref()?))
@@ -301,9 +304,9 @@ impl View for Cursors {
         self.records().map(|record| record.encode())
     }
 
-    /// Halts each lane whose cursor is lost, or whose newest record may be. Also halts a lane if
-    /// some of its earlier commits are lost, and with them perhaps parked records, unless it has
-    /// partition order.
+    /// Halts each lane whose cursor is lost, or whose newest record in `_cursors` may be lost. Also
+    /// halts a lane if some of its earlier commits are lost, and with them perhaps parked records,
+    /// unless it processes its partition strictly in order.
     fn halted(&self, losses: Option<&TopicLosses>, catalog: &Catalog) -> Halted {
         let Some(losses) = losses else { return Halted::Nothing };
         let mut halted = losses.maybe_outdated.clone();

@@ -33,8 +33,8 @@ const PRODUCER_BYTES: usize = 256;
 const SEQUENCES_BYTES: usize = 192;
 /// The memory for one remembered batch, in bytes.
 const BATCH_BYTES: usize = size_of::<SequencedBatch>();
-/// A full table evicts producers until its memory is below the limit by the limit divided by this
-/// number.
+/// Determines how far a full table shrinks: it evicts producers until its memory is at most the
+/// limit minus the limit divided by this number.
 const EVICTED_PART: usize = 16;
 /// The number of batches that a Kafka producer may have in flight, and so may resend. Each is one
 /// commit, in which a large batch is split into several stored ones.

@@ -4,6 +4,9 @@
 //! No record may be handled twice or skipped silently. So everything that depends on the lost
 //! records is halted until an operator accepts the loss; [`View::halted`] determines what that is.
 //! Producing to known topics continues.
+//!
+//! Here, a *component* is a part of the shard, such as one lane, the delivery of delayed records,
+//! or the consumer groups.
 
 use logmill_model::{DeploymentName, LaneId, TopicId, TopicName};
 
@@ -50,8 +53,9 @@ impl Quarantine {
         self.has_losses
     }
 
-    /// Returns the reason if everything that depends on an internal topic is halted, or if the
-    /// particular key `owner` of that topic is affected. Returns `None` otherwise.
+    /// Returns the reason if everything that depends on an internal topic is halted, or if the one
+    /// component with the key `owner` in that topic is, such as the lane with that cursor. Returns
+    /// `None` otherwise.
     fn why(&self, topic: TopicId, owner: Option<&RevisionKey>) -> Option<&str> {
         let HaltedTopic { halted, reason, .. } =
             self.halted.iter().find(|halted| halted.topic == topic)?;
@@ -87,9 +91,9 @@ impl Quarantine {
         self.why(TopicId::GROUPS, None)
     }
 
-    /// Checks that no state of transactions is lost. Otherwise no transaction may be changed or
-    /// described. And no transactional record may be read, or replace an earlier one in compaction,
-    /// since it may have been aborted.
+    /// Checks that no state of transactions is lost. If some is, no transaction may be changed or
+    /// described. And no transactional record may then be read, or replace an earlier one in
+    /// compaction, since it may have been aborted.
     ///
     /// # Errors
     /// [`Error::Quarantined`].
@@ -97,8 +101,8 @@ impl Quarantine {
         self.require_intact(TopicId::TRANSACTIONS)
     }
 
-    /// Checks that no records of `_discards` are lost. Otherwise no record may be discarded, or be
-    /// read by clients that skip discarded records, since it may have been discarded already.
+    /// Checks that no records of `_discards` are lost. If some are, no record may be discarded, or
+    /// be read by clients that skip discarded records, since it may have been discarded already.
     ///
     /// # Errors
     /// [`Error::Quarantined`].

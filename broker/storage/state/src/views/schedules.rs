@@ -24,21 +24,22 @@ const ENTRY_BYTES: u64 = 128;
 /// The index of a shard's pending delayed records, and its cron entries.
 #[derive(Debug, Clone, Default)]
 pub struct Schedules {
-    /// The offset in `_schedules` of each pending record, by due time. Each destination topic has
-    /// its own queue, so that one that accepts no records does not block the others.
+    /// The offset in `_schedules` of each pending record, by destination topic and then by due
+    /// time. The topics are kept apart, so that one that accepts no records does not block the
+    /// others.
     queues: BTreeMap<TopicId, BTreeMap<(Timestamp, ScheduleId), Offset>>,
     /// The destination topic and due time of each pending record.
     by_id: HashMap<ScheduleId, (TopicId, Timestamp)>,
     /// The destination topic and delivery time of each delivered record that had an idempotency
     /// key.
     delivered: HashMap<ScheduleId, (TopicId, Timestamp)>,
-    /// The number of entries in `delivered` for each topic.
+    /// For each topic, the number of delivered records whose IDs are remembered.
     delivered_to: BTreeMap<TopicId, usize>,
-    /// The entries of `delivered`, ordered by their delivery time.
+    /// The remembered IDs of delivered records, ordered by their delivery time.
     delivered_at: BTreeSet<(Timestamp, ScheduleId)>,
     crons: BTreeMap<CronName, Arc<CronRecord>>,
-    /// The append time of the newest record of `_schedules`, by which the entries of `delivered`
-    /// expire.
+    /// The append time of the newest record of `_schedules`. The remembered IDs of delivered
+    /// records expire by this time.
     time: Timestamp,
 }
 

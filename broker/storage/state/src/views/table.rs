@@ -4,6 +4,10 @@
 //! A *view* is the in-memory index of one internal topic. Recovery, snapshots, the sequencer and
 //! the quarantine all iterate over this collection, so a new internal topic needs only a record
 //! type, a view, and a row in that list.
+//!
+//! The *quarantine* lists the *components*, or parts of the shard such as lanes, that are halted
+//! because internal records are lost. A *revision* is the version of a record, which a commit can
+//! require as a precondition.
 
 use std::collections::HashMap;
 

@@ -9,6 +9,9 @@
 //! For example, a lane owns its cursor and its parked records, and each commit of the cursor raises
 //! the lane's revision by one. A *loss* is a range of offsets that cannot be read because of
 //! damage.
+//!
+//! Here, a *component* is a part of the shard that a loss can halt, such as one lane or the
+//! consumer groups.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,8 +1,10 @@
-//! The filter that drops unneeded rows whenever SlateDB rewrites tables of a shard's database.
+//! The filter that drops unneeded rows whenever SlateDB rewrites *tables*, the files of a shard's
+//! database. Such a rewrite is a *compaction*.
 //!
-//! It drops batches that retention has trimmed, records that key compaction has superseded, and
-//! producer envelopes that a checkpoint has made unnecessary. A *slice* is a separately stored part
-//! of the database.
+//! It drops batches that retention has trimmed, records that *key compaction* has found to be
+//! superseded by a newer one with the same key, and the envelopes of producers' batches that the
+//! *producer checkpoint*, the saved state of all producers, has made unnecessary. A *slice* is a
+//! separately stored part of the database.
 //!
 //! Each batch key is written only once, so a row can be dropped without a tombstone: no older
 //! version can reappear.
@@ -53,7 +55,7 @@ struct FilterState {
     /// The keys that key compaction has read, if it has run.
     keys: Option<Arc<KeyCompaction>>,
     /// The newest commit when the compaction began. Batches of later commits are kept, since the
-    /// index may not list them yet.
+    /// log's in-memory index of partitions may not list them yet.
     newest: Csn,
     /// The newest commit that the producer checkpoint covers.
     checkpointed: Csn,

@@ -14,7 +14,8 @@ use crate::files::ReadBuffer;
 use crate::format::{DecodedFileHeader, FILE_HEADER_BYTES, FileHeader, Head, Kind};
 use crate::storage::Storage;
 
-/// An entry of a log file whose header and table are intact.
+/// An entry of a log file whose header and list of batches are intact. The batches themselves may
+/// be corrupt.
 #[derive(Debug)]
 pub struct DumpedEntry {
     pub path: String,

@@ -16,7 +16,7 @@ const READ_BYTES: usize = 1024 * 1024;
 
 /// Declares all existing partitions to a log, as a starting broker does: the internal ones, and
 /// those of the topics and deployments in the catalog. `known` has catalog records from a snapshot,
-/// which make up for lost parts of the catalog.
+/// the engine's saved copy of its views, which make up for lost parts of the catalog.
 pub(super) fn expect_all(log: &JournalLog, known: &[CatalogRecord]) -> Result<(), Error> {
     PartitionId::INTERNAL.iter().for_each(|partition| log.ensure_partition(*partition));
     let mut existing = Existing::default();

@@ -18,7 +18,8 @@ use crate::storage::Storage;
 use crate::{Corruption, Error, ExpectedState, Log as _, NewEntry, Opened, Settings, StoredBatch};
 
 /// Finds all losses in a directory, accepts them durably, and returns the newly accepted ones.
-/// `known` is the expected state from a snapshot.
+/// `known` is what the log must contain according to a snapshot, the engine's saved copy of its
+/// views.
 ///
 /// # Errors
 /// [`Error::Locked`] while a broker has the directory open; the errors of [`open`](crate::open),

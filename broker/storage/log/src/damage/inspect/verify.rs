@@ -67,7 +67,8 @@ pub enum Cost {
 
 /// Verifies all files of a directory. Passes a report on each to `report_file`, followed by reports
 /// on problems of the whole log. Returns the number of findings, not counting accepted losses and
-/// torn writes. `known` is the expected state from a snapshot.
+/// torn writes. `known` is what the log must contain according to a snapshot, the engine's saved
+/// copy of its views.
 ///
 /// # Errors
 /// [`Error::Locked`] while a broker has the directory open; [`Error::Io`].

@@ -1,5 +1,6 @@
 //! Locates and verifies the batches of a log entry. They follow its *head*, which is its header and
-//! a table with one *row* for each batch.
+//! a table with one *row* for each batch. A small batch may be *packed*: stored without its zero
+//! bytes.
 
 use bytes::Bytes;
 use logmill_model::RecordBatch;

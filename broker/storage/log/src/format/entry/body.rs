@@ -1,4 +1,6 @@
-//! Encodes what follows the header of a commit or a block: its table and its batches.
+//! Encodes what follows the header of a commit's entry, or of a segment's entry with batches: its
+//! *table*, which lists the batches, and the batches themselves. A small batch may be *packed*:
+//! stored without its zero bytes.
 
 use bytes::Bytes;
 

@@ -60,7 +60,8 @@ pub(crate) struct EntryStamp {
 pub(crate) struct Row {
     pub(crate) partition: PartitionId,
     pub(crate) envelope: Envelope,
-    /// The size of the batch in the entry, if it is [packed](super::packing).
+    /// The size in bytes of the batch in the entry if it is [packed](super::packing), that is,
+    /// stored without its zero bytes; `None` if it is stored as it is.
     pub(crate) packed_bytes: Option<u16>,
 }
 

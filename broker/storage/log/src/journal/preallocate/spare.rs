@@ -15,8 +15,9 @@ use crate::format::FOLDER;
 use crate::storage::{Storage, StorageFile, SyncSite};
 use crate::{Error, Settings};
 
-/// The number of spare files. A startup uses one up if the previous run committed something and
-/// other processes have taken the remaining space, so this many such startups can succeed in a row.
+/// The number of spare files. A startup uses one up if the previous broker process committed
+/// something and other processes have taken the remaining space, so this many such startups can
+/// succeed in a row.
 const SPARE_FILES: u8 = 8;
 /// The size of a spare file in bytes. It holds enough commits to delete several hundred topics, or
 /// one with thousands of partitions.

@@ -30,7 +30,8 @@ pub(crate) enum RetainedFrom {
 }
 
 impl Partition {
-    /// Locates the first batch whose corrected append time is `time` or later.
+    /// Locates the first batch that was appended at `time` or later. `corrections` lowers the times
+    /// of batches that were written while the clock was wrongly ahead.
     pub(crate) fn at_time(&self, time: Timestamp, corrections: &TimeCorrections) -> AtTime {
         self.state.read().at_time(time, corrections)
     }

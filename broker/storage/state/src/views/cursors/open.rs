@@ -6,6 +6,8 @@
 //!
 //! Most of these records are read from the lane's source partition. A *redriven* record is read
 //! from its dead letter instead, and one that has made HTTP calls from its call history.
+//!
+//! A lease is stored in *parts*, each with its records in one block of 32 offsets.
 
 use std::ops::RangeBounds;
 use std::sync::Arc;
