@@ -31,7 +31,8 @@ pub struct Backups {
     total_bytes: AtomicU64,
     /// The number of cluster backups that this engine has begun, from which their IDs are made.
     coordinated: AtomicU64,
-    /// The hold that a cluster backup has on this shard's gate.
+    /// Tracks which cluster backup, if any, holds this shard's *gate*: the lock that stops changes
+    /// of its catalog and appends from other shards.
     lease: Mutex<cluster::Lease>,
 }
 

@@ -145,8 +145,9 @@ impl Reports {
         Ok(())
     }
 
-    /// Returns whether `principal` may see the deployment `name`; see
-    /// [`Principal::sees_deployment`].
+    /// Returns whether a message for `principal` may name the deployment `name`. That needs
+    /// `produce`, `consume` or `deploy` on the name, and on each of its sources and outputs. An
+    /// administrator sees every deployment.
     #[must_use]
     pub fn is_visible(&self, principal: &Principal, name: &DeploymentName) -> bool {
         principal.sees_deployment(&self.db.views.catalog(), name)

@@ -237,12 +237,14 @@ pub enum MemberError {
     /// The group is rebalancing: the member must rejoin.
     #[error("the group is rebalancing")]
     Rebalancing,
-    /// The other members use another protocol, or the group belongs to clients of the other kind.
+    /// The member has no protocol, such as an assignment strategy, in common with the other
+    /// members. Or it is a Kafka client and the group has Logmill clients, or the reverse.
     #[error(
         "the group's members use another protocol (Kafka and Logmill clients cannot share a group); stop them first, or use another group"
     )]
     OtherProtocol,
-    /// Another client has replaced this static member.
+    /// Another Kafka client has joined with this member's instance ID (`group.instance.id`), and
+    /// has replaced it.
     #[error("fenced by another client with the same instance ID")]
     Fenced,
     /// The session timeout is too short or too long.

@@ -1,4 +1,7 @@
 //! The limits and intervals of the engine's features.
+//!
+//! A *reader record* is the stored note that a consumer group reads a topic, which keeps that topic
+//! from removing records that the group has not processed.
 
 use std::time::Duration;
 
@@ -35,8 +38,9 @@ pub(crate) const QUEUE_DELAY_SAMPLE_BYTES: usize = 64 << 10;
 /// Minimum time between a shard's warnings that a queue's oldest records cannot be read to measure
 /// its lag.
 pub(crate) const LAG_WARNING_INTERVAL: Duration = Duration::from_secs(600);
-/// Maximum number of records that a queue consumer's free credit keeps from expiring. Without a
-/// limit, no record would expire ahead of a slow consumer with unlimited credit.
+/// Maximum number of records that one queue session keeps from expiring. A record is delivered
+/// despite its TTL if a session was ready to receive it when it arrived. Without a limit, no record
+/// would expire ahead of a slow consumer that accepts any number of records.
 pub(crate) const QUEUE_FREE_CREDIT_MAX: u32 = 40_000;
 /// Maximum number of records that a queue session receives at once. It gets no more until their
 /// leases are durable.
@@ -74,8 +78,8 @@ pub(crate) const SEARCH_TIME_MAX: Duration = Duration::from_secs(2);
 /// Interval between scans for unused modules.
 pub(crate) const UNUSED_MODULES_EVERY: Duration = Duration::from_secs(15);
 
-/// The number of bytes after which one scan of dead letters stops, for a page of a listing or for
-/// an update of the index.
+/// The number of bytes after which one scan of a dead-letter topic stops. A scan lists a page of
+/// dead letters, or finds out which deployment each belongs to in a topic that several share.
 pub(crate) const SCAN_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of offset ranges in the index of dead-letter topics that several deployments
 /// share. Each takes 16 to 256 bytes.

@@ -61,7 +61,8 @@ pub struct Shards {
     stall: Arc<parking_lot::Mutex<Option<String>>>,
     first_starts: Arc<FirstStarts>,
     room_locks: Arc<room::Locks>,
-    /// Limits the concurrent forwarding requests that carry a record larger than a batch.
+    /// Limits the concurrent forwarding requests that carry a record which exceeds the size limit
+    /// of an ordinary batch.
     large_requests: Arc<tokio::sync::Semaphore>,
 }
 

@@ -23,7 +23,7 @@ const EXPIRY_CHECK: Duration = Duration::from_secs(1);
 pub struct Tokens {
     pub(crate) db: Arc<Database>,
     pub(crate) secrets: Secrets,
-    /// Whether clients without a token have all rights.
+    /// Whether clients without a token have all rights, unless a token named `anonymous` is stored.
     pub(crate) allow_anonymous: bool,
 }
 

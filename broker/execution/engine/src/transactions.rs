@@ -470,8 +470,8 @@ impl Transactions {
         Ok(())
     }
 
-    /// Checks that this is the controller shard, and that its transaction records are not
-    /// quarantined.
+    /// Checks that this is the controller shard, and that corruption has lost none of its records
+    /// about transactions.
     fn require_coordinator(&self) -> Result<(), Error> {
         self.db.directory.require_controller()?;
         Ok(self.db.quarantine.require_transactions()?)

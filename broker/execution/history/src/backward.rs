@@ -76,8 +76,9 @@ impl Window {
         Self { is_corrupt: true, ..Self::empty(start) }
     }
 
-    /// Creates the window for a read that covers `offsets`. The window starts later if its records
-    /// would exceed [`WINDOW_BYTES_MAX`], but keeps at least one batch.
+    /// Creates the window for a read that covers `offsets`. If the uncompressed `batches` exceed
+    /// [`WINDOW_BYTES_MAX`], the oldest ones are left out and the window starts after them, but at
+    /// least one batch is kept.
     fn new(offsets: Range<Offset>, mut batches: Vec<StoredBatch>) -> Self {
         batches.retain(|stored| stored.envelope.base_offset < offsets.end);
         let mut start = offsets.start;

@@ -13,7 +13,8 @@ use crate::{CatalogError, RuntimeError, StateError};
 /// [`Error::Catalog`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A definition is missing, or does not allow the request.
+    /// The catalog lacks a topic or deployment that the request names, or the request is not
+    /// allowed.
     #[error(transparent)]
     Catalog(CatalogError),
     /// A read or a commit has failed.
@@ -29,12 +30,14 @@ pub enum Error {
     /// start that would work.
     #[error("{why}; the earliest possible start is `--from {}`", StartPosition::Time(*earliest))]
     HistoryGone { why: String, earliest: Timestamp },
-    /// A repair's range includes commits that its version cannot repeat, because they were made
-    /// with other settings or other HTTP calls. `earliest` is the first start after those commits.
+    /// A repair's range includes history that the repair cannot repeat, such as commits that were
+    /// made with other settings or other HTTP calls. `earliest` is the first start after that
+    /// history.
     #[error("{why}; the earliest possible start is `--from {}`", StartPosition::Time(*earliest))]
     StartTooEarly { why: String, earliest: Timestamp },
-    /// The deployment has changed in a way that invalidates a replay's work, so the replay starts over. This error
-    /// never reaches a client.
+    /// A replay must start over: the deployment has changed in a way that invalidates its work, or
+    /// one of its commits was rejected and a smaller one might be accepted. This error never
+    /// reaches a client.
     #[error("the deployment has changed during the replay")]
     Outdated,
     /// A corrected view cannot be read, because its partition has a correction that cannot be
@@ -71,8 +74,9 @@ impl Error {
         }
     }
 
-    /// Returns the [redacted](Self::redacted) message, and logs the full message if it differs. Use
-    /// this for text that is shown to all callers, such as the reason why a replay has failed.
+    /// Returns the error's message without the location of corrupt data, and logs the full message
+    /// if it differs. Use this for text that is shown to all callers, such as the reason why a
+    /// replay has failed.
     #[must_use]
     pub(crate) fn log_and_redact(&self) -> String {
         let redacted = self.redacted();

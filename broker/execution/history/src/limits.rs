@@ -9,14 +9,16 @@ use std::time::Duration;
 /// results.
 pub const SEARCH_BYTES_MAX: u64 = 64 << 20;
 
-/// The maximum bytes of one deployment's decisions that a trace reads. That is a few million
-/// decisions.
+/// The maximum bytes that one search of a trace reads, such as the search of one deployment's
+/// decisions. That is a few million decisions.
 pub const TRACE_BYTES_MAX: usize = 64 << 20;
 /// The size of each read of the log in a trace, in bytes.
 pub const TRACE_READ_BYTES: usize = 1 << 20;
 /// The maximum number of requests that one trace sends to other shards.
 pub(crate) const TRACE_REQUESTS_MAX: usize = 256;
-/// The maximum number of identical records from one commit that a trace looks for in another shard.
+/// The maximum number of records from one commit that a trace considers when it looks for a
+/// record's original or copy: identical records in another shard, or records that have failed in a
+/// queue.
 pub(crate) const TRACE_EQUAL_MAX: u64 = 1000;
 /// The maximum number of partitions that a trace searches to find the time of a commit.
 pub(crate) const TRACE_PARTITIONS_MAX: usize = 256;
@@ -36,19 +38,22 @@ pub(crate) const TIMELINE_READ_BYTES: usize = 64 << 10;
 /// The maximum number of events that a timeline request keeps in memory. A page includes all events
 /// of its oldest millisecond, up to this number.
 pub(crate) const TIMELINE_EVENTS_HELD_MAX: usize = 4000;
-/// A timeline request stops looking up records once it has found this many with the requested key.
+/// The maximum number of records with the requested key that a timeline request remembers. Once it
+/// has that many, the page ends at the next record whose key would have to be looked up.
 pub(crate) const TIMELINE_KEYED_RECORDS_MAX: usize = 500_000;
 /// The maximum bytes of older state changes that a timeline scans to find the values that its
 /// events replaced.
 pub(crate) const TIMELINE_EARLIER_BYTES_MAX: usize = 32 << 20;
-/// The time limit for each of the two lookups that complete a timeline page: of replaced state
-/// values, and of the writers of its records.
+/// The time limit for each of the two lookups that complete a page of a timeline: one finds the
+/// values that its state changes have replaced, and the other finds the deployments that wrote its
+/// records.
 pub(crate) const TIMELINE_LOOKUP_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The size of each read of `TOPIC.corrections`, in bytes.
 pub(crate) const CORRECTIONS_READ_BYTES: usize = 1 << 20;
-/// The number of correction indexes that stay cached for further reads. Their memory counts toward
-/// the state cache, which moves them to disk if necessary.
+/// The number of indexes of a partition's corrections that stay cached for further reads of
+/// corrected views. Their memory counts toward the cache for module state, which moves them to disk
+/// if necessary.
 pub(crate) const CORRECTION_INDEXES_KEPT: usize = 16;
 /// The maximum number of correction indexes that are built concurrently.
 pub(crate) const CORRECTION_INDEX_BUILDS_MAX: usize = 2;
@@ -63,16 +68,16 @@ pub(crate) const REPLAY_BLOCK_BYTES: usize = 1 << 20;
 pub(crate) const REPLAY_CHANGES_BYTES: usize = 1 << 20;
 /// How often a replay commits its progress.
 pub(crate) const REPLAY_COMMIT_EVERY: Duration = Duration::from_secs(1);
-/// The maximum bytes of outputs that a stored example of a difference keeps, for each of the old
-/// and the new outcome.
+/// The maximum bytes of outputs that a replay stores when it keeps a difference as an example for
+/// the user. The limit applies separately to the old and the new outcome.
 pub(crate) const REPLAY_OUTPUTS_BYTES_MAX: usize = 32 << 10;
 /// The number of finished replays whose results are retained.
 pub(crate) const REPLAYS_KEPT: usize = 20;
 /// The maximum number of replays that run concurrently in one shard.
 pub(crate) const REPLAYS_RUNNING_MAX: usize = 16;
 
-/// The maximum number of events that a replay passes to a module in one batch, and of outcomes that
-/// it buffers.
+/// The maximum number of attempts and other events of a lane that a replay passes to a module at
+/// once, and of outcomes that it buffers.
 pub(crate) const REPLAY_STEPS_MAX: usize = 1024;
 /// The time after which a replay ends a batch of module calls to report their outcomes, in
 /// milliseconds.
@@ -85,21 +90,24 @@ pub(crate) const REPLAY_TRIES_MAX: u32 = 3;
 /// The margin that an error message adds to the earliest possible start, in milliseconds. Retention
 /// keeps removing history while the user reads the message.
 pub(crate) const REPLAY_START_MARGIN_MS: u64 = 5 * 60_000;
-/// The size at which a repair closes a page of its logged changes and begins the next, in bytes.
+/// The size in bytes at which a repair ends one page of the changes that it logs in the internal
+/// topic `_repairs`, and begins the next.
 pub(crate) const REPAIR_PAGE_BYTES: usize = 512 << 10;
 /// How long the result of a repair awaits confirmation.
 pub(crate) const REPAIR_CONFIRM_WAIT: Duration = Duration::from_secs(60 * 60);
-/// How long an uncommitted repair may make no progress before it fails. Retention cannot remove the
-/// history that the repair reads until then.
+/// How long a repair that has not been applied yet may be paused or make no progress before it
+/// fails. The time is limited because an unfinished repair keeps retention from removing the
+/// history that it reads.
 pub(crate) const REPAIR_STALL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// The maximum number of rounds in which a confirmed repair catches up with the running lanes
 /// before it stops them.
 pub(crate) const REPAIR_ROUNDS_MAX: usize = 4;
-/// A repair stops the lanes for its final round once a catch-up round has replayed at most this
-/// many records, and has logged at most one page per lane.
+/// The most records that a repair may have replayed in one round of catching up with the running
+/// lanes, for it to stop the lanes and make its final round. The round must also have logged at
+/// most one page of changes per lane.
 pub(crate) const REPAIR_LAST_ROUND_RECORDS: u64 = 1000;
-/// How long a repair waits for a lane that has not read all corrected records yet and makes no
-/// progress. The repair then fails.
+/// How long a repair waits without progress for a lane to read up to the last source record that
+/// has a correction. The repair then fails.
 pub(crate) const REPAIR_BACKLOG_WAIT: Duration = Duration::from_secs(30);
 /// How long a confirmed repair delays stopping the lanes while records or timers whose content it
 /// changes are waiting for HTTP responses.

@@ -101,8 +101,8 @@ pub struct Replays {
     /// Whether a shadow replay creates its missing shadow topics. If not, the replay is rejected
     /// until an operator creates them.
     create_topics: bool,
-    /// The cache of correction indexes, which replays share with the clients that read a corrected
-    /// view.
+    /// The cache of the indexes that locate each partition's corrections. Replays share it with the
+    /// clients that read a corrected view.
     indexes: Arc<CorrectionIndexes>,
     running: Mutex<BTreeMap<ReplayId, Running>>,
     /// Locked while a replay is started, paused, resumed, confirmed or canceled.

@@ -142,8 +142,8 @@ impl Traces {
         Ok(Trace { sources, attempts, copies: copied.copies, waiting, dead_letter, is_whole })
     }
 
-    /// Lists the deployments that have not handled a record of `topic` yet, and whether the
-    /// expression of a queue or webhook will drop it.
+    /// Lists the deployments that have not handled a record of `topic` yet. For a queue or webhook
+    /// that selects its records by an expression, also finds out whether it will drop this one.
     async fn waiting_deployments(
         &self,
         catalog: &Catalog,
@@ -470,9 +470,9 @@ impl Search<'_> {
     }
 }
 
-/// Describes a source: the record at a position that a version of a deployment has read. If the
-/// record is in another shard, the position's partition is its local forwarding queue or table
-/// copy.
+/// Describes the record that another one was derived from: the record at this position, which the
+/// given version of a deployment has read. If it is in another shard, the position's partition is
+/// the one that stands for it here: its forwarding queue, or the local copy of a table.
 fn source_at(
     db: &Database,
     catalog: &Catalog,
@@ -496,8 +496,8 @@ fn source_at(
     }
 }
 
-/// Whether a queue or webhook with this expression drops a record. An evaluation that exceeds its
-/// cost limit fails the attempt instead, so it does not count.
+/// Whether a queue or webhook that selects its records by this expression drops a record. Returns
+/// `false` if the evaluation exceeds its cost limit, since that fails the attempt instead.
 fn is_unselected(expression: &str, topic: &TopicName, record: &Record) -> Result<bool, Error> {
     let records = RecordBatch::from_records([record])?.decompressed()?;
     let Some(encoded) = records.iter().next() else { return Ok(false) };
@@ -507,8 +507,9 @@ fn is_unselected(expression: &str, topic: &TopicName, record: &Record) -> Result
     Ok(matches == Ok(false))
 }
 
-/// Returns the number of bytes after which one search of a trace stops. A trace has no next page,
-/// so even a low quota allows one full read.
+/// Returns the number of bytes after which one search of a trace stops: the client's quota, clamped
+/// to between the size of one read and [`TRACE_BYTES_MAX`]. The lower bound exists because a trace
+/// has no next page.
 fn search_bytes_max(quota: &ScanQuota) -> usize {
     quota.bytes_max.clamp(TRACE_READ_BYTES, TRACE_BYTES_MAX)
 }

@@ -20,7 +20,8 @@ pub enum Error {
     /// The module cannot run on this broker.
     #[error("module refused: {0}")]
     ModuleRejected(String),
-    /// An exclusive session and another consumer of a queue exclude each other.
+    /// A worker cannot use a queue, because an exclusive session would not be the only one that
+    /// receives the queue's records.
     #[error("{0}")]
     ConsumerConflict(String),
     /// A router or binding of the topic is compiling, paused or failed.

@@ -82,12 +82,14 @@ pub(crate) struct Lane {
     /// The event-time progress of the inputs; `None` unless the module is a stream module.
     watermarks: Option<Watermarks>,
     links: Links,
-    /// Signals the changes outside the lane that may have affected its watermark since it last
-    /// [observed](Self::observe) them.
+    /// Signals the changes outside the lane, such as the progress of other lanes, that may have
+    /// affected its watermark since it last [observed](Self::observe) them.
     changes: Changes,
-    /// The wall-clock time just before the lane last looked for new records.
+    /// The wall-clock time just before the lane last looked for new records. A run does not advance
+    /// the processing time beyond it once all records are read.
     observed_ts: Timestamp,
-    /// How far the records of other shards had arrived at the last observation.
+    /// The time before which all records that other shards committed for this lane had arrived
+    /// here, when the lane last checked.
     arrived: Arrived,
     context: Arc<LaneContext>,
     store: LaneStore,
@@ -104,7 +106,8 @@ pub(crate) struct Lane {
     /// The maximum number of records in the next run. It is reduced when a run's outputs do not fit
     /// in one commit.
     records_max: usize,
-    /// A record that the next run settles with this failure, without invoking the module.
+    /// A record whose commit was rejected because of its outputs, or that keeps crashing the
+    /// process. The next run settles it with this failure, without invoking the module.
     failed: Option<(InputOffset, Failure)>,
     poison: PoisonCheck,
     /// How many times in a row the lane has waited for an idempotency key that another lane held.
@@ -132,7 +135,8 @@ enum Interrupt {
         /// The unreadable offsets; `None` for a table.
         lost: Option<LostOffsets>,
     },
-    /// The disk has no room for a commit of this class.
+    /// The disk has no room for a commit of this class, such as one that adds records or one that
+    /// only moves a cursor.
     WaitForSpace(CommitClass),
     /// The next record cannot claim an idempotency key until this condition is met.
     WaitForClaim(ClaimWait),
@@ -376,7 +380,8 @@ impl Lane {
         self.halt().await;
     }
 
-    /// Waits for new records, if there is room for them, or until there may be other work.
+    /// Waits for new records, if the lane has room to park more, or until there may be other work,
+    /// such as a due retry, a timer or the result of an HTTP call.
     async fn wait_for_records(&mut self) {
         if let Some(why) = self.drivers.describe_limit() {
             self.home().status.report(Some(why.into()));
@@ -528,8 +533,8 @@ impl Lane {
         }
     }
 
-    /// Executes a run on `batches` and commits its changes. If it has changed nothing, turns the
-    /// condition that blocked it into an interrupt.
+    /// Executes a run on `batches` and commits its changes. If the run has changed nothing, returns
+    /// the interrupt that makes the lane wait or halt for the condition that blocked it.
     async fn handle_batches(&mut self, batches: Batches) -> Flow {
         for (input, driver) in self.drivers.iter().enumerate() {
             driver.status.set_in_flight(batches.records(input, self.records_max as u64));

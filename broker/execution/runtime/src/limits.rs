@@ -9,6 +9,7 @@
 //!   that tests a failing host.
 //! - An *entry* is a named value in a stream module's state. It can have a due time, at which it
 //!   fires as a timer or expires.
+//! - In the limits of queues, a *worker* is instead a client that receives the queue's records.
 
 use std::time::Duration;
 
@@ -59,14 +60,14 @@ pub(crate) const QUEUE_RECORDS_BEFORE_RETRY_MAX: u64 = 100;
 /// When a queue leases consecutive records of a key together, the maximum number of such groups of
 /// new records that go ahead of a due retry because they have waited longer.
 pub(crate) const QUEUE_RUNS_BEFORE_RETRY_MAX: u32 = 10;
-/// The minimum time between two sweeps of a queue's backlog for expired and removed records, in
-/// milliseconds.
+/// The minimum time between two *sweeps*, in which a queue's lane searches its backlog for expired
+/// and removed records, in milliseconds.
 pub(crate) const QUEUE_SWEEP_MS_MIN: u64 = 50;
-/// The maximum time between two sweeps of a queue's backlog while the lane has work left, in
-/// milliseconds.
+/// The maximum time between two searches of a queue's backlog for expired and removed records while
+/// the lane has work left, in milliseconds.
 pub(crate) const QUEUE_SWEEP_MS_MAX: u64 = 1000;
-/// The bytes of records that one sweep of a queue's backlog reads to learn when they expire. One
-/// batch may exceed it.
+/// The bytes of records that one search of a queue's backlog for expired records reads, to learn
+/// when they expire. One batch may exceed it.
 pub const QUEUE_SWEEP_BYTES: usize = 4 << 20;
 /// How long a queue's lane waits for the next request of a session that has just received fewer
 /// records than it requested, before it dispatches records to other sessions.
@@ -76,8 +77,8 @@ pub(crate) const QUEUE_DISPATCH_WAIT: Duration = Duration::from_millis(50);
 pub(crate) const QUEUE_SPANS_MAX: usize = 16_384;
 /// The maximum number of workers' requests that wait for a queue's lane.
 pub(crate) const QUEUE_REQUESTS_MAX: usize = 256;
-/// How long a failed record that its queue's route cannot take stays in the queue before it is due
-/// again, in milliseconds.
+/// How long a failed record stays in its queue before it is due again if the queue's route, which
+/// replaces its dead-letter topic, cannot take that record. In milliseconds.
 pub(crate) const QUEUE_UNROUTABLE_MS: u64 = 60_000;
 /// The bytes of dead letters, including their copies, after which a queue's lane commits.
 pub(crate) const QUEUE_WRITES_BYTES: usize = 2 << 20;
@@ -105,8 +106,8 @@ pub(crate) const RESPONSE_QUOTED_BYTES_MAX: usize = 1024;
 pub(crate) const REQUEST_BACKOFF_MS_FIRST: u64 = 1_000;
 /// The maximum backoff after a failure of a module's HTTP request, in milliseconds.
 pub(crate) const REQUEST_BACKOFF_MS_MAX: u64 = 3_600_000;
-/// The milliseconds that a sender's lease lasts beyond the timeout of a request. In that time, the
-/// request waits for the permits of its host and uploads its body.
+/// The milliseconds that a sender's lease of a record lasts beyond the timeout of its HTTP request.
+/// That leaves time to wait for the host's limit on concurrent requests, and to upload the body.
 pub(crate) const SEND_LEASE_MARGIN_MS: u64 = 570_000;
 /// The number of consecutive failures that open a host's circuit breaker.
 pub(crate) const BREAKER_FAILURES: u32 = 5;
@@ -115,20 +116,22 @@ pub(crate) const BREAKER_MS: std::ops::RangeInclusive<u64> = 1_000..=60_000;
 /// The initial time for which records that were never tried wait after a failed probe, if the
 /// probe's own record may have caused the failure, in milliseconds.
 pub(crate) const BREAKER_UNTRIED_MS: u64 = 250;
-/// The wait of [`BREAKER_UNTRIED_MS`] doubles each time that this many records have failed as
-/// probes in their first attempt.
+/// The time for which records that were never tried wait after a failed probe starts at
+/// [`BREAKER_UNTRIED_MS`]. It doubles each time that this many records have failed as probes in
+/// their first attempt.
 pub(crate) const BREAKER_UNTRIED_PROBES: u32 = 16;
 
 /// The maximum number of records in one run, so that its decisions fit in a batch.
 pub const RUN_RECORDS_MAX: usize = 16_384;
-/// The maximum number of claim results, positions of dead letters and details of outputs that one
-/// run records with its decisions, so that these fit in a batch.
+/// The size of the details in its decisions after which a run ends, so that the decisions fit in a
+/// batch. The unit is about 40 bytes: a claim result or the position of a dead letter counts as
+/// one, and the details of HTTP calls, delayed outputs and output hashes count by their sizes.
 pub(crate) const RUN_DETAILS_MAX: usize = 8192;
 /// The maximum number of claim results that are recorded for one invocation. A replay recomputes
 /// further ones.
 pub(crate) const CLAIMS_RECORDED_MAX: usize = 1024;
-/// The number of new records that a run notes as in flight at once. After a crash, they are retried
-/// one by one.
+/// The number of new records that a run lists at once in the file of the records that are being
+/// handled. If the process crashes, the listed records are retried one by one.
 pub(crate) const IN_FLIGHT_RECORDS_MAX: usize = 256;
 /// The maximum number of a lane's commits that are in flight at once.
 pub(crate) const COMMITS_AHEAD_MAX: usize = 4;
@@ -188,11 +191,11 @@ pub(crate) const EVENT_TIME_AHEAD_MS: u64 = 60_000;
 /// The minimum time between two checks of other lanes' watermarks by a waiting lane. They may
 /// change with each commit.
 pub const WATERMARK_DELAY: Duration = Duration::from_millis(100);
-/// The minimum time for which an idle lane waits before it copies new table records. A record that
-/// the lane handles gets them at once.
+/// The minimum time for which a stream module's lane without other work waits before it copies new
+/// table records into its state. Before it handles a record, it copies them at once.
 pub const TABLE_DELAY: Duration = Duration::from_secs(1);
-/// The smallest step in which an idle lane commits its watermark for the lanes that wait for it, in
-/// milliseconds.
+/// The smallest step, in milliseconds, in which a lane that receives no records commits its
+/// watermark for the lanes that wait for it. That watermark advances with the wall clock.
 pub(crate) const IDLE_WATERMARK_STEP_MS: u64 = 1000;
 /// The maximum bytes of idempotency keys that one invocation may claim, counting 64 additional
 /// bytes for each.
@@ -201,15 +204,15 @@ pub const CLAIMS_CALL_BYTES_MAX: usize = 1 << 20;
 /// record.
 pub(crate) const STATE_WAITERS_MAX: usize = 1024;
 
-/// The maximum size of a commit that includes the copies of bindings itself, instead of deferring
-/// them, in bytes. The rest of a commit is left for its table, the headers of its batches, cursors
-/// and decisions.
+/// The maximum size in bytes of a commit that itself includes the copies that bindings make. Beyond
+/// it, later commits write the copies. The rest of the usual commit size is left for the list of
+/// its appends, the headers of its batches, cursors and decisions.
 pub(crate) const ATOMIC_BYTES_MAX: usize = COMMIT_BYTES - (1 << 20);
-/// The maximum number of appends of a commit that includes the copies of bindings itself, instead
-/// of deferring them.
+/// The maximum number of appends of a commit that itself includes the copies that bindings make.
+/// Beyond it, later commits write the copies.
 pub(crate) const ATOMIC_APPENDS_MAX: usize = logmill_model::limits::APPENDS_MAX - 96;
-/// The number of copies after which a commit takes those of no further record. Each may need 50
-/// bytes until it is sequenced.
+/// Once bindings have made this many copies for one commit, they copy no further record of it. Each
+/// copy may need 50 bytes until the commit is sequenced.
 pub(crate) const COPIES_MAX: usize = 1 << 21;
 /// The CPU time after which the routers, or the bindings, begin no further record of a batch.
 pub(crate) const ROUTE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -270,7 +273,8 @@ pub(crate) const CALLING_READ_BYTES_MAX: usize = READ_BYTES_MAX / 16;
 /// The bytes of HTTP call results that may wait for the lanes of one deployment. Beyond that, only
 /// the first call of each partition is sent.
 pub(crate) const CALL_RESULTS_BYTES_MAX: usize = 32 << 20;
-/// The maximum number of large responses that the HTTP calls of one deployment read at once.
+/// The maximum number of large responses, of more than 128 KiB, that the HTTP calls of one
+/// deployment read at once.
 pub(crate) const CALL_LARGE_BODIES_MAX: usize = 4;
 /// The maximum number of due HTTP calls among which a sender looks for the best probe of a host
 /// that is down.
@@ -311,17 +315,18 @@ const _: () = assert!(
 );
 const _: () = assert!(STATE_VALUE_BYTES_MAX + STATE_KEY_BYTES_MAX + 128 < STATE_CALL_BYTES_MAX);
 
-/// The maximum number of records in a batch that is inspected on the async thread instead of a
-/// blocking one.
+/// The maximum number of records in a batch that is decompressed and examined, for example for
+/// idempotency keys, on the async thread instead of a blocking one.
 pub(crate) const INLINE_RECORDS_MAX: u32 = 512;
 
-/// The minimum time between two rounds in which a stream module asks other shards for their records
-/// in transit.
+/// The minimum time between two rounds in which a stream module asks other shards about the records
+/// that they have yet to forward to it.
 pub(crate) const TRANSIT_CHECK: Duration = Duration::from_millis(50);
-/// How long the records of a stream module wait for other shards to report their records in
-/// transit.
+/// How long a stream module delays its records while it waits for other shards to report the
+/// records that they have yet to forward to it.
 pub(crate) const TRANSIT_WAIT: Duration = Duration::from_secs(1);
-/// The timeout after which a stream module asks another shard again for its records in transit.
+/// The timeout after which a stream module asks another shard again about the records that the
+/// other shard has yet to forward.
 pub(crate) const TRANSIT_DEADLINE: Duration = Duration::from_secs(3);
 /// A timer that has waited this many milliseconds for the records of another shard is reported in
 /// its lane's status.

@@ -170,7 +170,8 @@ pub struct Outbox {
     secrets: Secrets,
     formats: Vec<Arc<dyn WebhookFormatFactory>>,
     hosts: Hosts,
-    /// One permit for each KiB of records that may be in the process of being sent.
+    /// Limits the total size of the records and HTTP calls that all senders are sending. Each
+    /// permit stands for one KiB.
     memory: Arc<Semaphore>,
 }
 

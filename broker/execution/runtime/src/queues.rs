@@ -67,8 +67,8 @@ pub enum QueueRequest {
     /// Skips the records that are not leased, up to an offset or else all, and replies with their
     /// number.
     SkipWaiting(Option<Offset>, oneshot::Sender<u64>),
-    /// Sends records that were rejected because the queue was full along its route for failed
-    /// records.
+    /// Passes on records that the sequencer rejected because the queue was full. They take the
+    /// queue's route for failed records, if it has one.
     Overflowed(Vec<Record>),
     /// Acknowledges, retries, rejects, releases or extends leased records, and replies with an
     /// outcome for each.
@@ -87,8 +87,8 @@ pub enum QueueRequest {
 pub struct Settling {
     /// Where in the queue the worker's retried records go.
     pub position: RetryPosition,
-    /// Whether an ack counts only after the earlier records of its key are settled; see
-    /// [`QueuePoll::key_runs`](logmill_wire::QueuePoll::key_runs).
+    /// Whether an ack counts only if the earlier records of its key are settled. Otherwise the
+    /// record returns to the queue. See [`QueuePoll::key_runs`](logmill_wire::QueuePoll::key_runs).
     pub is_in_order: bool,
     /// Whether the worker may also retry, reject, release or extend a lease that has expired, as
     /// long as no other worker has received the record; see
@@ -220,7 +220,7 @@ pub struct QueuedRecord {
     /// The dead letter from which the record was redriven, if it was. `record` lacks the provenance
     /// headers that this has.
     pub redriven_from: Option<Box<Record>>,
-    /// The number of modules that the record has passed through.
+    /// The number of hops that the record has taken through modules, bindings and dead-lettering.
     pub hops: u8,
     pub record: Record,
 }

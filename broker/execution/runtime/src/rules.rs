@@ -59,14 +59,15 @@ pub struct Rules {
     db: Arc<Database>,
     /// The threads that evaluate the conditions of bindings.
     pool: Pool,
-    /// The newest routing table that was built. It may be older than the catalog.
+    /// The newest routing table that was built, which has the compiled bindings of one version of
+    /// the catalog. That version may be outdated.
     table: RwLock<Arc<RoutingTable>>,
     /// Held while a table is built, so that each is built once.
     building: Mutex<()>,
 }
 
 /// The treatment of a record that a binding fails on, or that a topic's policy for unrouted records
-/// rejects. A dead letter is always stored.
+/// rejects. A dead letter, or a failed record that a queue has routed on, is always stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnFailure {
     /// The commit fails with [`Error::RouterRejected`].
@@ -83,7 +84,7 @@ struct AddedCopies {
     permit: Option<OwnedSemaphorePermit>,
     /// The number of appends that precede the copies.
     originals: usize,
-    /// Where the copies of the records that may be unrouted are.
+    /// For each record that may be unrouted, the indexes of the appends that have its copies.
     copied: Vec<Copied>,
 }
 
@@ -128,7 +129,7 @@ impl Rules {
             && table.catalog.topic(topic).is_none_or(|topic| !topic.is_routed_elsewhere())
     }
 
-    /// Adds the copies that bindings make of a commit's records after its `appends`, and the
+    /// Appends to `appends` the copies that bindings make of their records, and adds the
     /// idempotency keys of all records. Removes the records from appends to route-only topics.
     ///
     /// Returns the permit that limits how many batches of copies are in memory, if there are
@@ -138,8 +139,9 @@ impl Rules {
     /// # Errors
     /// Fails with [`Error::RouterNotReady`] while a binding on the way cannot copy, with
     /// [`Error::RouterRejected`] if one rejects a record, with [`CatalogError::TimersTopic`] for an
-    /// append to a timers topic, and with [`StateError::ShuttingDown`]. The appends must not be
-    /// committed then.
+    /// append to a timers topic, and with [`StateError::ShuttingDown`]. Also fails while this
+    /// shard's catalog is out of date, or if a batch cannot be decompressed. The appends must not
+    /// be committed then.
     pub async fn apply(
         &self,
         table: &Arc<RoutingTable>,
@@ -249,8 +251,8 @@ pub fn to_rejection(error: Error) -> Rejection {
     }
 }
 
-/// Returns the scope of the idempotency keys of a partition's records; `None` unless this shard
-/// deduplicates them.
+/// Returns whether the idempotency keys of a partition's records are unique across their topic or
+/// only per record key; `None` unless this shard deduplicates them.
 fn key_scope(catalog: &Catalog, partition: PartitionId) -> Option<IdempotencyScope> {
     let topic = catalog.deduplicated(partition.topic)?;
     (!topic.is_routed_on_arrival(partition.index)).then_some(topic.policy.dedupe_scope)

@@ -57,7 +57,8 @@ pub struct Supervisor {
     by_name: RwLock<BTreeMap<DeploymentName, Arc<Deployment>>>,
     /// Locks a deployment while it is deployed, paused, resumed, reset or deleted.
     pub control: Control,
-    /// The client connections with which temporary queues are deleted.
+    /// The open client connections that may own temporary queues. Such a queue is deleted when its
+    /// connection closes.
     pub connections: Arc<OwnerConnections>,
     /// The permits that limit how many modules run a trial of their `init` at once while they are
     /// being deployed.
@@ -208,8 +209,8 @@ impl Supervisor {
         }
     }
 
-    /// Restarts a deployment's lanes so that they read the clock again, if its module is ready. The
-    /// caller must hold the deployment's lock.
+    /// Restarts a deployment's lanes if its module is ready, so that they read the clock again
+    /// after the broker's time was corrected. The caller must hold the deployment's lock.
     pub async fn restart(&self, name: &DeploymentName) {
         let Some(deployment) = self.get(name) else { return };
         if let ModuleStatus::Ready(_) = deployment.module_status() {

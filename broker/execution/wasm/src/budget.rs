@@ -3,6 +3,7 @@
 //! Wasmtime asks the [`Budget`] before a linear memory or a table grows. An *attempt* is one try at
 //! handling a record or timer. An instance's *footprint* is what it costs the process: its memory,
 //! plus a fixed charge for each additional linear memory.
+//! In this file, a *call* is an invocation of the module's code, not an HTTP call.
 
 use std::time::Duration;
 
@@ -33,14 +34,15 @@ pub(crate) type BeforeGrowth = fn(u64, &dyn Fn() -> bool);
 /// only sees a failed allocation and usually traps soon after with an unrelated error.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    /// The deployment's memory limit in bytes. A call with a large `input` may exceed it, and the
-    /// instance is then [running low](Self::is_running_low).
+    /// The deployment's memory limit in bytes. A call with a large input may exceed it, and the
+    /// instance then counts as [running low](Self::is_running_low), so that it is replaced.
     bytes_max: u64,
     /// The size of the current call's input, which raises the limit.
     input: InputSize,
     /// The total size of the instance's linear memories and tables.
     bytes: u64,
-    /// The value of `bytes` at the end of the instance's first attempt; `None` until then.
+    /// The total size of the instance's linear memories and tables at the end of its first attempt,
+    /// in bytes; `None` until then.
     baseline: Option<u64>,
     /// The total size that the guest asked for, if growth was denied during the current attempt.
     denied: Option<u64>,
@@ -71,7 +73,8 @@ impl Budget {
         self.before_growth = ask.map(|ask| (ask, cancel));
     }
 
-    /// The total CPU time that was spent waiting for memory, which does not count against the
+    /// The total CPU time that the thread has used in the callback that runs before each growth,
+    /// for example to check repeatedly whether memory is available. It does not count against the
     /// guest's deadline.
     pub(crate) fn wait_time(&self) -> Duration {
         self.wait_time

@@ -9,8 +9,9 @@
 //! | 8..12 | CRC-32C of the rest |
 //! | 12.. | the serialized component |
 //!
-//! The code of a module with a source section is named by the digest of the bytes before that section. The module's
-//! own name is a symbolic link to it.
+//! A module in an interpreted language ends with a *source section*, which has its source code. Its
+//! compiled code is named by the digest of the bytes before that section, and the digest of the
+//! whole module names a symbolic link to that file.
 //!
 //! The cache is disposable: missing, torn or outdated files are recompiled. Nothing is synced, and
 //! I/O errors after startup never stop the broker.

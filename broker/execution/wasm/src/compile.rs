@@ -207,9 +207,9 @@ fn link(
     Ok(pre)
 }
 
-/// Returns a linker that also satisfies the component's imports of an unknown version of the batch
-/// package, with functions that trap. The component never calls them, because the broker then calls
-/// its `handle` instead of `handle-batch`.
+/// Returns a linker that also satisfies the component's imports of an unknown version of the
+/// optional WIT package `logmill:batch`, with functions that trap. The component never calls them,
+/// because the broker then calls its `handle` for each record instead of `handle-batch`.
 fn with_batch_stubs<'a>(
     linker: &'a Linker<Host>,
     component: &Component,

@@ -101,10 +101,11 @@ pub enum Error {
     /// The WebAssembly runtime or its compiler has failed, through no fault of the module.
     #[error("failed to start the WebAssembly runtime: {0}")]
     Runtime(String),
-    /// The compiled-code cache can't be read or written.
+    /// The directory for the cache of compiled code cannot be created, or made private to this
+    /// user.
     #[error("cannot use {path} for the compiled-code cache: {source}")]
     Cache {
-        /// The file or directory.
+        /// The path of the cache directory.
         path: PathBuf,
         /// The underlying error.
         source: std::io::Error,

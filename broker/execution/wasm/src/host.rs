@@ -1,9 +1,10 @@
 //! The *host*: the broker's side of an instance, which implements the functions that a module's
 //! code, the *guest*, imports. WASI and the batch call are in the submodules.
 //!
-//! An *attempt* is one try at handling a record or timer. An ordinary call makes one attempt. A
-//! *batch call* makes many, which its *driver* supplies. A guest can *claim* an idempotency key,
-//! which is *busy* while another record in flight holds it.
+//! Unless it is an HTTP call, a *call* is an invocation of the guest. An *attempt* is one try at
+//! handling a record or timer. An ordinary call makes one attempt. A *batch call* makes many, which
+//! its *driver* supplies. A guest can *claim* an idempotency key, which is *busy* while another
+//! record in flight holds it, or while there is no memory for more claims.
 
 pub(crate) mod batch;
 pub(crate) mod wasi;
@@ -359,9 +360,10 @@ impl Requests {
         self.bytes_max.saturating_sub(self.bytes)
     }
 
-    /// Finishes a consumer's verdict for the record `input`. If the verdict is `done`, the headers
-    /// that its outputs copied from the input regain their roles, and these HTTP requests are
-    /// appended to the outputs.
+    /// Finishes a consumer's verdict for the record `input`. If the verdict is `done`, these HTTP
+    /// requests are appended to its outputs. Output headers that were copied from application data
+    /// in the input are also marked as such again, so that the broker does not interpret their
+    /// names.
     #[inline]
     pub(crate) fn complete<'a, 'r, R: RecordView + 'r>(
         &'a self,

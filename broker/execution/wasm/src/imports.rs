@@ -10,7 +10,8 @@ use logmill_model::World;
 const PACKAGE: &str = "logmill:module";
 /// The prefix of the versions of [`PACKAGE`] that this broker implements.
 const VERSION_PREFIX: &str = "1.0.";
-/// The optional WIT package of the batch call. A component may use any version of it.
+/// The optional WIT package with which a consumer handles many records in one invocation. A
+/// component may use any version of it.
 const BATCH_PACKAGE: &str = "logmill:batch";
 /// The prefix of the versions of [`BATCH_PACKAGE`] that this broker implements.
 const BATCH_VERSION_PREFIX: &str = "0.1.";

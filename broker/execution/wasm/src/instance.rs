@@ -4,6 +4,7 @@
 //! router or filter. An *attempt* is one try at handling a record or timer, and a *verdict* is a
 //! consumer's result for it. An instance is *lost* once a trap or a limit has stopped its guest,
 //! and cannot be called again.
+//! Unless it is an HTTP call, a *call* is an invocation of the guest.
 
 use std::mem;
 use std::sync::Arc;
@@ -62,9 +63,9 @@ pub struct CallContext<'a> {
 pub enum Called {
     /// The guest returned a verdict.
     Verdict(Verdict),
-    /// The guest claimed an idempotency key that another record in flight holds. Its result was
-    /// discarded, and the call must be repeated from its start, later. The instance is kept, unless
-    /// the guest has also failed.
+    /// The guest claimed an idempotency key that another record in flight holds, or for which there
+    /// is no memory now. Its result was discarded, and the call must be repeated from its start,
+    /// later. The instance is kept, unless the guest has also failed.
     Busy,
     /// The call was canceled. The instance is lost.
     Canceled,
@@ -76,7 +77,8 @@ pub enum Called {
 /// The reason why a call of the guest has produced no result.
 #[derive(Debug)]
 pub(crate) enum Stopped {
-    /// The guest claimed an idempotency key that another record holds; see [`Called::Busy`].
+    /// The guest claimed an idempotency key that another record holds, or for which there is no
+    /// memory now; see [`Called::Busy`].
     Busy,
     /// The guest returned an error, trapped or exceeded a limit.
     Failed(Failure),
@@ -292,7 +294,7 @@ impl Instance {
         (driver, Some(result))
     }
 
-    /// Calls a router for the copies of a record that it wants to add to other topics.
+    /// Calls a router for the records that it adds to other topics for this one.
     ///
     /// # Errors
     /// If the guest returns an error, traps or exceeds a limit.
@@ -312,7 +314,7 @@ impl Instance {
         Ok(outputs.iter().map(OutputRef::to_output).collect())
     }
 
-    /// Calls a filter to decide whether its subscriber receives a record.
+    /// Calls a filter to decide whether its subscriber, queue or webhook receives a record.
     ///
     /// # Errors
     /// If the guest returns an error, traps or exceeds a limit.

@@ -10,6 +10,7 @@
 //!
 //! - The *guest* is the module's code, and the *host* is the broker's side of an instance.
 //! - A *world* is the role in which a module is used: consumer, router or filter.
+//! - A *call* is an invocation of the guest. A request that the guest makes is an *HTTP call*.
 //! - An *attempt* is one try at handling a record or timer, and a *verdict* is a consumer's result
 //!   for it.
 //! - An instance is *lost* once a trap or a limit has stopped its guest. It cannot be called again.

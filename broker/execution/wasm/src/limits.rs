@@ -1,5 +1,8 @@
 //! The limits on the memory, CPU time, output and log of a module's instance, and how they grow for
 //! large inputs.
+//!
+//! Unless it is an HTTP call, a *call* is an invocation of the module's code. A *batch call*
+//! handles many records in one invocation.
 
 use std::time::Duration;
 
@@ -90,14 +93,14 @@ impl InputSize {
     }
 
     /// The deadline of a call with this input: the `configured` one, plus the same again for each
-    /// step.
+    /// full 512 KiB of input, up to the size of the largest record.
     pub(crate) fn deadline(self, configured: Duration) -> Duration {
         configured.saturating_mul(1 + self.steps())
     }
 
     /// The memory limit of a call with this input: the `configured` one, plus an eighth of it for
-    /// each step. A limit above the default grows only by an eighth of the default, since it may
-    /// already be a large part of the machine.
+    /// each full 512 KiB of input, up to the size of the largest record. A limit above the default
+    /// grows only by an eighth of the default, since it may already be a large part of the machine.
     pub(crate) fn memory_bytes(self, configured: u64) -> u64 {
         let step_bytes = configured.min(ModuleLimits::default().memory_bytes) / 8;
         configured.saturating_add(step_bytes * u64::from(self.steps()))

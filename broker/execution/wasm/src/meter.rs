@@ -8,9 +8,9 @@ use logmill_platform::thread_cpu_time;
 use crate::limits::InputSize;
 use crate::{Failure, failure};
 
-/// The most time spent reading state from disk that is deducted from one call's CPU time. That time
-/// includes waits, which use no CPU, so without a limit, a guest that keeps reading might never
-/// reach its deadline.
+/// The most time spent reading state from disk that is deducted from one call's CPU time. The reads
+/// are timed by the wall clock, which includes waits that use no CPU. Without a limit, a guest that
+/// keeps reading might therefore never reach its deadline.
 const DISK_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The CPU time that a call has used of its deadline.
@@ -27,7 +27,8 @@ pub(crate) struct Meter {
     /// The deployment's deadline, which a large `input` extends.
     configured: Duration,
     input: InputSize,
-    /// The thread's CPU time and the call's disk time at the first tick; `None` until then.
+    /// The thread's CPU time, and the time that does not count as the guest's, such as for disk
+    /// reads, when the deadline was first checked in this call; `None` until then.
     first_tick: Option<(Duration, Duration)>,
     /// The time that has passed only for the guest, in its waits on WASI's clock.
     waited: Duration,

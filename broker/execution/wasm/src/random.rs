@@ -1,5 +1,5 @@
-//! The random numbers of a call. A seed must give the same numbers in every later version of the
-//! broker, because replays depend on them.
+//! The random numbers of a *call*, which is one invocation of a module. A seed must give the same
+//! numbers in every later version of the broker, because replays depend on them.
 
 use rand_chacha::ChaCha20Rng;
 use rand_chacha::rand_core::{RngCore as _, SeedableRng as _};

@@ -3,10 +3,10 @@
 //! An *attempt* is one try at handling a record or timer. A *lane* is one deployment on one
 //! partition, and has key-value state of its own. A stream module also has named *entries* for each
 //! record key, and can look up rows in *tables*, which are topics. A *claim* reserves an
-//! idempotency key for a record.
+//! idempotency key for a record. Unless it is an HTTP call, a *call* is an invocation of the guest.
 //!
 //! **Nothing is stored here.** The implementation buffers the changes of an attempt, and discards
-//! them unless its verdict is `done`.
+//! them unless its verdict is `done`. The verdict `drop` keeps only the claims.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use parking_lot::Mutex;
 
 use crate::{Failure, failure};
 
-/// The state, claims, entries, tables, clocks and HTTP calls that one attempt sees. Reads include the changes of
-/// this attempt and of earlier ones.
+/// The state, claims, entries, tables, clocks and HTTP calls that one attempt sees. Reads include
+/// the changes of this attempt and of earlier ones.
 ///
 /// The host has checked the sizes of names, keys and values. The backend checks the record's key,
-/// the number of rows that an attempt reads, and the rules for timers. Any [`StateError`] stops the
-/// guest.
+/// how much an attempt changes and how often it reads from disk, and the rules for timers and HTTP
+/// calls. Any [`StateError`] stops the guest.
 pub trait StateBackend: Send {
     /// Returns the value of a key in the lane's state; `None` if it is not set.
     fn get(&mut self, key: &str) -> Result<Option<&[u8]>, StateError>;
@@ -34,11 +34,13 @@ pub trait StateBackend: Send {
     /// Deletes a key from the lane's state.
     fn delete(&mut self, key: &str) -> Result<(), StateError>;
 
-    /// Checks that claims can be decided now. The host calls this before each
+    /// Checks that claims can be decided for the current record. The host calls this before each
     /// [`claim`](Self::claim).
     ///
     /// # Errors
-    /// [`StateError::Unavailable`], which aborts the call.
+    /// [`StateError::Unavailable`], which aborts the call, if this lane cannot decide claims.
+    /// [`StateError::Failed`], which fails the attempt, if claims are per record key, and the
+    /// record has no key or is not in the partition of its key.
     fn check_claims(&mut self) -> Result<(), StateError> {
         Ok(())
     }
@@ -133,9 +135,9 @@ pub enum Claim {
     /// The record at this position has already claimed the key, so the current record is a
     /// duplicate.
     Seen(RecordSource),
-    /// The claim cannot be decided now: a record in flight holds the key, its owner is not yet
-    /// known, or there is no memory for it. The call then returns
-    /// [`Called::Busy`](crate::Called::Busy), and must be repeated later.
+    /// The claim cannot be decided now: a record in flight in another lane holds the key, or there
+    /// is no memory for it. The call then returns [`Called::Busy`](crate::Called::Busy), and must
+    /// be repeated later.
     Busy,
 }
 

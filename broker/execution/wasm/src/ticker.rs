@@ -3,6 +3,7 @@
 //!
 //! Compiled code polls a counter of Wasmtime's, the *epoch*. Each increment of it is a *tick*, and
 //! makes every running guest call back into the host.
+//! A *call* is one invocation of a guest.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

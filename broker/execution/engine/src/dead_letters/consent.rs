@@ -53,9 +53,11 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Checks that a redrive neither repeats a dead letter's pinned calls without the user's consent,
-/// nor applies a `choice` about changed calls that was meant for other dead letters.
-/// `are_calls_lost` is whether the dead letter lists pinned calls whose history no longer exists.
+/// Checks that a redrive does not repeat a dead letter's pinned calls without the user's consent.
+///
+/// `choice` is how the user wants to treat calls that cannot be matched with their history. It is
+/// allowed only if the handler has failed to repeat a pinned call (the reason `call-changed`), or
+/// if `are_calls_lost`: the dead letter lists pinned calls whose history no longer exists.
 ///
 /// # Errors
 ///

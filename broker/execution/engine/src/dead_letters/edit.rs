@@ -1,5 +1,8 @@
 //! Edits a dead letter, so that it can be redriven with another value. The log is append-only, so
 //! this appends a changed copy and purges the original.
+//!
+//! A dead letter is *superseded*, and cannot be edited, if its record was processed again after a
+//! reset.
 
 use bytes::Bytes;
 use logmill_model::limits::VALUE_BYTES_MAX;
@@ -61,8 +64,8 @@ impl DeadLetters {
     }
 
     /// Appends `record` to the dead-letter partition and purges the dead letter at `offset`, in one
-    /// commit. Returns the new record's offset. `hops` is the original's count of modules passed.
-    /// Fails unless the original is still open.
+    /// commit. Returns the new record's offset. `hops` is the original's number of hops, which the
+    /// new record keeps. Fails unless the original is still open.
     async fn replace(
         &self,
         dlq: &Dlq,

@@ -37,7 +37,7 @@ pub(super) struct Dlq {
 pub(super) struct DeadLetterEntry {
     pub(super) record: Record,
     pub(super) provenance: DeadLetter,
-    /// How many modules the record has passed through.
+    /// The number of hops that the record has taken, through modules, bindings and dead-lettering.
     pub(super) hops: u8,
 }
 
@@ -86,8 +86,9 @@ impl DeadLetters {
         Ok(Dlq { name: name.clone(), deployment, delivery, event_time, topic, partition })
     }
 
-    /// Like [`dlq`](Self::dlq), for a request that changes dead letters: also fails while their
-    /// statuses are quarantined.
+    /// Looks up a partition of a deployment's dead-letter topic, for a request that changes dead
+    /// letters. Unlike [`dlq`](Self::dlq), it also fails if corruption may have lost records of the
+    /// catalog, or those that store which dead letters are redriven or purged.
     pub(super) fn dlq_to_change(
         &self,
         name: &DeploymentName,

@@ -34,8 +34,8 @@ use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
 
 /// The reason that is reported for not purging a superseded dead letter that has pinned calls. The
-/// dead letter may be the only trace of an effect such as a charge, since the record's second pass
-/// is dropped as a duplicate if the first has claimed a key.
+/// dead letter may be the only trace of an effect such as a charge: if the record claimed an
+/// idempotency key before the reset, it is dropped as a duplicate when it is processed again.
 const SUPERSEDED_WITH_CALLS: &str = "a reset has passed its record again, but its pinned calls may have had effects that no output shows; reconcile it with their receiver and purge it, or use `logmill dlq redrive --force`";
 
 /// The reason that is reported for skipping a dead letter if it is unknown whether it is
@@ -51,13 +51,15 @@ pub struct RedriveOptions {
     /// reset. Otherwise it is purged if that is certain, and skipped if that is unknown or if it
     /// was edited.
     pub force: bool,
-    /// The failure reason by which the user has selected the dead letters, if any. Some reasons
-    /// must be selected explicitly.
+    /// The failure reason by which the user has selected the dead letters, if any. HTTP requests
+    /// that a repair has withheld (`unsent` or `conflicting`) are redriven only if their reason is
+    /// selected.
     pub reason: Option<FailureReason>,
     /// The risks that the user has accepted, such as repeating an HTTP call.
     pub accepted: BTreeSet<RepairImpact>,
-    /// How to treat the HTTP calls of dead letters that have the reason `call-changed`, or whose
-    /// call history was deleted. If set, all other dead letters are skipped.
+    /// How to treat the earlier HTTP calls of a dead letter whose handler has failed to repeat a
+    /// pinned call (the reason `call-changed`), or whose call history was deleted. If set, all
+    /// other dead letters are skipped.
     pub changed_calls: Option<ChangedCalls>,
 }
 
@@ -170,7 +172,7 @@ impl DeadLetters {
     }
 
     /// Checks that the dead letter at `offset` is open, and that `options` allow redriving it.
-    /// Returns its lane and the entry to submit there, or why it is skipped.
+    /// Returns its lane and the data that the lane needs to redrive it, or why it is skipped.
     fn candidate(
         &self,
         dlq: &Dlq,
@@ -307,8 +309,9 @@ impl DeadLetters {
             .collect()
     }
 
-    /// Loads a copy of a lane's delivery state from its durable cursor. Returns `None` if the lane
-    /// no longer exists.
+    /// Rebuilds from a lane's durable cursor the state machine that tracks its parked and leased
+    /// records, as a copy that is independent of any running lane. Returns `None` if the lane no
+    /// longer exists.
     fn load_delivery(&self, dlq: &Dlq, lane: LaneId) -> Option<Delivery> {
         let cursor = self.db.views.cursor(lane)?;
         let policy = DeliveryPolicy::new(&dlq.delivery, 0);

@@ -51,8 +51,9 @@ struct LaneContext<'a> {
 }
 
 impl<'a> LaneContext<'a> {
-    /// Returns the table offsets that were lost to the stream lane which reads the source
-    /// partition of `lane`. `None` if there are none, or the deployment is no stream module.
+    /// For a stream module: returns the offsets of a table that retention has removed before they
+    /// were copied by the lane that reads the source partition of `lane`. `None` if there are none,
+    /// or the deployment is no stream module.
     fn lost_table(&self, lane: LaneId) -> Option<&'a SkippedLane> {
         let number = self.settings.stream()?.lane_of(lane.source.index);
         let index = self.stream_lanes.binary_search_by_key(&number, |lane| lane.lane).ok()?;
@@ -61,9 +62,12 @@ impl<'a> LaneContext<'a> {
 }
 
 impl Reports {
-    /// Describes all deployments of this shard like [`list`](Self::list), but more precisely, which
-    /// may read the log. It first updates the counts of dead letters, and reports no lag where only
-    /// aborted records remain, and no missing worker where records only await their expiry.
+    /// Describes all deployments of this shard more precisely than [`list`](Self::list), which may
+    /// need to read the log.
+    ///
+    /// It first updates each deployment's count in shared dead-letter topics. It reports no lag for
+    /// a lane that has only records of aborted transactions left, and no missing worker for a queue
+    /// that exists only to delay records until they expire.
     pub async fn report_all(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {
         self.dead_letters.index_shared().await;
         let mut all = self.list(format);

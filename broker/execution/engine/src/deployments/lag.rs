@@ -24,12 +24,13 @@ use crate::{Error, StateError};
 pub struct Lag {
     /// The name of the deployment.
     pub name: DeploymentName,
-    /// Whether the deployment is meant to run, rather than being paused or reset.
+    /// Whether the deployment is meant to run: it is neither paused nor in the middle of a reset.
     pub runs: bool,
     /// The number of records that have no outcome yet.
     pub records: u64,
-    /// The number of parked records, which await a retry or are blocked behind one with the same
-    /// key. They are included in `records`.
+    /// The number of parked records, which await a retry or the result of an HTTP call, or are
+    /// blocked behind one with the same key. They are also counted among the records without an
+    /// outcome.
     pub parked: u64,
     /// The number of the module's HTTP requests and calls that have no result yet.
     pub requests: u64,

@@ -301,8 +301,8 @@ impl Queues {
     }
 
     /// Sends settlements to their lanes, which process them before any later request. Returns a
-    /// future that waits for their outcomes, in the order of `answers`. A lease that the queue has
-    /// not issued counts as lost.
+    /// future that waits for their outcomes, in the order of `answers`. A lease ID that the queue
+    /// has not issued gets the outcome `LeaseLost`, as if its lease had ended.
     async fn submit(
         &self,
         name: &DeploymentName,

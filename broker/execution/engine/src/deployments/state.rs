@@ -116,14 +116,14 @@ impl Reports {
         page.map(Some)
     }
 
-    /// Waits until a deployment has given a source record its final outcome, or the record is
-    /// before the lane's start. Later reads of the module's state include the record's changes,
-    /// since they wait for the revision of the lane's cursor.
+    /// Waits until a deployment has given a source record its final outcome, or its lane has
+    /// started or been reset after that record. Later reads of the module's state include the
+    /// record's changes, since they wait until the state has caught up with the lane's cursor.
     ///
     /// # Errors
     /// - [`Error::NotProcessed`] after `wait_ms` milliseconds.
-    /// - [`Error::RecordFailed`] if the record was dead-lettered, was dropped without a call, or is
-    ///   known to be lost or skipped.
+    /// - [`Error::RecordFailed`] if the record was dead-lettered, was dropped without invoking the
+    ///   module, or is known to be lost or skipped.
     /// - [`Error::InvalidParameter`] if the topic is not a source, or the offset does not exist
     ///   yet.
     /// - [`CatalogError::UnknownDeployment`], also if the deployment is deleted during the wait.

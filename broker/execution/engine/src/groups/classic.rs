@@ -94,7 +94,8 @@ struct Member {
     /// Whether the member has joined, and waits for the next generation to form.
     is_joining: bool,
     assignment: Bytes,
-    /// The charge for the member's memory.
+    /// The reservation of the member's memory in its token's budget, which ends when the member is
+    /// dropped.
     memory: Option<Account>,
 }
 
@@ -129,8 +130,8 @@ impl Classic {
     }
 
     /// Starts a join, and returns the member's ID. Poll [`joined`](Self::joined) for the result.
-    /// `memory` is the charge for the member, and `new_id` generates a member ID from a client's
-    /// name.
+    /// `memory` is the reservation of the member's memory in its token's budget, and `new_id`
+    /// generates a member ID from a client's name.
     pub(crate) fn join(
         &mut self,
         now: Instant,

@@ -73,8 +73,8 @@ struct Member {
     target: BTreeSet<PartitionId>,
     /// The time of the member's last poll.
     last_seen: Instant,
-    /// The charge for the member's memory; `None` for a member that was loaded and has not polled
-    /// since.
+    /// The reservation of the member's memory in its token's budget. `None` for a member that was
+    /// loaded from the log, and has not polled since.
     memory: Option<Account>,
 }
 
@@ -241,8 +241,9 @@ impl Native {
         Ok(())
     }
 
-    /// Removes the members whose sessions have expired, and ends the initial wait if it is over.
-    /// Returns whether either happened, in which case partitions were reassigned.
+    /// Removes the members whose sessions have expired, and ends the wait for further members that
+    /// follows the first join, if its time is up. Returns whether either happened, in which case
+    /// partitions were reassigned.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         let before = self.members.len();
         self.members

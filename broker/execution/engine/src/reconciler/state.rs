@@ -77,7 +77,8 @@ impl Reconciler {
             let page = page.await.map_err(|_| StateError::ShuttingDown)??;
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
-            // The index sorts after all other keys, and is deleted together with its entries.
+            // The index of entries by due time sorts after all other keys, and is deleted together
+            // with its entries.
             let deletions = page.into_iter().map(|(key, _)| (key, None)).collect();
             store.write(&self.db, source, deletions).await?;
         }

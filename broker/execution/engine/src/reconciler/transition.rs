@@ -158,7 +158,8 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Adds the tombstones of a deployment, its versions, its cursors and its own partitions.
+    /// Adds the tombstones of a deployment, its versions, its cursors, and the start offsets of the
+    /// partitions that it has in internal topics, such as `_decisions`.
     fn delete_deployment(&mut self, name: &DeploymentName, record: &DeploymentRecord) {
         let Self { reconciler, own, change, .. } = self;
         change.catalog.push(CatalogRecord::Deployment(name.clone(), None));

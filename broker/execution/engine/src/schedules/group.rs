@@ -181,7 +181,8 @@ impl Group {
     }
 }
 
-/// Packs the records that end schedules into one append to `_schedules`.
+/// Packs the records that mark delayed records as delivered or deleted into one append to
+/// `_schedules`.
 fn deletion(records: impl Iterator<Item = Record>) -> Result<Append, Error> {
     let records: Vec<Record> = records.collect();
     Ok(Append::new(PartitionId::SCHEDULES, RecordBatch::from_records(&records)?))

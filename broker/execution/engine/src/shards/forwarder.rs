@@ -88,7 +88,8 @@ pub(super) struct Forwarder {
     db: Arc<Database>,
     route: Route,
     acknowledged: Acknowledged,
-    /// Limits the concurrent requests of all forwarders that carry a record larger than a batch.
+    /// Limits the concurrent requests, of all forwarders, that carry a record which exceeds the
+    /// size limit of an ordinary batch.
     large_requests: Arc<Semaphore>,
     /// Wakes the removal of acknowledged records after a request with records has succeeded.
     has_sent: Notify,

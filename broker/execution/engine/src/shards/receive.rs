@@ -72,7 +72,8 @@ struct Part {
 
 /// How one commit moves the receive cursor of a queue.
 struct CursorMove {
-    /// When the first of the queue's records in the commit was originally committed, at the earliest.
+    /// A lower bound for the time at which the first of these records of the queue was originally
+    /// committed, before any forwarding.
     committed_ts: Timestamp,
     /// The next offset to receive after the commit.
     next: Offset,
@@ -306,7 +307,8 @@ impl Receiving<'_> {
     }
 }
 
-/// Returns the bytes that a batch adds to a commit, including the copies that `fan_out` allows for.
+/// Returns the bytes that a batch adds to a commit, including the copies that its topic's bindings
+/// can make according to the estimate `fan_out`.
 fn bytes_with_copies(batch: &RecordBatch, fan_out: FanOut) -> usize {
     fan_out.bytes(batch.record_count() as usize, batch.records_bytes())
 }

@@ -1,4 +1,4 @@
-//! Admits records to a forwarding queue only if their partition, which another shard stores, has
+//! Lets records into a forwarding queue only if their partition, which another shard stores, has
 //! room for them under its topic's size limit.
 //!
 //! The rule is the same as for a local partition: a batch is accepted unless the partition is full

@@ -135,15 +135,18 @@ struct Draft {
     /// The bytes of decompressed records that stay in memory until the sequencer has compared their
     /// idempotency keys.
     decompressed_bytes: usize,
-    /// Whether bindings and routers are skipped; see [`ProduceRequest::is_direct`].
+    /// Whether bindings and routers are skipped, because the topic had none when the broker
+    /// received the records.
     is_direct: bool,
-    /// Whether full queues may miss records; see [`ProduceRequest::skips_full_queues`].
+    /// Whether a queue that is at its maximum length only goes without the records, instead of
+    /// failing the whole commit.
     skips_full_queues: bool,
     /// The topic's routers, until they have run.
     routers: Vec<Router>,
     /// The order in which routers and bindings visit the records of all batches.
     order: InputOrder,
-    /// The records for which a router has emitted a delayed output. They count as routed.
+    /// The records for which a router has emitted a delayed output. They count as having reached a
+    /// topic that stores them, although the commit only schedules that output.
     delayed: Vec<RecordIndex>,
 }
 

@@ -62,7 +62,8 @@ pub struct Chunk {
     /// The offset at which the next chunk continues. In a corrected subscription, it is zero until
     /// the end is reached.
     pub next: Offset,
-    /// The subscription's [end](Subscription::end) at the time of the read.
+    /// The offset up to which the subscription [could read](Subscription::end) at the time of this
+    /// chunk.
     pub end: Offset,
 }
 
@@ -74,7 +75,7 @@ pub struct Subscription {
     partition: PartitionId,
     /// The offset of the next record to read. Unused in a corrected subscription.
     next: Offset,
-    /// The value of `next` before the last chunk.
+    /// The offset at which the last chunk was read, to which a rewind returns.
     previous: Offset,
     /// The progress of a corrected subscription; `None` for any other.
     corrected: Option<CorrectedCursor>,
@@ -88,7 +89,8 @@ struct CorrectedCursor {
     reader: CorrectedReader,
     /// The position of the next record in the corrected view, or `None` at its end.
     position: Option<CorrectedPosition>,
-    /// The value of `position` before the last chunk.
+    /// The position in the corrected view at which the last chunk was read, to which a rewind
+    /// returns.
     previous: Option<CorrectedPosition>,
 }
 
@@ -178,15 +180,15 @@ impl Topics {
 }
 
 impl Subscription {
-    /// Returns the offset of the next record to read. For a corrected subscription, returns the
-    /// start of its snapshot instead.
+    /// Returns the offset of the next record to read. For a corrected subscription, returns instead
+    /// the offset at which its fixed part of the partition starts.
     #[must_use]
     pub fn position(&self) -> Offset {
         self.snapshot().map_or(self.next, |snapshot| snapshot.start)
     }
 
-    /// Returns the snapshot of the corrected view that a client needs to resume a corrected
-    /// subscription, or `None` for any other subscription.
+    /// Returns the bounds that fix which records and corrections a corrected subscription reads,
+    /// and which a client needs to resume it. Returns `None` for any other subscription.
     #[must_use]
     pub fn snapshot(&self) -> Option<CorrectedSnapshot> {
         self.corrected.as_ref().map(|cursor| cursor.reader.snapshot())
@@ -194,7 +196,8 @@ impl Subscription {
 
     /// Returns the offset up to which the subscription can read now: the durable end, or the first
     /// offset of the oldest open transaction. It is never before the subscription's position, which
-    /// may have been chosen beyond that offset.
+    /// may have been chosen beyond that offset. For a corrected subscription, it is always
+    /// `CorrectedRead::END`, the highest possible offset.
     #[must_use]
     pub fn end(&self) -> Offset {
         match self.corrected {

@@ -40,8 +40,8 @@ const CLEANUP_RECORDS_MAX: usize = 10_000;
 const STEPS_MAX: usize = 1024;
 
 impl Transactions {
-    /// Runs the background work for transactions until `stop` is canceled. Returns at once if their
-    /// records are quarantined.
+    /// Runs the background work for transactions until `stop` is canceled. Returns at once if
+    /// corruption may have lost some of their stored records.
     pub(crate) async fn maintain(self, stop: CancellationToken) {
         if self.db.quarantine.require_transactions().is_err() {
             return;

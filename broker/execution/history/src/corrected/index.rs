@@ -20,8 +20,8 @@ use crate::spill::SpillMap;
 use crate::{Error, StateError};
 
 /// The sort key of an added or moved record in the corrected view. Its parts are the offset of the
-/// following record of the log, the record's time, the three numbers of [`Place::Inserted::order`],
-/// and the record's ID.
+/// log before which the record is inserted, the record's time, three numbers that order the records
+/// with the same offset and time ([`Place::Inserted::order`]), and the record's ID.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct InsertionKey([u64; 6]);
 
@@ -89,8 +89,9 @@ pub(crate) struct CorrectionIndex {
     by_id: SpillMap<CorrectedRecord>,
     /// The IDs of the records that were added or moved, by [`InsertionKey`].
     insertions: SpillMap<Offset>,
-    /// The time of the latest record whose correction has no known position in the partition, and
-    /// the reason. The index leaves such corrections out.
+    /// The latest time of a record whose correction does not say where in the partition it belongs,
+    /// and the reason why that is unknown. The index leaves such corrections out. `None` if there
+    /// are none.
     pub(crate) last_unplaceable: Option<(Timestamp, Unplaceable)>,
 }
 

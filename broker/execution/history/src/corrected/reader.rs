@@ -27,7 +27,7 @@ use crate::{Error, StateError};
 pub struct CorrectedPosition {
     /// The first offset of the log that has not been returned yet.
     offset: Offset,
-    /// The lowest key of the added and moved records that have not been returned yet.
+    /// The sort key from which the added and moved records have not been returned yet.
     insertion: InsertionKey,
 }
 
@@ -48,7 +48,7 @@ pub struct CorrectedReader {
     snapshot: CorrectedSnapshot,
     /// The offset of the log at which the read ends, exclusively.
     log_end: Offset,
-    /// The key of the added and moved records at which the read ends, exclusively.
+    /// The sort key, among the added and moved records, at which the read ends, exclusively.
     insertions_end: InsertionKey,
 }
 
@@ -230,7 +230,8 @@ async fn blocking<T: Send + 'static>(
 struct Merge<'a> {
     reader: &'a CorrectedReader,
     position: CorrectedPosition,
-    /// The first added or moved record from `position` on, unless the read ends before it.
+    /// The next added or moved record that the merge has not returned yet, with its sort key.
+    /// `None` if the read covers no further one.
     next_insertion: Option<(InsertionKey, CorrectedRecord)>,
     merged: Vec<StoredBatch>,
     /// The batch that is being filled, and the envelope of the stored batch that its records come
@@ -361,9 +362,9 @@ impl<'a> Merge<'a> {
         Ok(self.room > 0)
     }
 
-    /// Returns the builder to which a record of `bytes` bytes must be added, and charges that size.
-    /// Starts a new batch with this envelope if none is open, or if the open one would become too
-    /// large.
+    /// Returns the builder of the batch to which a record of `bytes` bytes must be added, and
+    /// subtracts that size from the bytes that the result may still take. Starts a new batch with
+    /// this envelope if none is being filled, or if that one would become too large.
     #[inline]
     fn builder(&mut self, envelope: &Envelope, bytes: usize) -> &mut BatchBuilder {
         if self

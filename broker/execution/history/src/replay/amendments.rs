@@ -30,24 +30,24 @@ use super::outputs::RecordedOutput;
 use super::place::LanePlace;
 use super::refetch::CallKey;
 
-/// Identifies an outcome within a lane's history. A key has no commit number or offset, since a
-/// restore or a split changes those.
+/// Identifies an outcome within a lane's history. A key has no commit number and no offset in
+/// `_decisions`, since a restore or a split changes those.
 ///
 /// | Part | In a recorded commit | For an inserted attempt |
 /// |---|---|---|
 /// | 0 | The commit's time, by which keys sort | [`INSERTED`](Self::INSERTED) |
-/// | 1 | The commit's [hash](RecordedCommit::hash) | A hash of the record's partition and of the lane's pass over it |
-/// | 2 | The kind of outcome | The kind of outcome |
-/// | 3 | The index of the attempt in the commit | The record's ID |
+/// | 1 | The commit's [hash](RecordedCommit::hash) | A hash of the record's partition, and of when the lane began to read it or was last reset |
+/// | 2 | Whether it is an attempt or a new timer | Whether it is an attempt or a new timer |
+/// | 3 | The index of the attempt in the commit | The record's offset, or the ID of an added record |
 /// | 4 | The hash of a new timer, or 0 | The hash of a new timer, or 0 |
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct AmendmentKey([u64; 5]);
 
 impl AmendmentKey {
-    /// The kind of outcome in the key of an attempt.
+    /// The value of a key's part 2 if the outcome belongs to an attempt, and not to a new timer.
     const ATTEMPT: u64 = 0;
-    /// The kind of outcome in the key of a new timer.
+    /// The value of a key's part 2 if the outcome belongs to a new timer.
     const NEW_TIMER: u64 = 1;
     /// The first part of all keys that belong to an inserted attempt, in place of a commit's time.
     pub(super) const INSERTED: u64 = u64::MAX;
@@ -94,7 +94,8 @@ impl AmendmentKey {
         (self.0[0] != Self::INSERTED).then_some(Timestamp(self.0[0]))
     }
 
-    /// Returns the key in the form that a [`SpillMap`](crate::spill::SpillMap) takes.
+    /// Returns the key's five numbers, under which a [`SpillMap`](crate::spill::SpillMap) stores
+    /// the amendment.
     pub(super) fn parts(&self) -> &[u64] {
         &self.0
     }
@@ -152,8 +153,8 @@ pub(super) struct Amendment {
     /// The changes to the outputs that have no place in a corrected view: HTTP requests, delayed
     /// outputs and last values.
     pub others: OutputsDiff,
-    /// One reserved ID for each delayed output in `others.added`, in the same order. The output
-    /// gets that ID if it is scheduled.
+    /// One reserved ID for each delayed output that the amendment adds, in the order of
+    /// `others.added`. The output gets that ID if the repair schedules it for delivery.
     pub schedule_ids: Vec<ScheduleId>,
     /// The dead letter to write, if the new outcome is a failure.
     pub dead_letter: Option<Box<RecordWrite>>,

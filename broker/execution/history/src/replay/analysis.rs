@@ -20,6 +20,9 @@
 //! attempts that the lane never made, at added, moved or late records; its span then opens at a
 //! time instead of an offset. A *restart point* is a place within an earlier repair from which a
 //! replay can start. A *swap* is the step in which a repair replaced the state.
+//!
+//! A plan has one *input* for each partition that the lane reads. The *grace* is how far a stream
+//! module's watermark stays behind the event times that it has seen.
 
 mod failures;
 mod late;
@@ -76,9 +79,9 @@ pub(super) struct Analysis {
     /// timers partition.
     pub(super) lanes: BTreeMap<PartitionId, LaneAnalysis>,
     pub(super) inputs: Arc<CorrectedInputs>,
-    /// Whether the analysis has not advanced yet. Only the first round looks for late records and
-    /// prepares inserted attempts, since a later round cannot insert anything into history that is
-    /// already replayed.
+    /// Whether the analysis has yet to complete its first round. Only that round looks for late
+    /// records and prepares inserted attempts, since a later round cannot insert anything into
+    /// history that is already replayed.
     is_first_round: bool,
     /// Whether any lane has made a commit within its span with another version than the replayed
     /// one.
@@ -87,16 +90,19 @@ pub(super) struct Analysis {
     first_commit: Option<Csn>,
     /// The last commit that was analyzed.
     pub(super) end: Csn,
-    /// The number of redriven records and timers that have had a final outcome up to `end`.
+    /// The number of redrives of records and timers that have reached a final outcome in the
+    /// commits analyzed so far.
     pub(super) redrives: u64,
     /// Descriptions of the HTTP requests that earlier repairs have retracted and that may have
-    /// reached their receiver, by [conflict key](super::findings::ConflictKey).
+    /// reached their receiver. Their [key](super::findings::ConflictKey) consists of hashes of the
+    /// key and the position of the record or timer that made the request.
     pub(super) arrived_requests: SpillMap<String>,
     /// Whether this is a repair that covers the deployment's whole history: no lane has made an
     /// attempt before its span.
     pub(super) is_from_beginning: bool,
-    /// In a repair, the error for the latest commit whose tables or event time conflict with the
-    /// active version's.
+    /// In a repair, the error for the latest commit that the repair cannot cover, because the lane
+    /// then lacked one of the active version's tables or had another event time setting. `None` if
+    /// there is no such commit.
     settings_conflict: Option<Error>,
     history: HistoryReader,
     /// The cache of HTTP responses of each replayed version. The analysis adds the recorded
@@ -138,8 +144,9 @@ pub(super) struct LaneAnalysis {
     pub(super) parked: HashMap<RecordPosition, Csn>,
     /// For each parked record that has made HTTP calls, the commit of its last call.
     last_calls: HashMap<RecordPosition, Csn>,
-    /// The failure histories of each record, oldest first. A record has several if resets have made
-    /// the lane process it again.
+    /// The failure histories of each record, oldest first. A history covers the attempts that made
+    /// the record a dead letter, and its redrives. A record has several if resets have made the
+    /// lane process it again.
     failures: SpillMap<Vec<FailureHistory>>,
     /// The amendments of earlier repairs, by [`Amendment::key`]. The replay removes those of timers once it has compared them.
     pub(super) amendments: SpillMap<Amendment>,
@@ -183,7 +190,8 @@ pub(super) struct AttemptSpan {
     /// The clocks of a stream module's lane before the span's first commit. `None` for other
     /// modules.
     pub(super) clocks: Option<Clocks>,
-    /// A commit that precedes all attempts of the span. Set only for a lane that begins by time.
+    /// A commit of the shard that precedes all attempts of the span. Zero unless the lane begins by
+    /// time.
     pub(super) previous_commit: Csn,
     /// For each source partition, the offset of the first record whose first attempt is in the
     /// span.
@@ -220,8 +228,8 @@ impl Analysis {
     /// Creates an analysis that has read the earlier repairs, but no decisions yet.
     ///
     /// Also returns the compiled versions: the replayed one, followed by the one that it is
-    /// compared with, if any. They know the idempotency keys that the earlier repairs have claimed,
-    /// and the HTTP responses that those have fetched.
+    /// compared with, if any. Each has been given the idempotency keys that the earlier repairs
+    /// have claimed, and the HTTP responses that those repairs have fetched.
     pub(super) fn new(job: &Job, corrections: CorrectionScope) -> Result<(Self, Vec<Version>)> {
         let Job { db, record, .. } = job;
         let since = record.order.since;
@@ -674,9 +682,9 @@ impl LaneAnalysis {
         self.admit_late_additions(job)
     }
 
-    /// Treats the records that corrections have added as late records, if the replay admits them
-    /// regardless of the grace. Each is then inserted before the watermark passes its event time,
-    /// if that comes before its place in the topic.
+    /// Admits the records that corrections have added as if they were late, provided that
+    /// `--admit-late` is set or an earlier repair has admitted them. Each is then inserted before
+    /// the watermark passes its event time, if that comes before its place in the topic.
     fn admit_late_additions(&mut self, job: &Job) -> Result<()> {
         let (Some(event_time), Some(begins_at)) = (event_time_of(job), self.plan.begins_at) else {
             return Ok(());
@@ -802,9 +810,9 @@ impl LaneAnalysis {
         Ok(())
     }
 
-    /// Whether the lane would have read an added or moved record that has this position and append
-    /// time in a source partition. It would not have read one that precedes the offset at which it
-    /// began.
+    /// Whether the lane would have read an added or moved record that has the sort key `key` and
+    /// the append time `time` in the corrected view of a source partition. It would not have read
+    /// one that precedes the offset at which it began.
     pub(super) fn would_have_read(
         &self,
         source: PartitionId,

@@ -33,7 +33,7 @@ pub(super) struct RecordedHistories {
     /// A copy of the part of the lane's state that holds call histories.
     state: Arc<LaneState>,
     changes: HistoryReader,
-    /// The first commit whose changes `state` lacks.
+    /// The first commit whose changes have not been applied to this copy of the call histories.
     next: Csn,
 }
 

@@ -29,6 +29,10 @@
 //! follows the call. If the key turns out to be taken, the call has a *conflict*, and is made
 //! again. Because the first call gets the recorded results, an unchanged module fails in the same
 //! way as it did in the lane.
+//!
+//! In this file, a *call* is one invocation of the module, not an HTTP request. A *corrected*
+//! record is one that has a correction, and a *replaced* record is one that its correction gives
+//! new content. *The index* is the `ClaimantIndex`, whose lock all lanes of a version share.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -74,8 +78,8 @@ impl Claimant {
     }
 }
 
-/// The claims of all idempotency keys, as one replayed version sees them. All lanes of that version
-/// share this.
+/// The claims of all idempotency keys, as one replayed version sees them. The replays of all lanes
+/// with that version share one value.
 #[derive(Default)]
 pub(super) struct SharedClaims {
     /// The version's idempotency window, in milliseconds.
@@ -97,9 +101,9 @@ pub(super) struct SharedClaims {
     watched: SpillMap<NewClaim>,
     /// The set of corrected records whose claims the replay has reevaluated.
     reevaluated: SpillMap<()>,
-    /// The duplicates whose claimant is a replaced record in another partition, and which may
-    /// therefore be false duplicates. Maps the key's hash and the duplicate to the key's hash and
-    /// the claimant.
+    /// The duplicates whose claimant is a replaced record in another partition, whose new content
+    /// may no longer claim the key. Maps the key's hash and the duplicate to the key's hash and the
+    /// claimant.
     duplicates_of_replaced: SpillMap<(u64, RecordPosition)>,
     /// The claims of corrected records that are still within the lanes' window, and that may have
     /// to be released. [`find_live_corrected`](Self::find_live_corrected) fills it once.
@@ -154,7 +158,7 @@ struct Claimants {
 /// earlier repairs.
 #[derive(Default)]
 struct ClaimantIndex {
-    /// The claims that the lanes made and that have left their window, by the
+    /// The claims that the lanes have made and whose idempotency window has since ended, by the
     /// [hash](Fingerprint::hash) of the key.
     expired: SpillMap<Vec<Claimant>>,
     /// The claims that this replay or an earlier repair has made, by the [hash](Fingerprint::hash)
@@ -164,8 +168,9 @@ struct ClaimantIndex {
     /// claims of corrected records are valid again, and is filled only if the sources have
     /// corrections.
     reclaimed: SpillMap<()>,
-    /// The claims of the deployment's lanes. `None` in a module test, and when a version is tried
-    /// on the current state.
+    /// The claims of the deployment's lanes. `None` if no key is taken at first: in
+    /// `logmill module test`, and when a version that is not deployed yet is tried on a copy of the
+    /// current state.
     deployment: Option<DeploymentClaims>,
 }
 
@@ -372,7 +377,8 @@ impl SharedClaims {
         Ok(count)
     }
 
-    /// Checks that no repaired record has become a probable duplicate since it was replayed.
+    /// Checks that no failed record which the repair lets take effect has become a probable
+    /// duplicate since it was replayed.
     ///
     /// # Errors
     ///
@@ -558,7 +564,8 @@ pub(super) enum ClaimLookup {
     Acquire,
     /// The call has no effect, but all its keys are looked up, to find out whether its record is a duplicate.
     AllKeys,
-    /// The call has no effect, and keys that were free in the lane's attempt count as free.
+    /// The call has no effect, and only the keys that the recorded attempt did not find free are
+    /// looked up.
     UnrecordedKeys,
 }
 
@@ -660,9 +667,9 @@ impl ReplayClaims {
         recorded.took_effect = takes_effect(details.decision);
     }
 
-    /// Looks up the tentative keys of a call that has ended, and acquires them if `lookup` says so.
-    /// Returns `true` if another record has one of them. The call must then be made again, and will
-    /// find that key taken.
+    /// Looks up the tentative keys of a call that has ended, and claims them for its record if
+    /// `lookup` is [`ClaimLookup::Acquire`]. Returns `true` if another record has one of them. The
+    /// call must then be made again, and will find that key taken.
     pub(super) fn detect_conflict(&mut self, lookup: ClaimLookup) -> Result<bool> {
         let Some(own) = self.call else { return Ok(false) };
         let Claimant { record, time: now } = own;
@@ -741,7 +748,8 @@ impl ReplayClaims {
     }
 
     /// Returns whether the failed record of a call that has ended is a probable duplicate. If not,
-    /// its keys are [watched](SharedClaims::check_watched_keys) from now on.
+    /// its keys are remembered, so that the repair can [check](SharedClaims::check_watched_keys)
+    /// that no lane claims one of them later.
     pub(super) fn is_probable_duplicate(&self) -> Result<bool> {
         let Some(claimant) = self.call else { return Ok(false) };
         let now = claimant.time;

@@ -4,6 +4,9 @@
 //! The two clocks are the *processing time*, which follows the wall clock, and the *watermark*,
 //! which follows the event times of the records. A timer is due once the clock of its domain has
 //! passed it.
+//!
+//! The lane's *inputs* are the partitions that it reads. A *former source* is a topic that was
+//! removed from the module's sources. A *call* is one invocation of the module.
 
 use logmill_model::{Clocks, EventTime, Offset, Timestamp, TopicId};
 use logmill_runtime::lanes::call::{Call, Consumer};
@@ -12,9 +15,10 @@ use logmill_runtime::lanes::stream::watermarks::{Followed, LaneActivities, Water
 use logmill_state::delivery::Delivery;
 use logmill_state::views::cursors::LaneCursor;
 
-/// The clocks of a simulated lane that handles each record when it is appended, and has no other
-/// lanes to follow. Past watermarks of upstream modules are unknown, so with the event time
-/// `upstream` the watermark does not move.
+/// The clocks of a simulated lane that handles each record when it is appended, and whose watermark
+/// does not depend on any other lane. If the event time is `upstream`, meaning that the watermark
+/// follows the modules that write the sources, it does not move, since their past watermarks are
+/// unknown.
 pub(super) struct LaneClocks {
     context: StreamContext,
     clocks: Clocks,
@@ -28,8 +32,9 @@ pub(super) struct LaneClocks {
 }
 
 impl LaneClocks {
-    /// Creates clocks at time zero, or returns `None` if the consumer is not a stream module.
-    /// `former_sources` are its last inputs, and do not affect the watermark.
+    /// Creates clocks at time zero, or returns `None` if the consumer is not a stream module. The
+    /// partitions of `former_sources` must be the last of the consumer's inputs, and do not affect
+    /// the watermark.
     pub(super) fn new(consumer: &Consumer, former_sources: &[TopicId]) -> Option<Self> {
         let cursor = LaneCursor::new(1, Offset::ZERO);
         let inputs = consumer

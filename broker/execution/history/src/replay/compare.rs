@@ -124,15 +124,17 @@ pub(super) struct ReplayedOutcome {
     pub(super) sent_calls: Vec<SentCall>,
     /// Whether the record was behind the watermark.
     pub(super) is_late: bool,
-    /// A number that orders the outcomes of a lane by when they took effect. They are reported in
-    /// another order, since a record that succeeds in its first attempt is reported at its last
-    /// recorded one. `None` if the outcome took effect before the replay's start.
+    /// A number that orders the outcomes of a lane by when they took effect. That can differ from
+    /// the order in which they are reported: a record that now succeeds in its first attempt is
+    /// reported only at its last recorded attempt. `None` if the outcome took effect before the
+    /// replay's start.
     pub(super) sequence: Option<u64>,
     /// The point of the lane's history at which the outcome has taken effect.
     pub(super) place: EffectPlace,
     /// The result of the record's inserted attempt, if it has had one.
     pub(super) insertion: Option<Box<InsertionResult>>,
-    /// The receiver of a safe call that has failed the attempt, because the replay may not send it.
+    /// The host of a safe HTTP call that has made the attempt fail, because the call has no
+    /// recorded response and the replay may not send it.
     pub(super) unanswered_host: Option<String>,
 }
 
@@ -267,7 +269,7 @@ pub(super) fn count_difference(
 /// repairs.
 pub(super) struct RecordedDetails {
     pub(super) commit: Arc<RecordedCommit>,
-    /// The index of the attempt in `commit`.
+    /// The index of the attempt among those of its commit.
     pub(super) index: usize,
     /// The decision that the lane recorded, regardless of later repairs.
     pub(super) decision: Decision,

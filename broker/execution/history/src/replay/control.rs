@@ -135,8 +135,9 @@ impl Replays {
         Ok(())
     }
 
-    /// If `has_router` is set, returns a guard that keeps replays from starting. A change of the
-    /// catalog holds it while a new router is checked against the running replays and committed.
+    /// If `has_router` is set, locks and returns a guard that keeps replays from starting, and
+    /// otherwise returns `None`. A change of the catalog holds the guard while a new router is
+    /// checked against the running replays and committed.
     pub async fn lock_if(&self, has_router: bool) -> Option<MutexGuard<'_, ()>> {
         if has_router { Some(self.control.lock().await) } else { None }
     }
@@ -229,8 +230,9 @@ impl Replays {
             .collect()
     }
 
-    /// Describes a replay. If `examples` is set, the description includes the differences that were
-    /// stored as examples, and the full summary of a repair.
+    /// Describes a replay. If `examples` is set, the description includes the first differences
+    /// that the replay has found and stored, and a repair's summary with its changed state values
+    /// and skipped records.
     ///
     /// # Errors
     ///
@@ -446,7 +448,8 @@ fn check_change(id: ReplayId, replay: &ReplayRecord, wanted: ReplayState) -> Res
     Ok(())
 }
 
-/// Requires the `deploy` right on every topic that a replay reads or writes.
+/// Requires the rights that a replay needs: `deploy` on the deployment, on the topics that its
+/// versions read or write and on its shadow topics, but only `consume` on tables.
 fn authorize(principal: &Principal, id: ReplayId, record: &ReplayRecord) -> Result<()> {
     if !principal.allows_name(Right::Deploy, ResourceKind::Deployment, record.name.as_str()) {
         return Err(principal.denial(Right::Deploy, &format!("replay {id}")).into());

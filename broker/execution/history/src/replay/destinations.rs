@@ -105,7 +105,9 @@ impl Destination {
         Ok(if has_later(self.last) { None } else { Some(end) })
     }
 
-    /// Returns the [`Gap`] before the batches of the commit `csn`.
+    /// Returns the offsets between this shard's last batch before the commit `csn`, and its first
+    /// batch in or after that commit. If there is no such later batch yet, they extend to the
+    /// partition's end.
     fn gap_before(&mut self, job: &Job, partition: PartitionId, csn: Csn) -> Result<Gap> {
         let end = self.read_through(job, partition, csn)?;
         Ok(match self.batches.first_from(&[csn.0])? {
@@ -145,7 +147,7 @@ impl Destination {
 /// commit that was used last.
 #[derive(Default)]
 pub(super) struct WrittenCounts {
-    /// The offset of the cached commit in `_decisions`.
+    /// The offset in `_decisions` of the commit whose counts are cached. `None` if none is.
     commit: Option<Offset>,
     /// For each partition, the index of each attempt that has written to it, with the running total
     /// of records up to and including that attempt.

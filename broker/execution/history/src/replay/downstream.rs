@@ -133,8 +133,8 @@ pub(super) fn compacted_outputs(
 }
 
 /// Finds the deployments and consumer groups that read the outputs of a version with these
-/// `settings`, or of any stored version of the deployment `name`. Omits the names that the
-/// principal may not see. Only the controller shard knows the groups.
+/// `settings`, or of any stored version of the deployment `name`. A reader that the principal may
+/// not see is listed without its name. Only the controller shard knows the groups.
 pub(super) fn find(
     views: &Views,
     catalog: &Catalog,
@@ -157,11 +157,13 @@ pub(super) fn find(
     found
 }
 
-/// Checks that what a repair has `assumed` about the outputs of its version still holds, since its result depends on that.
+/// Checks that what a repair has `assumed` about the output topics of its version still holds,
+/// since its result depends on that.
 ///
 /// # Errors
 ///
-/// A rejection if an output has gained a kind of reader, or if its compaction was turned on or off.
+/// [`Error::ReplayRejected`](crate::Error::ReplayRejected) if an output topic has gained a kind of
+/// reader, if a kind of reader has begun to act, or if the topic's compaction was turned on or off.
 pub(super) fn check_unchanged(
     views: &Views,
     settings: &DeploymentSpec,

@@ -93,7 +93,8 @@ pub(super) async fn spawn(mut job: Job) -> Result<()> {
     }
 }
 
-/// Runs a replay, and handles each error as [`Recovery::after`] decides.
+/// Runs a replay until it has finished or has failed for good. After each error,
+/// [`Recovery::after`] decides whether it starts over.
 fn run_with_retries(job: &mut Job) -> Result<()> {
     let mut times_outdated = 0;
     loop {

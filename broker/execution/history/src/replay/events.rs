@@ -33,6 +33,8 @@
 //!   succeeds, because its success would need an action in the past.
 //! - A *restart point* is a place at which a repair pauses to store its state, so that later
 //!   replays can start there.
+//! - The *ranges* are the offsets that the replay was planned for, in each of the lane's source
+//!   partitions.
 
 mod action;
 mod insertions;
@@ -89,8 +91,8 @@ pub(super) struct Step {
     pub(super) event: Event,
 }
 
-/// An event that has been read, and that waits for its position as a [`Step`]. Other events may
-/// still be inserted before it.
+/// An event that has been read from the history, but has not been numbered and returned as a
+/// [`Step`] yet. Other events may still be inserted before it.
 struct QueuedEvent {
     event: Event,
     /// Whether the replay reports the timers that fire in this event but that the lane did not
@@ -163,9 +165,11 @@ pub(super) enum Event {
 /// An attempt at a record or timer, with everything that a replayed version needs to repeat it.
 pub(super) struct Attempt {
     pub(super) position: RecordPosition,
-    /// The record, or the dead letter that replaces it; `None` if neither can be read.
+    /// The record, or the dead letter or corrected content that replaces it; `None` if none of them
+    /// can be read.
     pub(super) stored: Option<StoredRecord>,
-    /// Whether `stored` is the record's dead letter rather than the record itself.
+    /// Whether the module gets the content of the record's dead letter, rather than that of the
+    /// record itself.
     pub(super) is_from_dead_letter: bool,
     /// Whether an operator has edited the record's dead letter.
     pub(super) is_edited: bool,
@@ -178,7 +182,8 @@ pub(super) struct Attempt {
     /// The processing time and watermark that a stream module sees. `None` for other modules.
     pub(super) clocks: Option<Clocks>,
     /// Whether a parked record holds this record's key, so that the key's timers must not fire
-    /// before this attempt.
+    /// before this attempt. Set only for an unrecorded record that is merged in among the lane's
+    /// commits.
     pub(super) is_held: bool,
     pub(super) action: Action,
     /// Whether the record has had no effect so far, and is [withheld](super::downstream) if its
@@ -242,7 +247,7 @@ pub(super) struct Events<'a> {
     corrections: CorrectionLookup,
     /// The source of attempts at added, moved and late records. `None` if the replay inserts none.
     insertions: Option<Insertions>,
-    /// The position of the last step.
+    /// The position of the last step, by which the replay records its progress.
     position: ReplayPosition,
     /// The part of the history, between two resets, that is being read. `None` before the first
     /// commit.
@@ -252,7 +257,8 @@ pub(super) struct Events<'a> {
     call_histories: Option<RecordedHistories>,
     /// Chooses where a repair stores restart points. `None` for other replays.
     restart_points: Option<RestartSchedule>,
-    /// In a repair, the offset after the highest attempted one in each input.
+    /// In a repair, the offset after the highest one that has had an attempt so far, in each of the
+    /// lane's source partitions.
     reached: BTreeMap<PartitionId, Offset>,
     /// The next commit, if it has been read but a restart point precedes it.
     after_restart_point: Option<Arc<RecordedCommit>>,
@@ -685,9 +691,10 @@ impl<'a> Events<'a> {
 
     /// Builds the event that advances a stream module's clocks at the end of a commit.
     ///
-    /// The lane had fired all timers by its `settled` clocks, and those of the keys without a
-    /// parked record by its `swept` clocks. The `swept` clocks can be used only if the keys of all
-    /// parked records are known.
+    /// The commit has recorded two pairs of clocks. The lane had fired all timers that were due by
+    /// `stream.settled`, and those of the keys without a parked record that were due by
+    /// `stream.swept`. The event uses the later `swept` clocks only if the keys of all parked
+    /// records are known.
     fn advance_after(&self, commit: &Arc<RecordedCommit>, stream: &StreamDecisions) -> Event {
         let unknown_until = self.epoch.and_then(|epoch| epoch.unknown_parked_until);
         let knows_held_keys = unknown_until.is_none_or(|time| stream.settled.processing > time);
@@ -705,9 +712,10 @@ impl<'a> Events<'a> {
         }
     }
 
-    /// Forgets the parked records that have left the lane without another attempt. Either they were
-    /// lost, so that the lane's `settled` processing time has passed them, or their source was
-    /// removed from the deployment, and perhaps added again.
+    /// Forgets the parked records that have left the lane without another attempt. Either their
+    /// data was lost, which shows in that they are behind `settled`, the processing time up to
+    /// which the lane has finished all work. Or their source was removed from the deployment, and
+    /// perhaps added again.
     fn forget_abandoned(&mut self, commit: &RecordedCommit, settled: Timestamp) {
         let job = self.job;
         let catalog = job.db.views.catalog();
@@ -978,8 +986,8 @@ impl<'a> Events<'a> {
         })
     }
 
-    /// Queues the next record of a source that the lane has never read ahead of the next recorded
-    /// event, if a lane would have handled that record first.
+    /// Takes the next record of a source that the lane has never read, and queues its attempt
+    /// before the next recorded event if a lane would have handled that record first.
     fn insert_older_unrecorded(&mut self) -> Result<()> {
         let (Some(queued), Some(clocks)) = (self.queue.front(), &mut self.clocks) else {
             return Ok(());

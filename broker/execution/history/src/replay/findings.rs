@@ -45,8 +45,8 @@ pub(super) struct Findings {
     /// The source partition that identifies the lane.
     lane: PartitionId,
     replay: Arc<ReplayRecord>,
-    /// The counts that follow from single outcomes. Each round adds the counts of state, requests
-    /// and last values to a copy.
+    /// The counts that follow from single outcomes. At the end of each round, a copy of them is
+    /// completed with the differences of state, HTTP requests and last values.
     pub(super) summary: RepairSummary,
     skipped: SkippedOffsets,
     /// The records and timers that had no final outcome in the lane when they were replayed, and
@@ -62,11 +62,13 @@ pub(super) struct Findings {
     pub(super) shared: Arc<SharedFindings>,
     /// The commit that is being replayed. Tracked only if the deployment has compacted outputs.
     current_commit: Csn,
-    /// The number of successful attempts in `current_commit` that are not replayed yet.
+    /// The number of successful attempts that are not replayed yet, in the commit that is being
+    /// replayed.
     unreplayed_successes: usize,
     /// The latest record that took effect in the lane, but that the replay could not read.
     pub(super) omitted: Option<OmittedRecord>,
-    /// The [`RepairEntry`]s that are not logged yet.
+    /// The amendments and admitted late records, as [`RepairEntry`]s, that are not logged in the
+    /// internal topic `_repairs` yet.
     pub(super) entries: Pages,
     /// The lane's [`SwapStep`]s, which are logged in the final round.
     pub(super) swap: Pages,
@@ -96,13 +98,15 @@ pub(super) struct SharedFindings {
 pub(super) struct RequestChanges {
     pub(super) retracted: SpillMap<RetractedRequest>,
     pub(super) added: SpillMap<AddedRequest>,
-    /// The number of requests in both maps, which provides the key of the next one.
+    /// The number of retracted and added requests together, which provides the map key of the next
+    /// one.
     count: u64,
 }
 
 /// Identifies the record or timer that made an HTTP request, by a hash of its key and a hash of its
-/// position. Two requests conflict if the first hashes are equal. If the second ones are equal too,
-/// one request replaces the other.
+/// position. If the first hashes of an added and a retracted request are equal, the two conflict:
+/// the added one may repeat the other's effect. If the second ones are equal too, it replaces the
+/// other.
 pub(super) type ConflictKey = [u64; 2];
 
 /// An HTTP request that the repaired version makes, and that the lane did not.
@@ -304,7 +308,8 @@ impl Findings {
         Ok(())
     }
 
-    /// Whether the deployment has compacted outputs, which need [`add_last_values`](Self::add_last_values).
+    /// Whether the replayed version writes to a compacted topic, so that its outcomes must be
+    /// passed to [`add_last_values`](Self::add_last_values).
     pub(super) fn has_last_values(&self) -> bool {
         !self.replay.outputs.compacted.is_empty()
     }
@@ -400,7 +405,8 @@ impl Findings {
         self.unsettled.insert(&key_of(position), &position)
     }
 
-    /// Ends a round, and returns the lane's summary. The caller adds the differences of state.
+    /// Ends a round, and returns the lane's counts and skipped records for the repair's preview.
+    /// They do not include the differences of state yet.
     pub(super) fn summarize(&mut self, views: &Views) -> Result<RepairSummary> {
         let mut summary = self.summary.clone();
         summary.skipped = self.skipped.to_list(&views.catalog());

@@ -100,8 +100,8 @@ struct CommitReader {
     next: Offset,
     /// The batches that were read ahead.
     chunk: Option<Chunk>,
-    /// The lane for which `chunk` was read, or `None` for all lanes. The chunk may lack the batches
-    /// of other lanes.
+    /// The lane for which the buffered batches were read, or `None` for all lanes. The buffer may
+    /// lack the batches of other lanes.
     chunk_lane: Option<PartitionId>,
 }
 
@@ -119,13 +119,14 @@ enum Next<'a> {
 /// not evict the cached batches of new records.
 #[derive(Default)]
 struct Input {
-    /// Whether the partition is in another shard, so that its local copy is read. `None` before the first read.
+    /// Whether the partition is in another shard, so that this shard's copy of its records is read,
+    /// such as a split leaves behind. `None` before the first read.
     is_copy: Option<bool>,
     /// The highest offset that was requested.
     highest: Offset,
-    /// Reads the offsets from `highest` on.
+    /// Reads the offsets that are not below any offset requested before.
     new: Reader,
-    /// Reads the lower offsets.
+    /// Reads the offsets that are below the highest one requested so far, as for a retry.
     earlier: Reader,
 }
 

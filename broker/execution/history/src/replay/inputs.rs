@@ -46,7 +46,7 @@ pub(super) struct CorrectedInput {
     pub(super) index: Arc<CorrectionIndex>,
     /// The progress that the partition's cursor stored when the replay began.
     pub(super) progress: CorrectionsProgress,
-    /// The offset in `TOPIC.corrections` after the last correction in `index`.
+    /// The offset in `TOPIC.corrections` after the last correction that the replay reads.
     pub(super) end: Offset,
     /// Whether an operator has ever reset the partition's cursor.
     pub(super) was_reset: bool,
@@ -56,8 +56,8 @@ pub(super) struct CorrectedInput {
 /// A summary of the corrections of a partition that its lane still needs.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct UnappliedCorrections {
-    /// The start that a repair needs to apply all these corrections. `None` if none concerns the
-    /// lane, and zero if retention has removed some.
+    /// The time from which a repair must start in order to apply all these corrections. `None` if
+    /// none concerns the lane, and zero if retention has removed some.
     pub(super) since: Option<Timestamp>,
     /// The offset after the last record that these corrections concern. The lane must have read
     /// that far before a repair, since it would otherwise read those records uncorrected afterward.

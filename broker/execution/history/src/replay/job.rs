@@ -49,7 +49,8 @@ const NICENESS: i32 = 19;
 /// A running replay, across all its lanes.
 pub(super) struct Job {
     pub(super) id: ReplayId,
-    /// The replay's record when the job began. [`Job::current_record`] has later changes, such as a confirmation.
+    /// The replay's stored definition and status, as of when the job began. [`Job::current_record`]
+    /// has later changes, such as a confirmation.
     pub(super) record: Arc<ReplayRecord>,
     pub(super) db: Arc<Database>,
     pub(super) records: ReplayRecords,
@@ -120,8 +121,9 @@ impl ExampleBudget {
         has_room
     }
 
-    /// Charges the size of an admitted difference to the budget. The size is known only once the
-    /// difference's outputs have been read.
+    /// Counts the bytes of a difference that is stored as an example toward the size limit of all
+    /// examples. This is separate from [`admit`](Self::admit), since the size is known only once
+    /// the difference's outputs have been read.
     pub(super) fn charge(&self, difference: &ReplayDifference) {
         self.0.lock().add_bytes(difference.bytes());
     }
@@ -143,7 +145,8 @@ impl CommitLimit {
         self.0.load(Relaxed)
     }
 
-    /// Raises the limit after a commit of this many outcomes was accepted.
+    /// Raises the limit to one more than `outcomes`, after a commit of that many outcomes was
+    /// accepted. The limit never drops here, and never exceeds [`RUN_RECORDS_MAX`].
     pub(super) fn accepted(&self, outcomes: usize) {
         self.0.fetch_max((outcomes + 1).min(RUN_RECORDS_MAX), Relaxed);
     }
@@ -236,8 +239,8 @@ impl Job {
         self.is_urgent.store(true, Relaxed);
     }
 
-    /// Resets the example budget to what the already committed examples have used. Call this
-    /// whenever the replay starts over.
+    /// Resets the number and size of the stored examples to those of the examples that are already
+    /// committed. Call this whenever the replay starts over.
     pub(super) fn load_example_counts(&self) {
         if let Some((_, replay)) = self.db.views.replays().get(self.id) {
             let mut kept = KeptExamples::default();
@@ -284,7 +287,7 @@ impl Job {
     }
 
     /// Records that the replay has committed a lane's progress up to `position`. Getting further
-    /// than before resets the time limit for retries.
+    /// than before restarts the time after which a repair that keeps retrying fails.
     pub(super) fn note_progress(&self, lane: PartitionId, position: ReplayPosition) {
         self.stall.lock().advance(lane, position);
     }
@@ -327,8 +330,9 @@ impl Job {
         self.runtime.block_on(future)
     }
 
-    /// Blocks on a future, but fails as soon as [`check_running`](Self::check_running) does. Use
-    /// this for a lock whose holder may be waiting for the replay to stop.
+    /// Blocks on a future, but fails as soon as the replay is stopped, another of its threads has
+    /// failed, or its deployment is deleted. Use this for a lock whose holder may be waiting for
+    /// the replay to stop.
     pub(super) fn block_on_unless_stopped<T>(&self, future: impl Future<Output = T>) -> Result<T> {
         let mut future = pin!(future);
         loop {
@@ -385,7 +389,8 @@ impl Job {
         self.sleep_until(due)
     }
 
-    /// Sleeps until `due`, but fails as soon as [`check_running`](Self::check_running) does.
+    /// Sleeps until `due`, but fails as soon as the replay is stopped, another of its threads has
+    /// failed, or its deployment is deleted.
     pub(super) fn sleep_until(&self, due: Instant) -> Result<()> {
         while let Some(left) = due.checked_duration_since(Instant::now()) {
             self.block_on(async { tokio::time::sleep(left.min(POLL_INTERVAL)).await });

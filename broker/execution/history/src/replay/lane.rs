@@ -13,6 +13,10 @@
 //! progress is conditional on the previous one, and holds the outputs of a shadow replay. The
 //! private state is not durable. So after a restart, a module with state gets the earlier events
 //! again, and their outcomes are discarded.
+//!
+//! A *shadow replay* writes its outputs to *shadow topics*, named `TOPIC.replay-ID`. A *restart
+//! point* is a place at which a repair pauses to store its state, so that later replays can start
+//! there. It is unrelated to a *restart*, after which a replay resumes from its committed progress.
 
 mod dead_letters;
 mod differences;
@@ -74,8 +78,8 @@ pub(super) struct LaneReplay<'a> {
     dead_letter_reader: HistoryReader,
     /// The amendments and counts that a repair collects. `None` for other replays.
     pub(super) findings: Option<Findings>,
-    /// The lane's position and counts, including the outcomes in `pending` that are not committed
-    /// yet.
+    /// The position that the lane's replay has reached, and its counts. Both include the outcomes
+    /// that are not committed yet.
     pub(super) progress: ReplayProgressRecord,
     pending: PendingCommit,
     last_commit_at: Instant,
@@ -373,9 +377,9 @@ impl<'a> LaneReplay<'a> {
         Ok(())
     }
 
-    /// In a repair, reports a timer that still awaits a retry or an HTTP response in the lane, but
-    /// that the version lacks or has given another value. The lane will finish that timer with its
-    /// old value.
+    /// In a repair, remembers a timer that still awaits a retry or an HTTP response in the lane, so
+    /// that the repair's summary counts it. Call this if the replayed version lacks the timer or
+    /// has given it another value, since the lane will finish it with its old value.
     fn note_outdated_timer(&mut self, attempt: &Attempt) -> Result<()> {
         match &mut self.findings {
             Some(findings) if attempt.action == Action::Skip(SkipReason::Unsettled) => {
@@ -476,8 +480,9 @@ impl<'a> LaneReplay<'a> {
         self.report(&Subject::Attempt(attempt), target, outcomes)
     }
 
-    /// In a repair, counts the result of a record's inserted attempt, if it had one, and any safe
-    /// HTTP call that would need `--refetch`.
+    /// In a repair, counts the result of a record's inserted attempt, if it had one. Also counts
+    /// any safe HTTP call that has no recorded response, and that only a repair with `--refetch`
+    /// would send.
     fn report_insertion(&mut self, attempt: &Attempt, outcome: &ReplayedOutcome) -> Result<()> {
         let Some(findings) = &mut self.findings else { return Ok(()) };
         match outcome.insertion.as_deref() {

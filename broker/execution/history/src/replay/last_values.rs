@@ -42,8 +42,9 @@ pub(super) struct LastValues {
     keys: SpillMap<KeyState>,
     /// The keys that differed in the last comparison, or have changed since. No other key needs to be compared again.
     candidates: SpillMap<KeyId>,
-    /// The writer of the records of each commit that the lanes made with outputs in the range, by
-    /// commit number.
+    /// Who counts as the writer of the records that each of the lanes' commits in the range has
+    /// appended, by commit number. It depends on whether all successful attempts of the commit were
+    /// replayed.
     commits: SpillMap<Writer>,
     readers: HashMap<PartitionId, DestinationReader>,
 }
@@ -228,8 +229,8 @@ impl LastValues {
         }
     }
 
-    /// Applies `change` to the state of a key, and makes the key a candidate for the next
-    /// comparison.
+    /// Applies `change` to what is known about a key, and marks the key to be compared again in the
+    /// next round.
     fn update(
         &self,
         topic: &TopicName,
@@ -281,7 +282,8 @@ impl LastValues {
     ///
     /// # Errors
     ///
-    /// A rejection if a key differs, and no new last value would be certain to be right.
+    /// Rejects the repair if a key differs, and either the repair has an end position, or several
+    /// lanes or deployments write the key. No new last value would then be certain to be right.
     pub(super) fn compare(
         &mut self,
         job: &Job,

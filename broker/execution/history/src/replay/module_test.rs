@@ -143,8 +143,9 @@ impl ModuleTest {
         Ok(Self { guest, settings, kind, now: Self::START, next, is_merged: false })
     }
 
-    /// Treats all sources as one partition, in which each record takes a millisecond. Has no effect on a
-    /// stream module.
+    /// Treats all sources as one partition from now on, with common offsets and state. Each
+    /// record's time is then the test's current time plus its offset in milliseconds. Has no effect
+    /// on a stream module.
     pub fn merge_sources(&mut self) {
         self.is_merged = self.settings.stream().is_none();
     }
@@ -220,16 +221,17 @@ impl ModuleTest {
         if clocks.has_event_time() { Some(clocks.current().watermark) } else { None }
     }
 
-    /// Returns the time to which a test adds a duration to advance the
-    /// [watermark](Self::watermark). That is the watermark itself or, if later, the watermark of
-    /// the slowest source that has had a record. Returns `None` if neither has moved.
+    /// Returns the time from which a test counts when it advances the [watermark](Self::watermark)
+    /// by a duration. That is the watermark itself or, if later, the value that it would have if
+    /// the sources without any record did not hold it back. Returns `None` if neither has moved.
     #[must_use]
     pub fn watermark_origin(&self) -> Option<Timestamp> {
         self.lane()?.clocks.as_ref()?.watermark_origin()
     }
 
-    /// For a module with the event time `upstream`, returns the lowest watermark among those of the
-    /// `modules` that write its sources. Valid once this module has handled all their outputs.
+    /// If the module's event time is `upstream`, so that its watermark follows the modules that
+    /// write its sources, returns the lowest watermark of those among `modules`. Valid once this
+    /// module has handled all their outputs.
     ///
     /// Returns `None` for any other module, and if a source has no writer, or a writer without a
     /// watermark.
@@ -272,8 +274,8 @@ impl ModuleTest {
     }
 
     /// Returns the module's state, ordered by source, key and name, and without the rows of tables.
-    /// A stream module's keys of the `lane-state` interface precede its entries. Returns `None` for
-    /// a router or filter.
+    /// For a stream module, the values that belong to the whole lane (interface `lane-state`)
+    /// precede the entries of record keys. Returns `None` for a router or filter.
     ///
     /// # Errors
     ///

@@ -266,7 +266,8 @@ struct OffsetBounds {
     before: Option<Offset>,
 }
 
-/// Computes the [`OffsetBounds`] of each new output, given their predecessors.
+/// Computes, for each new output, the offsets between which it must be placed so that the cause's
+/// outputs keep their order. `predecessors` has the predecessor of each.
 fn offset_bounds(
     predecessors: &[Predecessor],
     new: &[(&RecordWrite, RecordedOutput)],

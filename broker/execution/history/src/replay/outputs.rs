@@ -42,7 +42,8 @@ const SKEW_MS: u64 = 10_000;
 /// How long a reader waits for outputs that are in a forwarding queue or behind an open
 /// transaction.
 const PENDING_MAX: Duration = Duration::from_secs(10);
-/// How often a reader checks whether such pending outputs have become readable.
+/// How often a reader checks whether outputs that are in a forwarding queue or behind an open
+/// transaction have become readable.
 const PENDING_POLL: Duration = Duration::from_millis(20);
 
 /// An output or HTTP request of a recorded attempt.
@@ -56,7 +57,8 @@ pub(super) struct RecordedOutput {
     pub(super) record: Option<Record>,
     /// The due time of a delayed output.
     pub(super) deliver_at: Option<Timestamp>,
-    /// The hash that the decisions have for the output, from [`OutputsHash::add`].
+    /// The hash of the output, as the lane's decisions have recorded it. [`OutputsHash::add`]
+    /// computes it.
     pub(super) hash: u32,
     /// Whether a dedupe window has dropped the output.
     pub(super) is_duplicate: bool,
@@ -65,8 +67,9 @@ pub(super) struct RecordedOutput {
     pub(super) schedule_id: Option<ScheduleId>,
     /// The index of the output's partition.
     pub(super) partition: u32,
-    /// The output's [ID](logmill_model::Correction::id) in the corrected view of its topic. `None`
-    /// if it is not part of a corrected view, or is no longer retained.
+    /// The [ID](logmill_model::Correction::id) by which corrections refer to the output: its
+    /// offset, or a hash if a repair has added it. `None` if the output is not part of a corrected
+    /// view, or is no longer retained.
     pub(super) id: Option<Offset>,
     /// When the output was appended to its partition. `None` if it was not found there, as for one
     /// that a repair has added.
@@ -159,7 +162,7 @@ struct Search<'a> {
     catalog: &'a Catalog,
     /// The outputs whose content is looked for, in the order in which they were written.
     wanted: Vec<&'a mut RecordedOutput>,
-    /// The index in `wanted` after the last output that was found.
+    /// The index after that of the last wanted output that was found. The search continues there.
     next: usize,
 }
 
@@ -207,9 +210,9 @@ impl DestinationReader {
     /// Reads the next batch that was appended to a partition during the replay's range, and returns
     /// it with the commit that wrote it.
     ///
-    /// Returns `None` after the batches of the commit `end`. It also stops at their
-    /// [`end_offset`](end_of_outputs), since other shards may keep appending. A later call
-    /// continues there.
+    /// Returns `None` after the batches of the commit `end`. It also stops at `end_offset`, which
+    /// must [follow all those batches](end_of_outputs), since other shards may keep appending. A
+    /// later call continues there.
     pub(super) fn next_batch(
         &mut self,
         job: &Job,
@@ -524,8 +527,9 @@ impl Search<'_> {
 }
 
 impl DestinationRead<'_> {
-    /// Reads ahead until a batch is available, and waits up to [`PENDING_MAX`] for pending ones.
-    /// Returns `false` if the partition will get no further batch of the commits.
+    /// Reads ahead until a batch is available. Waits up to [`PENDING_MAX`] for batches that are in
+    /// a forwarding queue or behind an open transaction, and then fails. Returns `false` if the
+    /// partition will get no further batch of the commits.
     async fn fill(&mut self) -> Result<bool> {
         let mut deadline = None;
         while self.reader.ahead.is_empty() {

@@ -9,7 +9,8 @@ use logmill_model::{ChunkMap, Offset, Order, PartitionId, Timestamp};
 use logmill_runtime::lanes::stream::key_hash_of;
 use logmill_state::internal::RecordPosition;
 
-/// The number of parked records for each [`key_hash`]. Cloning it takes constant time.
+/// The number of parked records for each record key, by the key's hash ([`key_hash`]). Cloning it
+/// takes constant time.
 pub(super) type HeldKeys = ChunkMap<u64, u64>;
 
 /// The last attempt at a record that awaits a retry.

@@ -23,11 +23,12 @@ pub(super) fn shards(shards: &[ShardId]) -> Vec<ShardId> {
     if all.len() > 1 { Vec::from_iter(all) } else { Vec::new() }
 }
 
-/// Returns tombstones for the parts of old replays that a new replay with parts in `shards` evicts
-/// from this shard.
+/// Returns the tombstones that delete this shard's parts of old, finished replays, so that only a
+/// limited number is retained. `shards` are those that have a part of the replay that is being
+/// started.
 ///
-/// Fails if a shard that must be consulted is unavailable. The controller shard thus starts no
-/// replay that would be canceled at once.
+/// Fails if a shard that must be asked about its parts is unavailable. The controller shard thus
+/// starts no replay that would be canceled at once.
 pub(super) async fn evict_parts(db: &Database, shards: &[ShardId]) -> Result<Vec<ReplaysRecord>> {
     if shards.is_empty() {
         return Ok(Vec::new());

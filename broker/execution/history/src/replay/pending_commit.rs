@@ -27,9 +27,10 @@ pub(super) struct PendingCommit {
     /// Locks that keep the canceled delayed outputs from being delivered until the commit is
     /// visible.
     schedule_locks: Vec<Lock>,
-    /// The encoded size of `writes` and `schedules`, in bytes.
+    /// The encoded size in bytes of the records to write, including those that add or cancel
+    /// delayed outputs.
     bytes: usize,
-    /// The number of complete outcomes, counted from the first one that has writes.
+    /// The number of complete outcomes in the commit, without those that precede its first write.
     outcomes: usize,
     /// Records for `_replays`, such as the replay's progress.
     pub(super) records: Vec<ReplaysRecord>,

@@ -25,8 +25,9 @@ pub(super) struct LanePlace {
 serialize_as_array!(LanePlace [time, attempts, extra]);
 
 impl LanePlace {
-    /// The [`extra`](Self::extra) of a recorded attempt, which sorts it after the unrecorded
-    /// outcomes that precede it.
+    /// The value of the field [`extra`](Self::extra) for a recorded attempt. It is higher than the
+    /// number of any unrecorded outcome, so the attempt sorts after the unrecorded outcomes that
+    /// precede it.
     pub(super) const RECORDED: u64 = u32::MAX as u64;
 
     /// Returns the first place at `time`, or stays at the current time if that is later. The count
@@ -50,7 +51,8 @@ pub(super) struct LogPlace {
     pub(super) after: Csn,
     /// The first commit that follows the outcome, or that contains it if `within` is set.
     pub(super) before: Csn,
-    /// The position within the commit `before`, if the outcome is part of that commit.
+    /// The position within the commit `before`, if the outcome is part of that commit. `None` if it
+    /// lies between two commits.
     pub(super) within: Option<CommitPlace>,
 }
 

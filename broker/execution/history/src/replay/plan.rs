@@ -75,8 +75,9 @@ pub(super) fn former_sources(
         .collect()
 }
 
-/// Plans the lanes that read the selected `ranges`, or whose timers are selected. The caller still
-/// has to move their starts, and to set the plan's start time.
+/// Plans the replay of each lane that reads one of the selected `ranges`, or whose timers the
+/// request selects. The starts may still lie within earlier repairs, and the plan's start time is
+/// only a placeholder: use [`move_starts`] and [`oldest_time`] afterward.
 pub(super) async fn plan(
     db: &Database,
     request: &ReplayRequest,
@@ -153,8 +154,8 @@ struct LanePlanner<'a> {
 }
 
 impl LanePlanner<'_> {
-    /// Converts a range into an input, by adding the first offset that the lane has not settled in
-    /// that partition.
+    /// Converts a range of offsets into the plan for that input. The plan also has the first offset
+    /// that the live lane has not settled in the partition.
     fn input(&self, ReplayRange { source, from, to }: ReplayRange) -> ReplayInput {
         let cursor = self.db.views.cursor(LaneId { deployment: self.deployment, source });
         let cursor = cursor.map(|cursor| match cursor.parked_records.range(..).next() {

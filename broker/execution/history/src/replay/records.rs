@@ -31,8 +31,9 @@ impl ReplayRecords {
         Self { db: Arc::clone(db), updating: Arc::default() }
     }
 
-    /// Commits the record of a replay, together with the `tombstones` of other records. Also evicts
-    /// the oldest finished replays beyond [`REPLAYS_KEPT`], except spread ones.
+    /// Commits the record of a replay, together with the `tombstones` of other records. Also
+    /// deletes the oldest finished replays, so that [`REPLAYS_KEPT`] remain. Spread replays are
+    /// neither counted nor deleted here.
     pub(super) async fn commit(
         &self,
         id: ReplayId,

@@ -80,9 +80,10 @@ pub(super) struct Responses {
     /// Whether the replay may send calls.
     pub(super) may_send: bool,
     known: Mutex<SpillMap<KnownResponse>>,
-    /// The [`RepairEntry`]s of the responses that this repair has used, until it logs them.
+    /// The responses that this repair has used and must commit with its result, as
+    /// [`RepairEntry`]s, until it logs them.
     pub(super) unlogged: Mutex<Pages>,
-    /// The number of responses that were added to `unlogged`.
+    /// The number of responses that this repair has used and must commit with its result.
     used: AtomicU64,
 }
 

@@ -184,7 +184,7 @@ pub(super) fn run(job: &Job, stop: StopLanes) -> Result<()> {
 }
 
 /// Blocks until the user confirms the repair, and returns the impacts that the user has accepted.
-/// Fails after [`REPAIR_CONFIRM_WAIT`], or if another version becomes active.
+/// Fails if that takes longer than [`REPAIR_CONFIRM_WAIT`], or if another version becomes active.
 fn await_confirmation(job: &Job) -> Result<RepairChoices> {
     let deadline = Instant::now() + REPAIR_CONFIRM_WAIT;
     loop {
@@ -287,8 +287,9 @@ fn check_version_is_active(job: &Job) -> Result<()> {
 }
 
 impl Assumptions {
-    /// Reads the current values from the deployment. Fails if the repair can no longer be applied
-    /// at all.
+    /// Reads the current values from the deployment. Fails if the repair cannot be applied: another
+    /// version is active, the readers or the compaction of an output topic have changed, or
+    /// corruption may have lost a lane's cursor or the statuses of dead letters.
     fn read(job: &Job) -> Result<Self> {
         let Job { db, record, .. } = job;
         check_version_is_active(job)?;
@@ -400,9 +401,9 @@ impl<'a> Repair<'a> {
     ///
     /// # Errors
     ///
-    /// [`Error::Outdated`] if the [`Assumptions`] have changed, or a dead letter was redriven,
-    /// edited or purged meanwhile. That changes how the record's earlier attempts are replayed, and
-    /// those are already part of the result.
+    /// [`Error::Outdated`] if a cursor was reset, added or removed, or if the module has set its
+    /// first state. Also if a dead letter was redriven, edited or purged meanwhile. That changes
+    /// how the record's earlier attempts are replayed, and those are already part of the result.
     fn next_round(&mut self, round: Round) -> Result<()> {
         let redrives_before = self.analysis.redrives;
         self.analyze_new_commits()?;
@@ -414,8 +415,9 @@ impl<'a> Repair<'a> {
         self.replay_lanes(round)
     }
 
-    /// Extends the analysis to the commits that are durable now. Fails with [`Error::Outdated`] if
-    /// the [`Assumptions`] have changed.
+    /// Reads ahead through the decisions that have become durable, to find out what became of each
+    /// record. Fails with [`Error::Outdated`] if a cursor was reset, added or removed, or if the
+    /// module has set its first state.
     fn analyze_new_commits(&mut self) -> Result<()> {
         let job = self.job;
         let end = job.db.log.durable_csn();
@@ -587,7 +589,8 @@ impl<'a> Repair<'a> {
         self.lanes.iter().map(|lane| lane.replay.progress.counts.records).sum()
     }
 
-    /// Whether applying the repair would change any outcome, state, claim or dead letter, or would skip a correction.
+    /// Whether applying the repair would change any outcome, state, claim or dead letter, or would
+    /// skip corrections of its sources because they precede its start.
     fn has_differences(&self) -> bool {
         self.summary.counts != RepairCounts::default()
             || self.summary.start_for_corrections.is_some()
@@ -777,8 +780,9 @@ impl<'a> Repair<'a> {
     }
 }
 
-/// Deletes the progress and examples of this repair's previous try. A repair cannot resume a try,
-/// since its result was only in memory and temporary files.
+/// Deletes the stored progress and example differences of this repair from before it started over.
+/// A repair cannot resume from that progress, since its result was only in memory and temporary
+/// files.
 fn discard_progress(job: &Job) -> Result<()> {
     let mut tombstones = PendingCommit::default();
     if let Some((_, replay)) = job.db.views.replays().get(job.id) {

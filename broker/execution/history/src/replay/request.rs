@@ -67,8 +67,8 @@ impl Resolver<'_> {
     }
 
     /// Returns where the repair of a later stage must start: early enough to give this shard's
-    /// lanes the corrections that they lack, and to repeat what an incomplete repair has left. It
-    /// is `latest` if there is nothing to do.
+    /// lanes the corrections that they lack, and to cover the range of the previous repair if that
+    /// one was incomplete. It is `latest` if there is nothing to do.
     async fn start_of_later_stage(&self) -> Result<StartPosition> {
         let Self { db, catalog, principal, request, .. } = *self;
         let deployment = catalog.existing(&request.name)?.id;
@@ -243,9 +243,9 @@ impl Resolver<'_> {
         Ok(moved_by)
     }
 
-    /// Whether the replay of a version with these settings may insert attempts. It may if late
-    /// records are admitted or the grace has grown, if a source has corrections, or if an earlier
-    /// repair may have inserted any.
+    /// Whether the replay of a version with these settings may insert attempts. It may with
+    /// `--admit-late`, if the version waits longer for late records (its grace) than a stored
+    /// version did, if a source has corrections, or if an earlier repair may have inserted any.
     fn may_insert(&self, deployment: DeploymentId, settings: &DeploymentSpec) -> bool {
         let Self { db, catalog, request, .. } = *self;
         let has_nothing_to_do = request.is_later_stage && request.from == StartPosition::Latest;
@@ -314,8 +314,8 @@ impl Resolver<'_> {
     }
 
     /// Finds the readers and the properties of the output topics of a version with these settings.
-    /// A part of a spread replay takes the readers from the request, since only the controller
-    /// shard knows them all.
+    /// If the replay has a part in each of several shards, the parts outside the controller shard
+    /// take the readers from the request, since only the controller shard knows them all.
     fn outputs(&self, settings: &DeploymentSpec) -> ReplayOutputs {
         let Self { db, catalog, principal, request, .. } = *self;
         let downstream = match request.part_of {

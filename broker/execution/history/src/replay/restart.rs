@@ -39,8 +39,8 @@ pub(super) struct RestartSchedule {
     interval_ms: u64,
     /// The time from which the recorded state is known. No point precedes it.
     since: Timestamp,
-    /// The number of the interval that has the last point, or else the first commit. `None` before
-    /// the first commit.
+    /// The number of the interval, counted from time zero, that has the latest restart point, or
+    /// the lane's first commit if there is no point yet. `None` before the first commit.
     last_interval: Option<u64>,
 }
 

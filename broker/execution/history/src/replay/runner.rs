@@ -53,7 +53,8 @@ pub(super) struct Runner {
     /// The memory of the instance after the last batch call, in bytes. 0 if that call has lost the
     /// instance.
     memory_bytes: u64,
-    /// The driver. It is `None` during a batch call, which takes ownership of it.
+    /// The driver that supplies the module's attempts and collects their outcomes. It is `None`
+    /// during a batch call, which takes ownership of it.
     driver: Option<Box<CallDriver>>,
 }
 
@@ -134,8 +135,8 @@ impl Runner {
         self.driver().unfinished.values(&[])
     }
 
-    /// Restores a record or timer that was [unfinished](Self::unfinished) at the point from which
-    /// this replay starts.
+    /// Restores the results so far of a record or timer that has recorded attempts both before and
+    /// after the point from which this replay starts.
     pub(super) fn restore_unfinished(&mut self, attempts: EarlierAttempts) -> Result<()> {
         self.driver().restore_unfinished(attempts)
     }
@@ -234,8 +235,8 @@ impl Runner {
         result
     }
 
-    /// Makes the batch call that the driver has prepared. Starts an instance if `handler` is
-    /// `None`, and sets `handler` to `None` if the instance cannot be used again.
+    /// Makes the batch call that the driver has prepared, in the module instance `handler`. Starts
+    /// an instance if that is `None`, and sets it to `None` if the instance cannot be used again.
     fn call_instance(&mut self, handler: &mut Option<Box<dyn Handler>>) -> Result<()> {
         let driver = self.driver.as_mut().expect("no batch call is running");
         let instance = self.consumer.instance(handler, driver.call()).map_err(Error::blocked)?;

@@ -40,8 +40,8 @@ pub(super) struct SharedScan {
     /// The envelope of each block's last batch, by the block's partition and first offset. The lock
     /// is held while a block is read, so no two lanes read the same one.
     blocks: Mutex<BTreeMap<(PartitionId, Offset), Envelope>>,
-    /// The slice of each lane in each block, by [`slice_key`]. A slice is the encoded envelope and
-    /// the bytes of each of its batches.
+    /// The slice of each lane in each block, by the block's partition, the lane and the block's
+    /// first offset. A slice is the encoded envelope and the bytes of each of its batches.
     slices: SpillMap<Bytes>,
 }
 

@@ -59,8 +59,8 @@ struct PartitionReplay<'a> {
     /// The version to compare with. `None` without `--compare`, or if that version does not read
     /// the topic.
     baseline: Option<StatelessModule>,
-    /// The partition's position and counts, including the records whose results are in `pending`
-    /// and not committed yet.
+    /// The position that the replay has reached in the partition, and its counts. Both include the
+    /// records whose results are not committed yet.
     progress: ReplayProgressRecord,
     pending: PendingCommit,
     last_commit_at: Instant,
@@ -152,7 +152,8 @@ impl<'a> PartitionReplay<'a> {
         Ok(())
     }
 
-    /// Counts a record whose outcomes differ, and keeps it as an example if the budget allows.
+    /// Counts a record if its outcomes in the two versions differ, and stores the difference as an
+    /// example for the user unless enough of them are stored.
     fn report_if_different(
         &mut self,
         offset: Offset,

@@ -81,7 +81,8 @@ pub(super) struct LinkSearch<'a> {
     position: RecordPosition,
     /// The commit that wrote the record.
     csn: Csn,
-    /// The time of the record's commit, or an earlier time if `is_ts_guessed` is set.
+    /// The time of the record's commit. While that is unknown, this is a guess that should be
+    /// earlier, and `is_ts_guessed` is set.
     ts: Timestamp,
     is_ts_guessed: bool,
     hops: u8,
@@ -190,8 +191,8 @@ impl<'a> LinkSearch<'a> {
     }
 
     /// Replaces the guessed time of the commit with the actual one, which it looks up in the local
-    /// partitions of these steps' topics. That fails if the commit has forwarded all its records
-    /// for them.
+    /// partitions of these steps' topics. If none has a batch of the commit, as when the commit has
+    /// forwarded all its records for them, the guess stays and the search counts as incomplete.
     async fn find_time(&mut self, steps: &[Step]) -> Result<(), Error> {
         let mut partitions = Vec::new();
         let mut seen = BTreeSet::new();
@@ -591,8 +592,9 @@ fn alternate_of(
     Some(BindingVersion { name, number: 1, version: Arc::new(version) })
 }
 
-/// Whether two records are equal, apart from what a binding does to the idempotency key of a copy for a
-/// queue: it adds or removes the group, adds a [suffix](Idempotency::AFTER), and moves that header to the end.
+/// Whether two records are equal, apart from what a binding does to the idempotency key of a copy
+/// for a FIFO queue: it adds or removes the message group, which is the record's key, adds a
+/// [suffix](Idempotency::AFTER) for a recreated queue, and moves that header to the end.
 fn is_equal(one: &Record, other: &Record) -> bool {
     let is_other = |header: &&Header| !header.is_control(Idempotency::HEADER);
     (&one.key, &one.value, one.create_ts) == (&other.key, &other.value, other.create_ts)
@@ -600,8 +602,9 @@ fn is_equal(one: &Record, other: &Record) -> bool {
         && published_key(one) == published_key(other)
 }
 
-/// Returns the idempotency key of a record as its producer published it: without the group and the
-/// suffixes for recreated queues that bindings add.
+/// Returns the idempotency key of a record as its producer published it: without the prefix for the
+/// message group, which is the record's key, and without the suffixes for recreated FIFO queues.
+/// Bindings add both.
 fn published_key(record: &Record) -> Option<&[u8]> {
     let mut key: &[u8] = record.control(Idempotency::HEADER)?;
     loop {

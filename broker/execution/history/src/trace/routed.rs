@@ -14,8 +14,8 @@ use crate::Error;
 use crate::limits::TRACE_EQUAL_MAX;
 
 impl Lineage<'_> {
-    /// Reads the record at this position if a queue has routed it, which its [`DeathHistory`]
-    /// header shows. Reads nothing if no queue has a dead-letter route.
+    /// Returns the record at this position if a queue has routed it, which its [`DeathHistory`]
+    /// header shows, and otherwise `None`. Reads nothing if no queue has a dead-letter route.
     pub(super) async fn routed_record(
         &self,
         partition: PartitionId,

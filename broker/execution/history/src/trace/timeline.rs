@@ -41,7 +41,7 @@ struct Place {
     ts: Timestamp,
     csn: Csn,
     stage: Stage,
-    /// The index of an attempt in its commit, or 0 for any other event.
+    /// The index of an attempt among those of its commit, or 0 for any other event.
     index: usize,
     /// The position of the record, timer, request or state change that the event is about.
     position: RecordPosition,
@@ -78,7 +78,8 @@ struct Search<'a> {
     reader: Reader<'a>,
     keys: KeyIndex,
     events: BTreeMap<Place, TimelineKind>,
-    /// The time of the newest event that was dropped because of [`TIMELINE_EVENTS_HELD_MAX`].
+    /// The time of the newest event that was dropped because the search held more than
+    /// [`TIMELINE_EVENTS_HELD_MAX`] events. `None` if none was.
     dropped_ts: Option<Timestamp>,
     /// The oldest change found so far of each state value. The next older change supplies the value
     /// that it replaced.
@@ -142,8 +143,8 @@ impl Traces {
 }
 
 impl Search<'_> {
-    /// Creates a cursor at the end of the time range, for each partition that has batches within
-    /// it.
+    /// Creates the position of a backward scan, at the end of the time range, for each partition
+    /// that has batches within that range.
     async fn open(&mut self) -> Result<Vec<Cursor>, Error> {
         let scope = self.scope;
         let mut cursors = Vec::new();
@@ -207,8 +208,8 @@ impl Search<'_> {
         }
     }
 
-    /// Drops the events before the time `since`, at which the page ends. Reports a gap if events
-    /// within the page were dropped for lack of room.
+    /// Drops the events before the time `since`, at which the page ends. Adds a note for the user
+    /// if events within the page were dropped for lack of room.
     fn discard_before(&mut self, since: Timestamp) {
         self.range.start = since;
         self.events.retain(|place, _| place.ts >= since);

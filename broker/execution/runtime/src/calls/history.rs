@@ -146,8 +146,8 @@ impl OpenHistory {
     }
 
     /// Returns the history with which a replayed handler is invoked again once its safe call
-    /// `awaited` has got a `response`. The other recorded calls stay, so that the handler gets
-    /// their results if it makes them unchanged.
+    /// `awaited`, which the recording could not answer, has got a `response`. The other recorded
+    /// calls stay, so that the handler gets their results if it makes them unchanged.
     pub fn with_response(
         &self,
         record: RecordPosition,
@@ -278,8 +278,9 @@ impl OpenHistory {
         self.history.sent + 1
     }
 
-    /// Summarizes the invocation's calls for its stored decision. `after` is the history that the
-    /// invocation has left.
+    /// Summarizes the invocation's HTTP calls for its logged decision: the result that it has
+    /// received, the call that it now waits for, and whether any call is pinned. `after` is the
+    /// history that the invocation has left.
     pub fn describe_run(&self, after: &CallHistory) -> AttemptCalls {
         let result = self.arrived().map(|(_, result)| result);
         AttemptCalls {
@@ -328,8 +329,8 @@ impl OpenHistory {
         after
     }
 
-    /// Returns the history to store after an invocation that has ended its attempt, with the record
-    /// now in this `stage`.
+    /// Returns the history to store after an invocation that has ended its attempt. `stage` says
+    /// whether the record now awaits a retry, is a dead letter or is finished.
     pub fn after_attempt(&self, stage: CallStage) -> CallHistory {
         CallHistory { stage, attempts: self.history.attempts + 1, ..self.history.clone() }
     }

@@ -6,6 +6,9 @@
 //! is its number among the calls of its record. A lane is identified by the first partition that it
 //! reads.
 //!
+//! Each lane has an *inbox*, in which it finds the calls that have got their results, and the
+//! *obsolete* call histories: those that no record needs any longer.
+//!
 //! This is only a cache of the histories, and is reloaded from them whenever the lanes start. It
 //! outlives a restart of the lanes, so that a deploy neither interrupts a request nor loses a
 //! response.
@@ -44,13 +47,15 @@ struct Inner {
     queues: HashMap<String, BTreeSet<QueuePlace>>,
     /// The inbox of each lane, by the lane's first partition.
     inboxes: HashMap<PartitionId, Arc<LaneInbox>>,
-    /// The size of the results that wait for their lanes, in bytes.
+    /// The total size of the results that have arrived, but that their lanes have not used yet, in
+    /// bytes.
     result_bytes: usize,
     /// The ID of the call that was added last.
     last_id: u64,
 }
 
-/// A call's place in the queue of its host. Places sort by due time, and then by age.
+/// A call's place among those that wait for a try to the same host. Places sort by due time, and
+/// then by age.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct QueuePlace {
     /// When the call's next try is due.
@@ -138,8 +143,9 @@ impl Drop for TryInFlight {
 pub(crate) enum Choice {
     /// The call that has been due the longest.
     LongestDue,
-    /// The call that was tried least recently, which is the least likely to be the cause of the
-    /// host's failures.
+    /// Of the calls that have been due the longest, the one that was tried least recently. It is
+    /// the least likely to be the cause of the host's failures, and thus the best test of whether
+    /// the host works again.
     Probe,
 }
 
@@ -439,8 +445,8 @@ impl PendingCalls {
 }
 
 impl Inner {
-    /// Whether the unused results have reached their memory limit. Until the lanes use some, only
-    /// the first call of each partition is tried.
+    /// Whether the results that the lanes have not used yet have reached their memory limit. Until
+    /// the lanes use some, only the call of each partition's first waiting record is tried.
     fn is_full(&self) -> bool {
         self.result_bytes >= CALL_RESULTS_BYTES_MAX
     }
@@ -537,8 +543,8 @@ impl Inner {
         Some(probe.copied().unwrap_or(first))
     }
 
-    /// Returns the call to try next while too many results are unused: one that is the first of its
-    /// partition.
+    /// Returns the call to try next while the results that the lanes have not used yet exceed their
+    /// memory limit. Only the call of each partition's first waiting record is considered.
     ///
     /// These calls are exempt from the limit because the unused results may belong to records that
     /// wait behind them, or to a halted lane.

@@ -82,7 +82,8 @@ impl CircuitBreaker {
         self.streak.load(Ordering::Relaxed)
     }
 
-    /// Records the streak of a committed run.
+    /// Extends or resets the deployment's count of consecutive failed records by the results of a
+    /// committed run.
     pub(super) fn add(&self, run: FailureStreak) {
         // Cannot fail: the closure always returns `Some`.
         let _ = self

@@ -62,7 +62,8 @@ pub struct Consumer {
     pub created_ts: Timestamp,
     /// The topics and hosts to which the module may write.
     pub grants: Grants,
-    /// The settings that govern the module's HTTP calls.
+    /// The hosts and secrets that the module's HTTP calls may use, and whether other keys are
+    /// handled while a record waits for one.
     pub(crate) call_rules: Arc<CallRules>,
     /// Creates instances of the module.
     pub(crate) handlers: Arc<dyn HandlerFactory>,
@@ -116,8 +117,8 @@ impl Deref for LaneContext {
 pub struct Call {
     /// The input of the lane that has the record, and the record's offset there.
     pub at: InputOffset,
-    /// The number of modules that the record has passed through. For a redriven record, this
-    /// excludes the hop that dead-lettering added.
+    /// The number of hops that the record has taken through modules, bindings and dead-lettering.
+    /// For a redriven record, this excludes the hop that its last dead letter added.
     pub hops: u8,
     /// The record to handle. For a timer, this is its record in the timers topic.
     pub record: EncodedRecord,
@@ -130,8 +131,8 @@ pub struct Call {
     pub now: Timestamp,
     /// The record's earlier failed attempts; `None` if it has none.
     pub failed: Option<Box<FailedAttempts>>,
-    /// The clocks and the timer of a stream module's invocation, as set by
-    /// [`Consumer::set_clocks`]. `None` for other modules.
+    /// The clocks, the event time and the timer of a stream module's invocation. `None` for other
+    /// modules, and until [`Consumer::set_clocks`] has been applied.
     pub stream: Option<StreamCall>,
     /// The HTTP calls that earlier invocations for this record have made; `None` if they made none.
     pub history: Option<Arc<OpenHistory>>,
@@ -226,8 +227,8 @@ pub enum CallOutcome<T> {
     /// The attempt failed. The number is the retry delay in milliseconds, if the module requested
     /// one.
     Failed(Failure, Option<u64>),
-    /// The module has made the HTTP call with this ticket number, and must be invoked again once
-    /// that has a result.
+    /// The module has made an HTTP call, and must be invoked again once that has a result. The
+    /// number is the call's *ticket*: its number among all calls sent for the record.
     Waiting(u32),
 }
 
@@ -253,7 +254,8 @@ impl CallOutcome<Writes<'_>> {
 }
 
 impl Consumer {
-    /// Creates the context for a deployment version in the lane with these inputs.
+    /// Collects the settings of a deployment version for the lane that reads the partitions
+    /// `inputs`.
     pub fn new(
         inputs: Vec<LaneSpec>,
         stream: Option<StreamContext>,
@@ -286,7 +288,8 @@ impl Consumer {
         &self.inputs[0]
     }
 
-    /// Converts an input index and an offset to a partition and an offset.
+    /// Converts a position that names its partition by its index among the lane's inputs to one
+    /// that names the partition itself.
     pub fn position(&self, at: InputOffset) -> RecordPosition {
         self.inputs[at.input].position(at.offset)
     }
@@ -468,8 +471,8 @@ impl Consumer {
         self.fail(call, Failure { reason: FailureReason::Hops, detail, instance_lost: false })
     }
 
-    /// Sets the scope of an invocation's claims. Returns the idempotency key that the broker claims
-    /// for its record, or `None` if there is none.
+    /// If idempotency is per record key, confines the invocation's claims to that key. Returns the
+    /// idempotency key that the broker claims for the record, or `None` if there is none.
     #[inline]
     fn prepare_claims(
         &self,
@@ -517,7 +520,9 @@ impl Consumer {
     }
 
     /// Returns the record key for a claim that is scoped to it. Fails if the record has no key, or
-    /// is not in the partition of its key, where its duplicates would be.
+    /// is not in the partition that its key hashes to, where its duplicates would be. Timers, dead
+    /// letters and the records of a stream module that checks its keys itself are exempt from the
+    /// partition check.
     fn placed_key<'c>(
         &'c self,
         store: &Buffered<impl CallClaims>,

@@ -24,7 +24,8 @@ use logmill_state::keys::KeyWindow;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// The maximum number of new keys that may be claimed after one check of the memory budget.
+/// The maximum number of new keys that may be claimed after one check of the memory budget for
+/// idempotency keys. The budget is then checked again.
 const ADMITTED_MAX: u64 = 1024;
 /// The bytes that each held key counts toward the size of a commit, in addition to its length.
 pub const HELD_OVERHEAD_BYTES: usize = 64;
@@ -35,8 +36,8 @@ pub const HELD_OVERHEAD_BYTES: usize = 64;
 pub struct Claims {
     /// The committed claims; `None` if the deployment was deleted. Its lanes then cannot commit.
     window: Option<Arc<KeyWindow>>,
-    /// The held and reserved keys. Locked only for a lookup or to release keys, and always before
-    /// `window`.
+    /// The held and reserved keys. Locked only briefly, and always before the lock of the committed
+    /// claims.
     in_flight: Mutex<InFlight>,
     /// Notified when held keys are released.
     settled: watch::Sender<()>,
@@ -49,7 +50,8 @@ struct InFlight {
     held: HashTable<(Fingerprint, Claimant)>,
     /// The record that each reserved key belongs to.
     reserved: HashMap<Fingerprint, RecordPosition>,
-    /// How many more keys may be held before the budget is checked again.
+    /// How many more keys may be held before the memory budget for idempotency keys is checked
+    /// again.
     admitted: u64,
 }
 
@@ -81,6 +83,7 @@ pub enum ClaimLookup {
     /// A record in flight in another lane holds the key.
     Held,
     /// The key is free, but the deployment has reached its share of the memory budget for keys.
+    /// Also the result for every key once the deployment is deleted.
     Full,
 }
 
@@ -184,7 +187,8 @@ impl Claims {
 }
 
 /// The keys that are held for the records of one run, followed by those of the current invocation.
-/// They are released when this value is dropped. If their commit was sequenced, they stay taken.
+/// They stop being held when this value is dropped. If their commit was sequenced, they remain
+/// taken as committed claims.
 #[derive(Debug)]
 pub struct HeldKeys {
     claims: Arc<Claims>,
@@ -193,7 +197,8 @@ pub struct HeldKeys {
     /// Keys that the run holds only until they are reserved. Its commit does not store them as
     /// claims.
     to_reserve: Vec<StoredKey>,
-    /// The number of `keys` that belong to the run. The rest belong to the current invocation.
+    /// How many of the held keys, from the front of `keys`, will be in the run's commit. The rest
+    /// belong to the current invocation.
     kept: usize,
     /// The size of the current invocation's keys, in bytes.
     invocation_bytes: usize,

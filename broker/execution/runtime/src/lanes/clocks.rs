@@ -90,8 +90,9 @@ impl Lane {
         self.home().status.set_stream(status);
     }
 
-    /// Notes the end and the upstream watermark of each source, and exchanges the lane's activity
-    /// with the other lanes. `watermark` is the lane's current one.
+    /// Notes the end offset and the upstream watermark of each source partition. Reports whether
+    /// the lane is busy or idle to the deployment's other lanes, and learns from them which
+    /// watermark to follow while it is idle. `watermark` is the lane's current one.
     fn observe_inputs(&mut self, status: &mut StreamStatus, watermark: Timestamp, now: Timestamp) {
         let accepts_new = self.accepts_new();
         let (Some(context), Some(watermarks)) = (&self.context.stream, &mut self.watermarks) else {
@@ -129,8 +130,8 @@ impl Lane {
         status.watermark_straggler = straggler.map(|(_, input)| self.drivers[input].id.source);
     }
 
-    /// Tells the writers of the lane's sources the next watermark that the lane or one of its
-    /// readers awaits. `watermark` is the lane's current one.
+    /// Tells the lanes that write this lane's sources the next watermark that this lane awaits, or
+    /// that a reader of its outputs does. `watermark` is the lane's current one.
     fn observe_upstream(&mut self, status: &mut StreamStatus, watermark: Timestamp) {
         let mut awaited = self.links.next_awaited(&self.db, watermark);
         match self.links.outlook(&self.db) {
@@ -227,8 +228,8 @@ impl Lane {
     }
 
     /// Asks the other shards about their records in transit before a run, so that the run's records
-    /// do not overtake due timers. A busy lane asked before its last run, and does not wait for the
-    /// responses.
+    /// do not overtake due timers. A lane that still has batches left from its last run does not
+    /// wait for the responses, since it asked before that run too.
     pub(super) async fn ask_for_arrivals(&self) {
         let Some(transit) = &self.context.transit else { return };
         transit.request();
@@ -253,7 +254,9 @@ impl Lane {
         }
     }
 
-    /// Returns the times that limit how far the next run may advance the lane's clocks.
+    /// Returns the times that limit how far the next run may advance the lane's clocks: when the
+    /// lane last looked for records, and how far and how late the records of other shards have
+    /// arrived.
     pub(super) fn observation(&self) -> Observation {
         let transit = self.context.transit.as_ref();
         let delays = transit.map(|transit| transit.delays(self.home().id.source.index));

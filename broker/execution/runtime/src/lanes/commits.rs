@@ -46,7 +46,8 @@ pub(crate) struct InFlightCommit {
     /// The commit's records in `_state`; `None` if it has none.
     logged_state: Option<LoggedState>,
     result: RunResult,
-    /// The revision of the lane's first cursor after the commit.
+    /// The revision that the cursor of the lane's first partition has after the commit. That number
+    /// grows with each commit of the cursor.
     revision: u64,
 }
 
@@ -104,8 +105,8 @@ impl Lane {
     }
 
     /// Whether the next run may start before this result is durable. That run sees what this one
-    /// settled, parked, claimed and stored. In any unusual state, such as a failing module, the
-    /// lane does not pipeline.
+    /// settled, parked, claimed and stored. In any unusual situation, such as a failing module, the
+    /// lane waits for the commit instead.
     fn may_run_ahead(&self, result: &RunResult) -> bool {
         (result.records > 0 || !result.write_set.state.is_empty())
             && result.blocker.is_none()

@@ -27,12 +27,12 @@ pub struct DeploymentStore {
     deployment: DeploymentId,
     state: Arc<DeploymentState>,
     pub swaps: Swaps,
-    /// Which of the deployment's unfinished HTTP requests may have arrived.
+    /// Which of the deployment's unfinished HTTP requests may have reached their receivers.
     pub request_tries: Arc<RequestTries>,
     /// The HTTP calls that the deployment's records wait for.
     pub calls: Arc<PendingCalls>,
-    /// Sends an HTTP call through the sender that was last started for the deployment; `None` if
-    /// none has been started.
+    /// Sends an HTTP call that no lane waits for, with the limits of the HTTP sender that was last
+    /// started for the deployment; `None` if none has been started.
     #[debug(skip)]
     pub(crate) call_sender: parking_lot::Mutex<Option<SendAlone>>,
     claims: OnceLock<Arc<Claims>>,

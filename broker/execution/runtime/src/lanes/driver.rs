@@ -139,8 +139,8 @@ impl LaneDriver {
         self.account.charge(&mut self.delivery);
     }
 
-    /// Returns when to check the memory budget again if it has no room for another parked record,
-    /// since other lanes may free some. Returns `None` if there is room.
+    /// Returns how long to wait before checking the memory budget again if it has no room for
+    /// another parked record, since other lanes may free some. Returns `None` if there is room.
     pub(crate) fn next_room_check(&self) -> Option<Duration> {
         self.delivery.is_at_capacity().then_some(LANE_RETRY_WAIT)
     }

@@ -3,8 +3,10 @@
 //! Each commit requires the cursor that the previous one leaves. If one is rejected, so are all
 //! later ones, and the lane reloads its durable state.
 //!
-//! The *rules* of a topic are its bindings, which add copies of its records to a commit. A *joint
-//! commit* combines the commits of several writers into one.
+//! The *rules* of a topic are its bindings, which add copies of its records to a commit, its dedupe
+//! window and its route-only policy. A *joint commit* combines the commits of several writers into
+//! one. A queue's *route* leads its failed records to another topic instead of the dead-letter
+//! topic.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -50,15 +52,18 @@ struct InFlight<T> {
     /// The commit's outcome, once `handle` has returned it.
     outcome: Option<Outcome>,
     proposed: Instant,
-    /// The sum of the counters in the commit's cursors before the commit.
+    /// The counters of outcomes and attempts before the commit, summed over the cursors that it
+    /// changes.
     counts_before: Counts,
-    /// The sum of the counters in the commit's cursors after the commit.
+    /// The counters of outcomes and attempts after the commit, summed over the cursors that it
+    /// changes.
     counts_after: Counts,
     /// The number of records that the commit drops because they exceed the hop limit.
     too_many_hops: u64,
     /// The number of late records in the commit; `None` unless the lane runs a stream module.
     late_records: Option<u64>,
-    /// Which of the commit's records have a destination, for the metric of unrouted records.
+    /// Tracks which of the commit's records reach a topic that stores them, for the metric of those
+    /// that reach none.
     reach: Reach,
     /// The number of failed records that the commit drops because their route has no destination.
     unrouted: usize,
@@ -68,7 +73,9 @@ struct InFlight<T> {
 /// The contents of a lane's commit.
 #[derive(Default)]
 pub(crate) struct LaneCommit {
-    /// The commit's class, its preconditions, and the appends to which the rules of topics apply.
+    /// The commit without its timers, cursors and decisions: its preconditions, the appends to
+    /// which the rules of topics apply, and its class, which decides whether a full disk rejects
+    /// it.
     pub(crate) commit: Commit,
     /// The records of fired timers, to which no rules apply.
     pub(crate) timers: Vec<Append>,

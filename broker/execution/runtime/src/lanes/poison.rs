@@ -4,6 +4,7 @@
 //! The suspects are parked, regardless of ordering, and then handled one at a time, each with its
 //! crash count committed before the module is invoked. A harmless record is settled as usual. One
 //! that keeps crashing the process is dead-lettered once its crash count exceeds the attempt limit.
+//! A *candidate* is a suspect that is parked, and has yet to be handled in isolation.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow::Continue;

@@ -50,7 +50,8 @@ pub(super) struct DueRecord {
 pub(super) struct InBatch {
     /// An index into [`Batches::due_batches`].
     pub(super) batch: usize,
-    /// The offset in that batch's partition, which differs from the record's for a dead letter.
+    /// The record's offset in the partition of that batch. For a redriven record, this is the
+    /// offset of its dead letter, not its offset in the source.
     pub(super) offset: Offset,
 }
 
@@ -58,14 +59,15 @@ pub(super) struct InBatch {
 pub(super) struct NewBatches {
     /// The unread batches of each input, by input index.
     pub(super) inputs: Vec<Unread>,
-    /// The last commit that the `end` of every input includes. A later batch must wait, since
-    /// another input may have an earlier commit that was not read.
+    /// The last commit that was durable before the ends of the inputs were read. A batch of a later
+    /// commit must wait, since another input may have an earlier commit that was not read. With a
+    /// single source, this is the maximum CSN.
     pub(super) cut: Csn,
 }
 
 impl NewBatches {
     /// Whether the next batch of every input is known: each input either has an unread batch here,
-    /// or is handled up to its end.
+    /// or its cursor has reached the end that its partition had when it was read.
     pub(super) fn is_known(&self, deliveries: &[Delivery]) -> bool {
         self.inputs.iter().zip(deliveries).all(|(unread, delivery)| {
             !unread.batches.is_empty() || delivery.cursor().next >= unread.end
@@ -190,7 +192,7 @@ impl Default for TableBatches {
 }
 
 impl Batches {
-    /// Returns the number of an input's records, capped at `max`.
+    /// Returns how many due and new records of one input were read, capped at `max`.
     pub(super) fn records(&self, input: usize, max: u64) -> u64 {
         let due = self.due.iter().filter(|record| record.at.input == input).count();
         let new = self.new.iter().flat_map(|new| new.inputs[input].batches.iter());

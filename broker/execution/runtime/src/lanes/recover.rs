@@ -41,8 +41,9 @@ impl Lane {
         }
     }
 
-    /// Declares that the module's state corresponds to the current revision of the lane's first
-    /// cursor, which must be durable.
+    /// Tells the readers of the module's state that it includes all commits of the lane so far.
+    /// They identify these by the revision of the lane's first cursor, a number that grows with
+    /// each commit. That cursor must be durable.
     pub(super) fn publish_revision(&self) {
         self.store.state.set_revision(self.home().delivery.cursor().revision);
     }

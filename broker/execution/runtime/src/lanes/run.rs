@@ -112,9 +112,11 @@ pub(super) struct RunResult {
     pub(super) has_failed_timers: bool,
     /// The changes of the module's state, and the claims.
     pub(super) write_set: WriteSet,
-    /// The updates to apply after the commit, one for each handled record that has HTTP calls.
+    /// The changes to the deployment's pending HTTP calls and reserved idempotency keys that follow
+    /// once the commit is durable, one for each handled record that has HTTP calls.
     pub(super) http_calls: Vec<HttpCallUpdate>,
-    /// Whether a record with HTTP calls has given up idempotency keys that were reserved for it.
+    /// Whether a record has ended without committing the idempotency keys that it had reserved
+    /// while it waited for an HTTP call, so that they become free.
     pub(super) frees_claims: bool,
     /// The error that occurred if the state failed while the run changed an HTTP call history.
     /// Nothing of the run may then be committed.

@@ -29,13 +29,13 @@ pub struct LaneStatus {
     /// The offsets that corruption has made unreadable, if they are known.
     pub lost: Option<LostOffsets>,
     /// The limit of parked records, if it keeps a queue's or webhook's lane from reading new ones.
-    /// Reporting a wait does not reset it.
+    /// Unlike most fields, it stays when the lane reports a new reason to wait.
     pub limit: Option<ReachedLimit>,
-    /// Describes the rate limit that the lane last had to wait for, which explains a lag. Reporting
-    /// a wait does not reset it.
+    /// Describes the rate limit that the lane last had to wait for, which explains a lag. Unlike
+    /// most fields, it stays when the lane reports a new reason to wait.
     pub throttled: Option<String>,
-    /// The status of a stream module's lane, which only its timers partition has. Reporting a wait
-    /// does not reset it.
+    /// The clocks and timers of a stream module's lane, which only the status of its timers
+    /// partition has. Unlike most fields, it stays when the lane reports a new reason to wait.
     pub stream: Option<StreamStatus>,
 }
 
@@ -45,8 +45,9 @@ pub struct StreamStatus {
     /// The source partition with the lowest watermark, which holds back the lane's. `None` if all
     /// are idle or there is no event time.
     pub watermark_straggler: Option<PartitionId>,
-    /// The watermark that advances with the clock while all lanes, or all upstream modules, are
-    /// idle. It is committed only when the lane has work.
+    /// The watermark that advances with the wall clock while all lanes of the deployment, or all
+    /// modules that write its sources, receive no records; `None` otherwise. It is committed only
+    /// when the lane has work.
     pub idle_watermark: Option<IdleWatermark>,
     /// The earliest due time of a timer or entry on each clock, indexed by `TimeDomain as usize`.
     /// If it is before that clock's time, timers have a backlog.

@@ -63,7 +63,8 @@ pub trait CallClaims: Send + 'static {
     /// Claims a key that the module has requested.
     fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded>;
 
-    /// Returns the condition to wait for, after an invocation has found a key busy.
+    /// Returns the condition to wait for, after a claim could not be decided because another lane
+    /// holds its key, or because there is no memory for it.
     fn take_wait(&mut self) -> ClaimWait;
 }
 
@@ -75,8 +76,8 @@ pub(crate) struct LaneStore {
     pub(crate) state: Arc<LaneState>,
     /// The changes of the runs that are not durable yet.
     pub(crate) ahead: StateAhead,
-    /// The recently used keys, including all changes, durable or not. A run borrows this, as well
-    /// as `used` and `due`.
+    /// The cache of recently used state keys with their latest values, including all changes,
+    /// durable or not. A run takes it for its duration, as it does `used` and `due`.
     table: Table,
     used: UsedNames,
     pub(crate) due: DueEntries,
@@ -116,8 +117,9 @@ pub struct Buffered<C> {
     is_spread: bool,
     /// The catalog, to check which partition a record key belongs in; `None` in a module test.
     catalog: Option<Arc<CatalogCopy>>,
-    /// If claims are scoped to the record key: the fingerprint of the current record's key, or why
-    /// the record cannot claim. Otherwise `None`.
+    /// If idempotency is per record key: the fingerprint of the current record's key, which is
+    /// combined with each key that the module claims, or why the record cannot claim any. Otherwise
+    /// `None`.
     scope: Option<Result<u128, Failure>>,
 }
 
@@ -160,7 +162,7 @@ impl LaneStore {
         }
     }
 
-    /// Creates the store of the next run, which borrows the lane's cached keys until
+    /// Creates the store of the next run, which takes the lane's cache of state keys until
     /// [`end_run`](Self::end_run).
     pub(crate) fn run(&mut self) -> RunStore {
         let claims =
@@ -174,16 +176,16 @@ impl LaneStore {
         store
     }
 
-    /// Takes back the cached keys that a run has borrowed. The run's changes must then be
-    /// committed, or the store reloaded.
+    /// Takes back the cache of state keys from a run. The run's changes must then be committed, or
+    /// the store reloaded.
     pub(crate) fn end_run(&mut self, store: RunStore) {
         self.table = store.state.table;
         self.due = store.state.due;
         self.used = store.used;
     }
 
-    /// Frees the lane's cached keys before it waits, if they use much memory and all changes are
-    /// durable.
+    /// Frees the lane's cache of state keys before the lane waits, if it uses much memory and all
+    /// changes are durable.
     pub(crate) fn shrink(&mut self) {
         if self.ahead.is_empty() && self.table.memory() > STATE_TABLE_IDLE_BYTES {
             self.table = Table::default();
@@ -212,15 +214,16 @@ impl<C: CallClaims> Buffered<C> {
         self.is_spread
     }
 
-    /// Whether a record key is in a partition that its hash has not led to under any of the topic's
-    /// partition counts.
+    /// Whether `key` does not belong in this `partition` of `topic`: it hashes to another one, with
+    /// the current number of partitions and with every earlier one. Returns `false` if the topic is
+    /// unknown.
     pub(crate) fn is_misplaced(&self, topic: &TopicName, partition: u32, key: &[u8]) -> bool {
         let topic = self.catalog.as_ref().and_then(|catalog| catalog.topic(topic));
         topic.is_some_and(|topic| !topic.has_placed(key, partition))
     }
 
-    /// Scopes the module's claims for the current record to the fingerprint of its key, or makes
-    /// them fail.
+    /// Confines the module's claims for the current record to its record key, whose fingerprint is
+    /// `scope`. If `scope` is an error, each claim fails the attempt with it.
     pub(crate) fn set_scope(&mut self, scope: Result<u128, Failure>) {
         self.scope = Some(scope);
     }

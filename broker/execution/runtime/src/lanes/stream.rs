@@ -145,8 +145,8 @@ impl StreamContext {
 }
 
 impl StreamCall {
-    /// Returns the clocks that the module sees. Records in transit from other shards hold back
-    /// neither of them.
+    /// Returns the clocks that the module sees. While older records are in transit from other
+    /// shards, the clocks by which timers fire stay behind, but these do not.
     pub(crate) fn visible_clocks(&self) -> Clocks {
         let Clocks { processing, watermark, .. } = self.clocks;
         let watermark = if self.has_event_time { watermark } else { watermark.max(processing) };

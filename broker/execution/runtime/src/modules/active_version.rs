@@ -91,7 +91,8 @@ pub(crate) enum NotReady {
     Failed(String),
     #[error("failed: {0}")]
     InvalidBinding(Arc<InvalidBinding>),
-    /// The deployment is not of this kind, which the caller expected.
+    /// The deployment is not of the kind that the caller expected. The field names the expected
+    /// kind.
     #[error("not a {0}")]
     OtherKind(&'static str),
 }

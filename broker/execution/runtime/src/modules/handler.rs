@@ -77,7 +77,8 @@ pub struct Guest {
     /// The names and values of the configuration that the module can read.
     pub config: Arc<[(String, String)]>,
     pub log: Arc<ModuleLog>,
-    /// Cancels the running invocations of all instances of this module.
+    /// Cancels the running invocations of all instances that were created from this value or its
+    /// clones.
     pub cancel: CancelFlag,
 }
 

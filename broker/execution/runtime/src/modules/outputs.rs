@@ -139,7 +139,8 @@ impl Writes<'_> {
 /// The topics that a deployment may write to, by the names that its module uses.
 #[derive(Debug, Clone)]
 pub struct Grants {
-    /// The granted topics, each after the name that the module uses for it. Sorted by that name.
+    /// The granted topics, as pairs of the name that the module uses and the topic's own name.
+    /// Sorted by the former.
     by_name: Vec<(String, TopicName)>,
     /// The hosts and secrets that the module's HTTP requests may use.
     pub(crate) http: Arc<HttpAccess>,
@@ -456,7 +457,7 @@ pub struct BatchAccumulator {
     open: BTreeMap<PartitionId, usize>,
     /// The delayed records, each with its destination and due time.
     delayed: Vec<(ScheduleRecord, Record)>,
-    /// The produced records from which the delayed records were derived.
+    /// The produced records from which a router has derived the delayed records.
     pub delayed_sources: Vec<RecordIndex>,
     records: usize,
     bytes: usize,
@@ -466,8 +467,8 @@ pub struct BatchAccumulator {
     /// Whether the records join a Kafka transaction, whose copies cannot be forwarded to another
     /// shard.
     is_transactional: bool,
-    /// The produced records from which the next added records are derived. Each of those is stored
-    /// only if one of these is. Empty for no such condition.
+    /// The produced records from which the outputs that are added next are derived. Such an output
+    /// is stored only if at least one of these produced records is. Empty for no such condition.
     pub sources: Vec<RecordIndex>,
 }
 
@@ -493,8 +494,9 @@ impl BatchAccumulator {
         Self { is_transactional, ..Self::default() }
     }
 
-    /// Creates an accumulator for the many outputs of a run. Its batches have equal buffers, which
-    /// are never copied to grow, and which the allocator can reuse.
+    /// Creates an accumulator for the many outputs of a run. It starts a new batch at a fixed size,
+    /// so that most batches have buffers of that size, which are never copied to grow, and which
+    /// the allocator can reuse.
     pub(crate) fn for_run() -> Self {
         Self { batch_bytes_max: Some(crate::limits::RUN_BATCH_BYTES), ..Self::default() }
     }

@@ -98,8 +98,8 @@ struct State {
     workers: usize,
     /// The number of worker threads without a job, including those that are starting.
     idle: usize,
-    /// When fewer workers than cores were last idle. Spare workers exit [`SPARE_WORKER_KEPT`] after
-    /// that.
+    /// When the pool last had fewer idle worker threads than cores. Idle workers in excess of the
+    /// cores exit [`SPARE_WORKER_KEPT`] after that.
     spares_needed_at: Instant,
     closed: bool,
 }
@@ -130,7 +130,7 @@ struct RunningJob {
     payer: Payer,
     /// When the job last got a core.
     since: Instant,
-    /// The time that the job had run before `since`.
+    /// The time that the job had run before it last got a core.
     before: Duration,
     /// Whether the job has run so long that its thread's priority was lowered.
     is_slow: bool,

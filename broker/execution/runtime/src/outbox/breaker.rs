@@ -11,9 +11,9 @@
 //!
 //! | Probe | Untried records wait | Retries wait |
 //! |---|---|---|
-//! | [`Health::Down`] | twice as long each time | the same |
-//! | [`Health::Inconclusive`], on a first attempt | briefly; longer only after many such probes | as before |
-//! | [`Health::Inconclusive`], on a retry | as before | twice as long each time |
+//! | [`Health::Down`] | twice as long each time | as long as untried records |
+//! | [`Health::Inconclusive`], on a first attempt | briefly; longer only after many such probes | unchanged, but at least as long as untried records |
+//! | [`Health::Inconclusive`], on a retry | unchanged | twice as long each time |
 
 use logmill_model::Timestamp;
 
@@ -108,8 +108,8 @@ fn doubled(ms: u64, times: u32) -> u64 {
 struct Candidate {
     /// When the record was last tried. `None`, for never, sorts first.
     tried_ts: Option<Timestamp>,
-    /// Until when other records leave the probe to this one; `None` until the first of them has had
-    /// to.
+    /// Until when the next probe is reserved for this record, so that more recently tried records
+    /// must wait. `None` until the first such record is held back, which starts that period.
     reserved_until: Option<Timestamp>,
 }
 

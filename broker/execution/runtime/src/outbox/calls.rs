@@ -251,8 +251,8 @@ impl CallSender {
     }
 }
 
-/// A guard that returns the call of a try to its queue if the try ends without a result, as after a
-/// panic.
+/// A guard that hands the call of a try back to the pending calls, to be tried again shortly, if
+/// the try ends without a result, as after a panic.
 struct UnfinishedTry<'a> {
     sender: &'a CallSender,
     /// The call; `None` once it has been answered or requeued.

@@ -20,7 +20,8 @@ impl RequestKeys {
         Self { deployment, secret }
     }
 
-    /// Returns the idempotency key of the request with this `identity`, as 32 hexadecimal digits.
+    /// Returns the idempotency key of a request, as 32 hexadecimal digits. `identity` must be the
+    /// same for all tries of that request, and differ from that of the deployment's other requests.
     pub(super) fn derive(&self, identity: &[u8]) -> String {
         let message = [&self.deployment.0.to_be_bytes()[..], identity].concat();
         hex::encode(&hmac::sign(&self.secret, &message).as_ref()[..16])

@@ -68,7 +68,7 @@ pub(crate) enum Requests {
     /// Each record is the body of a request to the webhook's URL.
     Webhook(Box<Webhook>),
     /// Each record is a request that a module has output. The second field tracks which of them may
-    /// have arrived.
+    /// have reached their receivers.
     Module(Arc<ModuleRequests>, Arc<RequestTries>),
 }
 
@@ -297,9 +297,11 @@ impl Sender {
         Some((own, memory))
     }
 
-    /// Waits while the breaker of the only host is open, and returns which records to lease. Unless
-    /// the breaker is closed, that is a single probe, and a guard is returned with it. `host_down`
-    /// continues an earlier wait that found no untried record.
+    /// If the deployment sends to only one host, waits while that host's breaker admits no request.
+    /// Returns which records to lease. Unless the breaker is closed, that is a single probe, and a
+    /// guard is returned with it, which keeps the reason for the wait in the lane's status. Passing
+    /// that guard back as `host_down` continues a wait in which the lane found no record that was
+    /// never tried.
     async fn wait_for_host<'a>(
         &self,
         lane: &'a SenderLane,
@@ -519,8 +521,9 @@ async fn receive(
     replied.await.ok()
 }
 
-/// Settles the results in `reports` with the lane, and retries each until it is stored. A record's
-/// slot is released only then.
+/// Settles the results in `reports` with the lane, and retries each until it is stored. Only then
+/// are the permits released that count the record toward the limits on records and memory in
+/// flight.
 async fn settle(
     requests: &mpsc::Sender<QueueRequest>,
     mut reports: mpsc::Receiver<(SettledRecord, Slot)>,

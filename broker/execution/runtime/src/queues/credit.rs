@@ -4,6 +4,9 @@
 //! not expire if a consumer had free credit for it when it became readable. The lane may reach that
 //! record several commits later, so the moment at which credit became free is measured in offsets,
 //! and does not depend on the speed of storage.
+//!
+//! In this file, a *consumer* is a consuming session, and a *grant* is an amount of credit that
+//! became free at one time. Each grant stores the end offset that each partition had then.
 
 use std::collections::{BTreeMap, VecDeque};
 

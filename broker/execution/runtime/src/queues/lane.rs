@@ -109,7 +109,8 @@ enum QueueEvent {
     Request(QueueRequest),
     /// The oldest commit in flight has its outcome.
     CommitFinished,
-    /// A session has ended or become passive, or the queue was deleted.
+    /// A worker's session has ended, or has stopped counting as one of the queue's consumers, or
+    /// the queue was deleted.
     SessionsChanged,
 }
 
@@ -230,8 +231,8 @@ impl QueueLane {
         }
     }
 
-    /// Shows in the lane's status whether a record cannot be routed, and whether the limit of
-    /// parked records is reached.
+    /// Shows in the lane's status whether a failed record cannot take the queue's route for such
+    /// records, and whether the limit of parked records is reached.
     fn update_status(&mut self) {
         self.failures.refresh_status(&self.driver);
         let LaneDriver { delivery, status, .. } = &self.driver;
@@ -299,8 +300,9 @@ impl QueueLane {
         }
     }
 
-    /// Returns the time until the lane must next settle an expired lease. No lease is settled while
-    /// dead letters are blocked.
+    /// Returns the time until the lane must next settle an expired lease; `None` if no lease will
+    /// expire. This includes the time for which the lane has stopped trying to write dead letters,
+    /// because their destination accepts no records.
     fn next_lease_expiry(&self) -> Option<Duration> {
         let expiry = self.driver.delivery.next_lease_expiry()?;
         let remaining = Duration::from_millis(self.driver.db.clock.now().ms_until(expiry));

@@ -57,7 +57,7 @@ pub(crate) struct Selection {
     filter: Arc<Mutex<Option<Filter>>>,
     /// The evaluations of records that the lane has not reached or leased yet.
     results: BTreeMap<Offset, Evaluation>,
-    /// The version of the filter that produced `results`.
+    /// The version of the filter that produced the cached evaluations.
     version: Weak<ActiveVersion>,
 }
 

@@ -46,7 +46,8 @@ pub(crate) struct SessionsState {
     open: BTreeSet<u64>,
     /// The open sessions that are not passive, by ID.
     consumers: BTreeMap<u64, Consumer>,
-    /// The IDs of the consumers by rank, so that the oldest is first.
+    /// The IDs of the consumers, keyed by a number that is higher for newer ones, so that the
+    /// oldest is first.
     seniority: BTreeMap<u64, u64>,
     /// Whether the queue's only consumer is exclusive.
     is_exclusive: bool,

@@ -29,9 +29,10 @@ struct Known {
     /// The requests that the lane had not fetched, according to its cursor, when the first sender
     /// started. An earlier process may have sent them.
     inherited: Range<Offset>,
-    /// The other requests that may have arrived.
+    /// The requests that may have arrived because they were parked or leased when the first sender
+    /// started, or because a try of theirs has begun since.
     uncertain: BTreeSet<Offset>,
-    /// The size of `uncertain` at which finished requests are next removed from it.
+    /// The number of individually remembered requests at which the finished ones are next removed.
     forget_at: usize,
 }
 

@@ -39,7 +39,7 @@ pub(super) struct Copier<'a> {
     /// Whether the records join a Kafka transaction, whose copies must be in their commit.
     is_transactional: bool,
     copies: PlannedCopies,
-    /// The position of each copy of a record that may be unrouted.
+    /// For each record that may be unrouted, the indexes of the appends that have its copies.
     copied: Vec<Copied>,
     deadline: RouteDeadline,
     /// Whether a skipped copy has been logged. Once per commit is enough.
@@ -57,7 +57,8 @@ struct Source<'a> {
     /// The first binding of the topic, which an error names if it concerns all of them. `None` if
     /// no binding applies in this shard.
     binding: Option<&'a DeploymentName>,
-    /// Whether the append's own records are stored among the copies; see [`move_merged_last`].
+    /// Whether the append has outputs of a router that are merged with the copies, instead of
+    /// staying an append of their own; see [`move_merged_last`].
     is_merged: bool,
 }
 
@@ -373,8 +374,9 @@ pub(super) fn missing(table: &RoutingTable, write: &RecordWrite) -> Result<Optio
     Ok(failure.or_else(|| too_many_hops(table.first_of(&write.topic)?.0, write.hops)))
 }
 
-/// Whether a topic stores its copy of a record: the topic is not route-only, and the record's
-/// history of `deaths` in queues does not show a cycle through it.
+/// Whether a topic stores its copy of a record. It does unless it is route-only, or the copy would
+/// close a cycle: `deaths`, the record's earlier failures in queues, shows that it has failed on
+/// this topic before, and that no worker has rejected it since.
 fn stores(table: &RoutingTable, topic: &TopicName, deaths: Option<&DeathHistory>) -> bool {
     !table.catalog.is_route_only(topic) && !deaths.is_some_and(|deaths| deaths.is_cycle(topic))
 }

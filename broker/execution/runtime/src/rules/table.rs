@@ -50,8 +50,9 @@ pub struct RoutingTable {
     /// The bindings of each source topic that cannot copy records now, each with a description of
     /// its state, such as "paused".
     blocked: NestedMap<TopicName, DeploymentName, String>,
-    /// The exchanges that have an alternate. Each routes to its alternate like a binding with the
-    /// exchange's own name, and has these permits for it.
+    /// The exchanges that have an alternate. Each routes to its alternate like a binding that has
+    /// the exchange's name, and comes with that name and with the permits that limit how many
+    /// batches it routes at once.
     alternating: SharedMap<TopicName, (DeploymentName, Arc<Semaphore>)>,
     pub policies: QueuePolicies,
     /// Parses the access policies of queues. If `None`, each policy denies every topic.
@@ -59,8 +60,8 @@ pub struct RoutingTable {
     paths: paths::Cache,
 }
 
-/// The name of the binding to which the routing of a batch is charged, and the permits that limit
-/// its concurrent batches.
+/// The name of the binding to which the CPU time for routing a batch is charged, and the permits
+/// that limit how many batches it routes at once.
 type FirstBinding<'a> = (&'a DeploymentName, &'a Arc<Semaphore>);
 
 /// One version of a binding, with its conditions compiled.

@@ -75,7 +75,8 @@ pub(super) struct Lanes {
     pub(super) redrives: BTreeMap<LaneId, mpsc::Sender<Redrive>>,
     /// The handle of the queue; `None` unless the deployment is a queue.
     pub(super) queue: Option<Arc<Queue>>,
-    /// The state that the lanes share; `None` unless the deployment is a consumer module.
+    /// What the lanes of a stream module share: which of them are idle, and which partitioners
+    /// their keys have ruled out. `None` unless the deployment is a consumer module.
     pub(super) shared: Option<SharedByLanes>,
 }
 
@@ -150,7 +151,9 @@ impl Deployment {
         self.lanes.lock().queue.clone()
     }
 
-    /// Returns the state that the deployment's lanes share, if it is a running consumer module.
+    /// Returns what the lanes of a stream module share: which of them are idle, and which
+    /// partitioners their keys have ruled out. Returns `None` unless the deployment is a running
+    /// consumer module.
     pub fn shared(&self) -> Option<SharedByLanes> {
         self.lanes.lock().shared.clone()
     }

@@ -144,7 +144,8 @@ impl<'a> Launcher<'a> {
         self.deployment.set_lanes(Lanes { cancel: guest.cancel.clone(), ..self.lanes });
     }
 
-    /// Starts the task that finds the obsolete HTTP call histories of these lanes.
+    /// Starts the task that finds the HTTP call histories of these lanes that no record needs any
+    /// longer.
     fn start_sweep(
         &self,
         consumer: &ConsumerSpec,
@@ -169,8 +170,9 @@ impl<'a> Launcher<'a> {
         logmill_log::spawn_logged("search for obsolete call histories", sweeping.map(drop));
     }
 
-    /// Registers the state that the lanes of a consumer share. If the first lane of a stream module
-    /// is in another shard, starts the task that synchronizes this state with that shard.
+    /// Registers what the lanes of a consumer share, such as which of them are idle. If the first
+    /// lane of a stream module is in another shard, starts the task that synchronizes this with
+    /// that shard.
     fn share(&mut self, shared: SharedByLanes) {
         let db = &self.supervisor.db;
         let name = &self.deployment.name;
@@ -200,8 +202,9 @@ impl<'a> Launcher<'a> {
         Some(transit)
     }
 
-    /// Creates the context of a stream module. Restores from the lanes' cursors which partitioners
-    /// its keys have ruled out.
+    /// Creates the settings that the lanes of a stream module share. Restores from their cursors
+    /// which partitioners, the hash functions by which producers choose partitions, the keys so far
+    /// have ruled out.
     fn stream_context(&self, spec: &StreamSpec, inputs: &[PlannedLane]) -> StreamContext {
         let partitioners = Partitioners::new(spec.lanes, 0);
         for progress in inputs.iter().filter_map(|input| input.cursor.record.stream.as_deref()) {

@@ -32,7 +32,8 @@ pub struct Attempt<'a> {
     pub partition: u32,
     /// The record's offset.
     pub offset: Offset,
-    /// The record itself. Outputs that copy its headers keep their roles.
+    /// The record itself. If an output copies one of its headers that is marked as application
+    /// data, the copy is marked too, so that the broker does not interpret its name.
     pub record: &'a EncodedRecord,
     /// The timer that fired, if the attempt is for one. The guest then gets it instead of the
     /// record.
@@ -99,7 +100,8 @@ pub trait BatchDriver: Any + Send {
     /// Returns the random seed of the current attempt.
     fn seed(&self) -> Seed;
 
-    /// Returns the module's state for the current attempt; `None` has the same meaning as in
+    /// Returns the module's state for the current attempt. With `None`, the state is empty, every
+    /// idempotency key is free, and changes are discarded, as in
     /// [`CallContext::state`](crate::CallContext::state).
     fn state(&mut self) -> Option<&mut dyn StateBackend>;
 

@@ -64,7 +64,9 @@ struct Unsettled {
     /// The latest credit of the session.
     credit: Credit,
     leases: ChunkSet<LeaseKey>,
-    /// The leases whose settlement has been [announced](Session::announce_settlements).
+    /// The leases that the client is about to settle, as it has
+    /// [announced](Session::announce_settlements). Their credit already keeps records from
+    /// expiring, but cannot be spent yet.
     announced: ChunkSet<LeaseKey>,
 }
 
@@ -80,7 +82,7 @@ impl Unsettled {
     }
 
     /// Returns the number of further records that the session's credit keeps from expiring. Leases
-    /// whose settlement is announced count as free.
+    /// that the client has announced it will settle count as free credit.
     fn free_records(&self) -> u32 {
         let announced = u32::try_from(self.announced.len()).unwrap_or(u32::MAX);
         let records = self.credit.records.min(QUEUE_FREE_CREDIT_MAX).saturating_add(announced);

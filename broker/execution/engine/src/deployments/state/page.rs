@@ -55,8 +55,9 @@ impl PagePosition {
     }
 }
 
-/// The stored keys that a request selects. They are either all plain keys or all entries, and never
-/// include the rows of tables or the index by due time.
+/// The stored keys that a request selects. They are either all plain keys or all entries. They
+/// never include the keys that the broker keeps in the same store for itself: the copied rows of
+/// tables, and the index of entries by due time.
 #[derive(Debug)]
 enum Keys {
     /// No key, because the request names one that cannot exist.
@@ -106,8 +107,9 @@ impl Keys {
         Self::Range(prefix, end)
     }
 
-    /// Reads the selected keys that follow `after` in one lane, with their values. `max` and
-    /// `bytes_max` limit the result as in [`LaneState::scan`].
+    /// Reads the selected keys that follow `after` in one lane, with their values. A scan of a
+    /// range returns at most `max`, and stops with the key at which the keys and values reach
+    /// `bytes_max` bytes.
     fn read(
         &self,
         state: &LaneState,

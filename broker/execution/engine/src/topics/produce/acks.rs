@@ -3,6 +3,10 @@
 //! The commit's first appends are the producer's own batches. Any others are *derived*: the outputs
 //! of routers, and the copies that bindings make. An append for a partition of another shard goes
 //! to a local *forwarding queue*.
+//!
+//! The batches of independent requests may be *joined* into one append. A record is *unrouted* if
+//! it has reached no topic that stores it. It has *overflowed* if a full queue has *missed*
+//! (rejected) it without failing the commit.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -91,15 +95,18 @@ pub struct Producing {
     pub(super) parts: Option<Vec<together::Part>>,
     /// The topic that the batches were produced to.
     pub(super) topic: TopicName,
-    /// The ID of `topic`, or `None` if the request has no batches.
+    /// The ID of the topic that the batches were produced to, or `None` if the request has no
+    /// batches.
     pub(super) topic_id: Option<TopicId>,
-    /// Which appends each record was routed or copied to.
+    /// Tracks the appends that records were routed or copied to, so that the unrouted records can
+    /// be determined once the commit is sequenced.
     pub(super) reach: Reach,
     /// Tracks the records that full queues have missed; `None` if no queue may miss any.
     pub(super) overflow: Option<Box<QueueOverflow>>,
     /// The commit's appends that are bound for other shards.
     pub(super) remote: Vec<RemoteAppend>,
-    /// Where the `remote` appends were stored. Empty until the commit is durable.
+    /// The forwarding queue and the end offset of each append that is bound for another shard.
+    /// Empty until the commit is durable.
     pub(super) queued: Vec<Queued>,
     /// The tracing spans to report once the outcome is known, if tracing is enabled.
     pub(super) traced: Option<TracedProduce>,
@@ -125,8 +132,9 @@ impl Producing {
     }
 
     /// Returns whether the batches have their place in the log, so that the only error that can
-    /// follow is [`StateError::Unknown`]. Otherwise they were rejected or are duplicates, and later
-    /// batches would overtake another attempt.
+    /// follow is [`StateError::Unknown`]. Otherwise they were rejected or are duplicates. A caller
+    /// that may send them again must then await the result before it produces later batches, or
+    /// those would be stored first.
     #[must_use]
     pub fn is_sequenced(&self) -> bool {
         !self.handle.is_rejected()
@@ -147,7 +155,8 @@ impl Producing {
     }
 
     /// Converts the outcome of the commit into an ack for each of the producer's appends, or into
-    /// the producer's error. A rejection of mere duplicates is a success.
+    /// the producer's error. A commit that was rejected only because all its batches or records are
+    /// already stored counts as a success.
     fn to_acks(&self, outcome: Outcome) -> Result<Vec<Ack>, Error> {
         let Self { batch_count, epoch, .. } = *self;
         match outcome {

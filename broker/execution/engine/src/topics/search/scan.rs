@@ -3,6 +3,9 @@
 //!
 //! A *page* has the newest matches of all partitions. A match that was found but does not belong on
 //! this page is *deferred*: the cursor is set so that a later page finds it again.
+//!
+//! The *cursor* of a search is the offset in each partition before which its next page continues. A
+//! *window* is the batches that one read of a partition returns.
 
 use std::cmp::Reverse;
 use std::time::Instant;
@@ -24,7 +27,8 @@ use crate::limits::{SEARCH_MATCHES_MAX, SEARCH_RECORDS_MAX};
 
 /// The maximum number of bytes of a record's key, and of its value, that a match includes.
 const EXCERPT_BYTES_MAX: usize = 1024;
-/// The value of [`Position::newest`] for a partition that has not been read yet.
+/// The upper bound for the append times in a partition that has not been read yet: the highest
+/// possible time.
 const UNKNOWN: Timestamp = Timestamp(u64::MAX);
 
 /// The progress of a search in one partition: the offsets `start..before` have yet to be scanned.

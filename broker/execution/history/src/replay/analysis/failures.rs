@@ -115,8 +115,10 @@ impl FailureHistory {
         self.is_dead_letter || self.final_redrive.is_some()
     }
 
-    /// Whether retention has removed the record's dead letter, so that the replay cannot know
-    /// whether an operator has purged or edited it.
+    /// Whether the record has become a dead letter that can no longer be found, as after retention,
+    /// so that the replay cannot know whether an operator has purged or edited it. Returns `false`
+    /// if a repair has closed the dead letter with the record's original value, which settles that
+    /// question.
     pub(in crate::replay) fn is_forgotten(&self) -> bool {
         !self.settled_in.is_empty() && self.dead_letter.is_none() && !self.is_repaired_unedited
     }

@@ -63,11 +63,12 @@ pub(in crate::replay) struct LateRecords {
     first_watermark: Timestamp,
     /// The lane's highest watermark so far. `None` before the first commit.
     watermark: Option<Watermark>,
-    /// Identifies the commits since the lane's last reset, by their
-    /// [`history_ts`](logmill_state::internal::DecisionsRecord::history_ts). A reset restarts the
-    /// watermark, so only late records since the last reset are admitted.
+    /// The [`history_ts`](logmill_state::internal::DecisionsRecord::history_ts) of the latest
+    /// analyzed commit: a time that all commits share until a reset clears the lane's state. Such a
+    /// reset restarts the watermark, so only late records since the last one are admitted.
     pub(in crate::replay) history_ts: Timestamp,
-    /// The late records that belong before the replay's start. `None` if there are none.
+    /// The late records that cannot be admitted, because the watermark had passed their event times
+    /// before the replay's start. `None` if there are none.
     pub(in crate::replay) before_start: Option<LateBeforeStart>,
     /// The highest watermark that a wrong event time may have caused. An event time is wrong if a
     /// correction has since lowered it, or retracted its record.
@@ -180,8 +181,9 @@ impl LateRecords {
         Ok(self.admitted_earlier.get(&key_of(record))?.is_some())
     }
 
-    /// Admits or counts a record if it was late. `watermark` is the lane's watermark at the
-    /// record's first attempt.
+    /// Admits a record if it was late and the replay admits such a record. Otherwise only counts it
+    /// for the user, if a wrong event time may have made it late or an earlier start would admit
+    /// it. `watermark` is the lane's watermark at the record's first attempt.
     pub(super) fn add_record(
         &mut self,
         position: RecordPosition,

@@ -12,7 +12,7 @@ use logmill_wire::{Decision, SkipReason};
 pub(in crate::replay) enum Action {
     /// The module is called.
     Call,
-    /// The attempt fails without a call, as it did in the lane.
+    /// The attempt fails without invoking the module, as it did in the lane.
     Fail(Box<Failure>),
     /// The module is not called now, but in a later attempt at the same record.
     Defer,
@@ -50,8 +50,8 @@ pub(super) struct AttemptFacts {
 }
 
 impl Action {
-    /// Chooses the action for an attempt. Never returns [`Action::Fail`], which the caller derives
-    /// from the record's key.
+    /// Chooses the action for an attempt. Never returns [`Action::Fail`], which is set afterward
+    /// for a record that the lane rejected because its key belongs to another partition.
     pub(super) fn choose(facts: AttemptFacts) -> Self {
         let runs_again = facts.decision.runs_again();
         if runs_again && facts.parked_since.is_some_and(|since| since <= facts.csn) {

@@ -20,6 +20,9 @@
 //! **Invariant.** The point of an insertion depends only on the history before it and on the next
 //! event, so every replay finds the same one. The exception is an addition at the end of the
 //! history, whose point the repair stores with its outcome.
+//!
+//! A *restart point* is a place within a repair's range at which the repair stores its state, so
+//! that later replays can start there.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -56,7 +59,8 @@ pub(super) struct Arrival {
     time: Timestamp,
     /// The clocks that a stream module sees in the record's attempt. `None` for other modules.
     pub(super) clocks: Option<Clocks>,
-    /// The record's arrival number, which orders it among the open records of its key.
+    /// A number that increases in the order in which records arrive, and so orders this one among
+    /// the open records of its key.
     number: u64,
     /// The hash of the key whose order the lane keeps. `None` if the record waits for no other.
     ordering_key: Option<OrderingKey>,
@@ -77,7 +81,8 @@ pub(in crate::replay) struct InsertionProgress {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct InputProgress {
     source: PartitionId,
-    /// The lowest position of the added and moved records that have not arrived yet.
+    /// The sort key, in the corrected view, from which the added and moved records have not arrived
+    /// yet.
     next: InsertionKey,
     /// Added and moved records that are older than this precede the replay, and are not inserted.
     since: Timestamp,
@@ -96,8 +101,8 @@ struct Head {
 /// events.
 pub(super) struct Insertions {
     progress: InsertionProgress,
-    /// The head of each partition in `progress.inputs`. `None` once all its added and moved records
-    /// have arrived.
+    /// The head of each source partition, in the order of `progress.inputs`. It is `None` once all
+    /// the partition's added and moved records have arrived.
     heads: Vec<Option<Head>>,
     /// The last commit of the lane that has had an event.
     last_commit: Csn,
@@ -456,8 +461,8 @@ impl Insertions {
         }
     }
 
-    /// Adds a key to `unblocked_keys` or removes it, after its open records or blocked arrivals
-    /// have changed.
+    /// Updates whether a key's first blocked arrival may proceed, because no open record precedes
+    /// it any more. Call this after the key's open records or blocked arrivals have changed.
     fn update_unblocked(&mut self, key: OrderingKey) {
         let first = self.blocked.get(&key).and_then(VecDeque::front).map(|arrival| arrival.number);
         match first {
@@ -595,8 +600,8 @@ impl InsertionProgress {
 }
 
 impl InputProgress {
-    /// Finds the partition's head: the first added or moved record from `next` on that the lane
-    /// would have read within the replay.
+    /// Finds the partition's head: the first added or moved record that has not arrived yet, and
+    /// that the lane would have read within the replay.
     fn head(&self, analysis: &LaneAnalysis) -> Result<Option<Head>> {
         let Some(input) = analysis.inputs.partition(self.source) else { return Ok(None) };
         let mut next = self.next;

@@ -44,7 +44,7 @@ struct OpenRecord {
 /// The part of a source partition that the lane is not known to have read.
 struct Unread {
     from: Offset,
-    /// The first record at or after `from`, as a cache. `None` until it has been looked up.
+    /// The first record of this part, as a cache. `None` until it has been looked up.
     first: Option<UnreadRecord>,
 }
 

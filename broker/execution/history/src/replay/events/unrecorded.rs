@@ -18,7 +18,7 @@ use crate::replay::history::{HistoryReader, StoredRecord};
 use crate::replay::job::Job;
 use crate::replay::offset_set::OffsetSet;
 
-/// The sources from which [`UnrecordedRecords::take_next`] reads.
+/// Selects the sources from which the next record without a recorded attempt is taken.
 #[derive(Clone, Copy)]
 pub(super) enum Sources {
     /// Sources whose next record is from before the lane began to read them.

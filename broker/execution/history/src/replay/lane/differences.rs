@@ -340,8 +340,8 @@ impl LaneReplay<'_> {
     }
 
     /// In a repair, amends an outcome although its outputs have the recorded hash. That is
-    /// necessary if they belong at another place in their topic, or have inherited another create
-    /// time from a corrected record.
+    /// necessary if the outputs now belong at another place in their topic, or if a correction has
+    /// changed the create time that they inherit from the subject's record.
     fn amend_if_misplaced(
         &mut self,
         subject: &Subject<'_>,
@@ -404,8 +404,8 @@ impl LaneReplay<'_> {
         }
     }
 
-    /// Adds an example of a difference to the next commit. The
-    /// [budget](crate::replay::job::ExampleBudget::admit) must have admitted it. `partition` and
+    /// Adds an example of a difference to the next commit. The replay's [limit on
+    /// examples](crate::replay::job::ExampleBudget::admit) must have allowed it. `partition` and
     /// `number` identify it within the replay.
     pub(super) fn keep_example(
         &mut self,
@@ -424,8 +424,8 @@ impl LaneReplay<'_> {
     }
 
     /// Builds the amendment that replaces a subject's effective outcome with the `replayed` one,
-    /// and adds it to the repair's findings. `old_outputs` are the outputs of the effective
-    /// outcome. Does nothing if neither the outcome nor any output changes.
+    /// and adds it to those that the repair will log. `old_outputs` are the outputs of the
+    /// effective outcome. Does nothing if neither the outcome nor any output changes.
     fn amend(
         &mut self,
         subject: &Subject<'_>,

@@ -37,15 +37,17 @@ use crate::spill::entries;
 
 /// The maximum number of records or timers in one sample.
 const SAMPLE_MAX: usize = 1000;
-/// The maximum number of records with one key, or of timers of one kind, in a sample.
+/// The maximum number of records with the same key in a sample, or of timers whose names begin with
+/// the same word.
 const GROUP_MAX: usize = 100;
 /// The maximum bytes of a partition that are scanned for one sample.
 const SEARCH_BYTES_MAX: usize = 16 << 20;
 /// The number of failures after which the trial of a lane ends.
 const FAILURES_MAX: u64 = 20;
 
-/// Selects a sample of records or timers. It takes only the first items of each group, so that a
-/// large group leaves room for the others.
+/// Selects a sample of records or timers. Records are grouped by their key, and timers by the first
+/// word of their name. It takes only the first items of each group, so that a large group leaves
+/// room for the others.
 #[derive(Default)]
 struct Sample {
     /// The number of items seen so far, by the hash of their group.
@@ -98,8 +100,8 @@ impl From<&ReplayedOutcome> for Severity {
 
 impl LaneReplay<'_> {
     /// Runs the trial if the replayed version is a candidate with a baseline, and adds the failures
-    /// that only the candidate has to the next commit. Replaces the state of the runners, so it
-    /// must be the last step of the lane's replay.
+    /// that only the candidate has to the next commit. Replaces the state that both versions have
+    /// built during the replay, so it must be the last step of the lane's replay.
     pub(super) fn try_on_current_state(&mut self) -> Result<()> {
         let Self { job, id, .. } = *self;
         let former_sources = &job.record.order.former_sources;

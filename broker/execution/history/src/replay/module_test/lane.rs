@@ -40,7 +40,7 @@ pub(super) struct TestLane {
     /// The state of each input. A stream module uses only the first, and any other consumer has a
     /// separate state for each partition.
     states: Vec<Arc<LaneState>>,
-    /// The index in `states` of the state that the runner currently has.
+    /// The index of the input whose state the module currently runs on.
     state: usize,
     /// The offset that the next timer to fire gets in the timers topic.
     next_timer: Offset,
@@ -149,7 +149,8 @@ impl TestLane {
         Ok(Some(TestedTimer { timer, result: self.finish(&call)? }))
     }
 
-    /// Returns the module's plain keys and entries in the state of each input, in order.
+    /// Returns the module's state values of each input, in the order of the inputs and keys: those
+    /// that belong to the whole lane, and a stream module's entries.
     pub(super) fn values(&self) -> Result<Vec<StateValue>> {
         let mut values = Vec::new();
         for (input, state) in self.runner.consumer.inputs.iter().zip(&self.states) {
@@ -163,7 +164,8 @@ impl TestLane {
         Ok(values)
     }
 
-    /// Makes a call, retries it until it has a final outcome, and applies its state changes.
+    /// Invokes the module with `call`, retries it until it has a final outcome, and applies its
+    /// state changes.
     fn finish(&mut self, call: &Call) -> Result<TestedRecord> {
         let handled =
             self.runner.call(call.clone(), Purpose::Single).map_err(|error| match error {

@@ -55,9 +55,10 @@ pub(super) fn check(job: &Job, analysis: &Analysis) -> Result<()> {
     Ok(())
 }
 
-/// Rejects the repair of a later stage if a newly added record belongs to the time of an earlier
-/// version. The range has no attempt of that version, so nothing shows that the active version
-/// would decide the same.
+/// Rejects the repair of a later stage if a record that a new correction has added belongs to the
+/// time of an earlier version of the deployment. Call this only if the repair's range has no
+/// attempt of such a version, so that nothing shows whether the active version would decide the
+/// same.
 pub(super) fn check_no_addition_precedes_version(job: &Job, analysis: &Analysis) -> Result<()> {
     let active = &job.record.version;
     let catalog = job.db.views.catalog();

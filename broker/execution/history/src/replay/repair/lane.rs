@@ -32,8 +32,8 @@ use crate::replay::runner::{NameSampler, UntouchedNames};
 use crate::replay::version::Version;
 use crate::replay::{Result, rejected};
 
-/// The number of commits whose state changes are read at a time when key names are sampled for the
-/// [check of unread state](NameSampler).
+/// The number of commits whose state changes are read at a time while the names of updated state
+/// keys are [sampled](NameSampler), to detect state that the repaired version ignores.
 const SAMPLED_COMMITS: usize = 1024;
 
 /// Whether a round is the last one of its repair.
@@ -64,7 +64,8 @@ pub(super) struct LaneRepair<'a> {
     comparison: Option<StateComparison>,
     /// The lane's differences as of the latest round, until they are added to the repair's summary.
     pub(super) summary: RepairSummary,
-    /// The restart points that are not logged yet, each with the pages of its [`RestartEntry`]s.
+    /// The restart points that are not logged yet, each with its encoded contents, which are
+    /// [`RestartEntry`]s.
     restart_points: Vec<(RestartPoint, Pages)>,
 }
 
@@ -135,8 +136,9 @@ impl<'a> LaneRepair<'a> {
         Ok(())
     }
 
-    /// Replays the lane's whole span. Also reports the kinds of state that the lane updated but the
-    /// replayed version never touches, which suggests that the version has renamed them.
+    /// Replays the lane's whole span. Also reports each group of state keys, by the first word of
+    /// their names, that the lane updated but the replayed version never touches. That suggests
+    /// that the version has renamed them.
     fn replay_first_round(
         &mut self,
         context: &RoundContext<'_>,
@@ -155,8 +157,9 @@ impl<'a> LaneRepair<'a> {
         Ok(())
     }
 
-    /// Samples the names that exist in the runner's initial state, and that the lane has updated in
-    /// these commits. `state_offset` is the offset of the first commit's changes in `_state`.
+    /// Returns a sample of the names of the state keys that exist at the start of the replay, and
+    /// that the lane has updated in these commits. `state_offset` is the offset of the first
+    /// commit's changes in `_state`.
     fn sample_updated_names(
         &mut self,
         job: &Job,

@@ -180,8 +180,8 @@ impl Publisher<'_> {
     }
 
     /// Publishes the changes of an amendment's delayed outputs. A retracted output is canceled if
-    /// it is still pending, and an added one is scheduled if [`may_schedule`] allows it. All others
-    /// become corrections.
+    /// it is still pending. An added one is scheduled if it replaces only canceled outputs of its
+    /// topic, or if it replaces none and is not due yet. All others become corrections.
     fn change_delayed(&self, pending: &mut PendingCommit, amendment: &Amendment, now: Timestamp) {
         let mut predecessors = Vec::new();
         for change in &amendment.corrections {

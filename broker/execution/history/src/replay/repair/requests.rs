@@ -91,7 +91,8 @@ enum Progress {
     Finished,
 }
 
-/// The pages to which the final round adds its decisions about requests.
+/// The buffers to which the final round adds its decisions about requests, which the repair then
+/// logs in the internal topic `_repairs`.
 pub(super) struct RequestSteps<'a> {
     /// Receives the withheld requests, which are published after the lanes have resumed.
     pub(super) entries: &'a mut Pages,
@@ -113,7 +114,8 @@ struct Decider<'a> {
     /// conflict key.
     arrived: SpillMap<String>,
     summary: &'a mut RepairSummary,
-    /// `None` unless this is the final round. Earlier rounds only count.
+    /// The buffers to which the decisions are added, to be logged and applied. `None` unless this
+    /// is the final round, since earlier rounds only count.
     steps: Option<RequestSteps<'a>>,
 }
 

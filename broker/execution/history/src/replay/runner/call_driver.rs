@@ -88,7 +88,8 @@ pub(super) struct CallDriver {
     /// The indexes of the steps that are first attempts at a timer whose value differs in this
     /// version, in ascending order. Only timers with further attempts are listed.
     pub(super) changed_timers: Vec<usize>,
-    /// The place of the last new timer or inserted attempt that has had outputs.
+    /// The place in the lane's history of the last new timer or inserted attempt that has had
+    /// outputs.
     last_unrecorded: Option<LanePlace>,
     /// The index of the first step that is not complete.
     next_step: usize,
@@ -286,8 +287,8 @@ impl CallDriver {
         self.changed_timers.clear();
     }
 
-    /// Adds a record or timer whose earlier attempts precede the replay's start, as a restart point
-    /// has stored it.
+    /// Adds the results of a record's or timer's attempts that precede the replay's start. An
+    /// earlier repair has stored them for the point at which this replay starts.
     pub(super) fn restore_unfinished(&mut self, mut attempts: EarlierAttempts) -> Result<()> {
         if let Some(outcome) = &mut attempts.outcome {
             outcome.sequence = None;
@@ -493,9 +494,8 @@ impl CallDriver {
         Ok(())
     }
 
-    /// Takes the results of the earlier attempts at the same record or timer out of `unfinished`,
-    /// and updates them for this attempt. `matching` is the version's counterpart of the attempt's
-    /// timer.
+    /// Takes the stored results of the earlier attempts at the same record or timer, and updates
+    /// them for this attempt. `matching` is the version's counterpart of the attempt's timer.
     fn earlier_attempts(
         &mut self,
         attempt: &Attempt,
@@ -527,8 +527,9 @@ impl CallDriver {
     }
 
     /// Builds the call for an attempt. Returns `None` if the version has nothing to do: it lacks
-    /// the timer, does not read the record, or already has a final outcome for it, or the attempt
-    /// is deferred, skipped or retracted.
+    /// the timer, does not read the record, or already has a final outcome for it. Also returns
+    /// `None` if the replay skips the attempt or leaves the record to a later one, or if a
+    /// correction has retracted the record.
     fn call_for(
         &self,
         attempt: &Attempt,
@@ -569,7 +570,7 @@ impl CallDriver {
     }
 
     /// Completes the attempt of a step. After the last attempt at a record or timer, yields its
-    /// outcome. Otherwise stores the results so far in `unfinished`.
+    /// outcome. Otherwise stores the results so far for its next attempt.
     fn end_step_attempt(&mut self, attempt: &Attempt, mut attempts: EarlierAttempts) -> Result<()> {
         if attempt.continues {
             attempts.position = Some(attempt.position);
@@ -582,8 +583,8 @@ impl CallDriver {
         Ok(())
     }
 
-    /// Buffers a final outcome of the next step for the runner, and counts its size toward the
-    /// batch.
+    /// Buffers a final outcome of the current step until it is compared, and counts the size of its
+    /// outputs toward the limit of the batch call.
     fn push_outcome(&mut self, new_timer: Option<Box<Timer>>, outcome: ReplayedOutcome) {
         for write in outcome.outputs.iter().chain(outcome.dead_letter.as_deref()) {
             self.batch_bytes += BatchBuilder::encoded_bytes(&write.record);

@@ -34,8 +34,9 @@ pub(in crate::replay) struct PrivateState {
     /// A set that receives the key of each flushed change. A repair uses it to compare only the
     /// changed keys. `None` if keys are not tracked.
     pub(in crate::replay) changed_keys: Option<Arc<LaneState>>,
-    /// The sampled key names that the module has not used yet, for the [check of unread
-    /// state](super::unread). Empty except in the first pass of a repair.
+    /// A sample of the key names that the lane has updated, and that the module has not used yet.
+    /// It serves to [detect state that the version ignores](super::unread). Empty except in a
+    /// repair's first pass over its range.
     pub(in crate::replay) untouched: UntouchedNames,
     /// The record keys that were held during the last search for a due timer.
     held: HeldKeys,
@@ -148,8 +149,9 @@ impl PrivateState {
     /// Records that a timer fired at the time `at` in the lane and sent HTTP requests, but does not
     /// fire then in this version.
     ///
-    /// The version may only have postponed the timer. So the key's next timer of the same kind is
-    /// flagged, and the broker will not send its requests without an operator's decision.
+    /// The version may only have postponed the timer. So the key's next timer whose name begins
+    /// with the same word is flagged, and the broker will not send its requests without an
+    /// operator's decision.
     pub(in crate::replay) fn note_requests_sent(
         &mut self,
         key: &[u8],

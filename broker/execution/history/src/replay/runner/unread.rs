@@ -38,8 +38,8 @@ pub(in crate::replay) type UntouchedNames = BTreeMap<String, HashSet<String>>;
 pub(in crate::replay) struct NameSampler<'a> {
     /// The state with which the range starts.
     start: &'a LaneState,
-    /// The kinds in `start` whose samples are incomplete, each with the number of changes that it
-    /// still needs.
+    /// The kinds of names in the range's initial state whose samples are incomplete, each with the
+    /// number of changes that it still needs.
     wanted: BTreeMap<String, usize>,
     pub(in crate::replay) samples: UntouchedNames,
 }

@@ -92,8 +92,9 @@ impl StatelessModule {
         }
     }
 
-    /// Returns the number that chooses the partition of a record's keyless outputs in a shadow
-    /// topic. A filter's matches stay in their partition, and a router's outputs are spread.
+    /// Returns the number that chooses the partition of a record's keyless outputs, when a shadow
+    /// replay writes them to `TOPIC.replay-ID`. A filter's matches stay in their partition, and a
+    /// router's outputs are spread.
     pub(super) fn partition_seed(&self, offset: Offset) -> u64 {
         match self.kind {
             Kind::Router(_) => offset.0,

@@ -4,6 +4,8 @@
 //! This takes further reads, so it is done only for the events that are returned, within its own
 //! limits of bytes and time. A *gap* is a sentence that tells the user what the page lacks.
 //! *Decisions* are the outcomes that each commit of a lane records.
+//! An event's *pending work* is the deployments that have not handled its record, timer or HTTP
+//! request yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -102,8 +104,8 @@ impl Search<'_> {
         oldest.any(|place| place.position.partition == state && self.events.contains_key(place))
     }
 
-    /// Gives each state change the number of successful attempts that its commit has in this
-    /// timeline.
+    /// Sets, in the event of each state change, how many of the timeline's attempts in the same
+    /// commit have succeeded.
     fn count_attempts(&mut self) {
         let mut handled = BTreeMap::<Csn, u32>::new();
         // The attempts of a commit precede its changes.
@@ -122,8 +124,9 @@ impl Search<'_> {
     }
 
     /// Adds the texts of the failures that the broker still has in memory to their attempts and
-    /// requests, unless a dead letter in the page already has the text. A failed attempt whose text
-    /// appears nowhere gets the reason for that.
+    /// requests, unless a dead letter in the page already has the text. If the text of a failed
+    /// attempt appears nowhere, its event says why: the caller lacks the right, or the text is no
+    /// longer kept.
     fn add_failures(&mut self) {
         let scope = self.scope;
         let mut recent = BTreeMap::<&DeploymentName, Vec<Arc<RecentFailure>>>::new();

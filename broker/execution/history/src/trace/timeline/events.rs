@@ -3,6 +3,9 @@
 //!
 //! Batches are read from the newest to the oldest. Attempts and requests name their record only by
 //! position, so its key is looked up.
+//!
+//! *The key* is the record key whose timeline is requested. A *plain value* is a value in a
+//! module's state that is not an entry of a stream module.
 
 use logmill_log::StoredBatch;
 use logmill_model::{DeadLetter, HttpOutput, Record, Timer};
@@ -21,7 +24,8 @@ use super::{Place, Search, Stage, StateSlot};
 const SEPARATORS: &[u8] = b"/:.|=# ";
 
 impl Search<'_> {
-    /// Moves a cursor back by one read, and adds the events in the batches that it has passed.
+    /// Moves the backward scan of one partition by one read, and adds the events in the batches
+    /// that it has passed.
     pub(super) async fn step(&mut self, cursor: &mut Cursor) -> Result<(), Stop> {
         let consumers = &self.scope.consumers;
         let end = cursor.unread.end;
@@ -41,8 +45,9 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Whether the record at a position has the key. Reads the record unless the index knows it,
-    /// since it may be older than the time range. Returns `false` outside the searched topics.
+    /// Whether the record at a position has the key. Reads the record unless the search has already
+    /// done so, since it may be older than the time range. Returns `false` outside the searched
+    /// topics.
     async fn has_key(&mut self, position: RecordPosition) -> Result<bool, Stop> {
         let RecordPosition { partition, offset } = position;
         let ends = self.traces.db.log.ends(partition);

@@ -21,8 +21,8 @@ use crate::Error;
 use crate::backward::{BackwardReader, ScanQuota, batch_bytes, record_bytes};
 use crate::limits::TIMELINE_READ_BYTES;
 
-/// The number of offsets that are read to look up one record. The block is aligned, and the next
-/// lookups usually fall into it too.
+/// The number of offsets that are read to look up one record. They start at a multiple of this
+/// number, and the next lookups usually fall among them too.
 const LOOKUP_OFFSETS: u64 = 64;
 
 /// The reason why a timeline's search cannot continue.
@@ -85,7 +85,8 @@ impl Cursor {
         }
     }
 
-    /// Returns the time from which all batches have been read, or `None` if no batch is left.
+    /// Returns the time before which all unread batches were appended, or `None` if no batch is
+    /// left.
     pub(super) fn unread_before(&self) -> Option<Timestamp> {
         if self.unread.is_empty() { None } else { Some(self.before) }
     }

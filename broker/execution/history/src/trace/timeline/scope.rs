@@ -60,7 +60,7 @@ pub(super) struct Scope<'a> {
     pub(super) allows: Allows<'a>,
     pub(super) sources: Vec<(PartitionId, Source)>,
     pub(super) consumers: Vec<Consumer<'a>>,
-    /// The topics that have partitions in `sources`.
+    /// The topics whose records the timeline searches, including those of fired timers.
     pub(super) topics: BTreeSet<TopicId>,
 }
 

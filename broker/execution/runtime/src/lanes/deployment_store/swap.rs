@@ -103,7 +103,8 @@ impl DeploymentStore {
         Ok(())
     }
 
-    /// Applies the steps of one page, with one commit for most kinds of step.
+    /// Applies the swap steps of one page, which is the group of them that is read from `_repairs`
+    /// at once. Most kinds of step take one commit for the whole page.
     async fn apply_steps(&self, db: &Database, steps: Vec<SwapStep>) -> Result<(), Error> {
         let mut claims = Vec::new();
         let mut letters = Vec::new();
@@ -166,9 +167,9 @@ impl DeploymentStore {
         }
     }
 
-    /// Discards the HTTP requests at these offsets of the deployment's outbox, so that the sender
-    /// drops them. Those that await a retry leave the sender's lane at once, since they would hold
-    /// back the later requests of their keys until then.
+    /// Marks the HTTP requests at these offsets of the deployment's partition of `_requests` as
+    /// discarded, so that the sender drops them. Those that await a retry leave the sender's lane
+    /// at once, since they would hold back the later requests of their keys until then.
     async fn withdraw(&self, db: &Database, requests: Vec<Offset>) -> Result<(), Error> {
         let Some(partition) = PartitionId::requests_of(self.deployment()) else { return Ok(()) };
         if requests.is_empty() {
@@ -204,7 +205,7 @@ impl DeploymentStore {
     }
 }
 
-/// Commits the outputs with which a repair gives the keys of compacted topics their last values.
+/// Commits the outputs of a repair that give keys of compacted topics their correct latest values.
 /// Omits those for topics that were deleted since.
 async fn write_outputs(db: &Database, outputs: &[RecordWrite]) -> Result<(), Error> {
     let mut batches = BatchAccumulator::default();

@@ -16,8 +16,9 @@ use crate::limits::{RUN_BYTES_MAX, RUN_DETAILS_MAX, RUN_TIME_MAX, SHARED_RUN_TIM
 use crate::modules::pool::{Payer, Pool};
 use crate::rules::FanOut;
 
-/// How many checks of a run's budget pass between two readings of the clock, unless the module's
-/// epoch timer ticks. A reading would be a noticeable part of a fast attempt.
+/// How many checks of a run's budget pass between two readings of the clock, unless the timer that
+/// interrupts a running module every millisecond fires first. A reading would be a noticeable part
+/// of a fast attempt.
 const UNTIMED_STEPS: u32 = 32;
 
 /// A run's limits and its usage so far.
@@ -27,8 +28,8 @@ pub(crate) struct RunBudget {
     /// The deployment to which the pool charges the run's time.
     payer: Payer,
     pub(super) started: Instant,
-    /// The time that due records took before they gave way to new ones, which get the full time
-    /// again.
+    /// The time that the run spent on due records before they gave way to new ones. It does not
+    /// count toward the run's time limit, so that the new records get the full time.
     due_time: Duration,
     records_max: usize,
     /// The number of checks that remain until the clock is read again.

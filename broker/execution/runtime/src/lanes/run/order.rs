@@ -46,8 +46,8 @@ pub(in crate::lanes) struct RunOrder {
     /// Whether the run has parked a suspect. That must be durable before the next invocation, which
     /// may crash too.
     pub(super) has_isolated: bool,
-    /// Whether parked records without an attempt are ready, but left to the next run. Parking more
-    /// records behind them would keep the queue of their key from ever draining.
+    /// Whether parked records that have had no attempt are ready, but left to the next run. If more
+    /// records were parked behind them, the backlog of their key might never drain.
     has_backlog: bool,
     /// The number of redriven records that the run has handled.
     redriven: usize,
@@ -59,7 +59,8 @@ pub(in crate::lanes) struct RunOrder {
     due_batches: Vec<StoredBatch>,
     /// The decompressed batch of the last due record, with its index in `due_batches`.
     open_due: Option<(usize, OpenBatch)>,
-    /// The last redriven record that has let a backlog of due entries go first.
+    /// The last redriven record that had to wait while the due entries of other keys were handled
+    /// first. Held entries are released only once for each such record.
     behind_backlog: Option<InputOffset>,
     /// The unread batches of the inputs; `None` if the run handles only due records.
     new: Option<NewBatches>,
@@ -79,8 +80,8 @@ pub(in crate::lanes) struct RunOrder {
 struct InFlightNote {
     /// The entry's place in the file; `None` if no place was available.
     slot: Option<Slot>,
-    /// The input, and the end of the range of new records that the entry covers. The offset is 0 if
-    /// it covers a parked record.
+    /// The input that the note is about, and the end of the range of new records that it covers.
+    /// The offset is 0 if the note covers a parked record.
     end: InputOffset,
 }
 
@@ -94,8 +95,9 @@ pub(super) enum InFlight {
 }
 
 impl RunOrder {
-    /// Whether a new record whose key is blocked may be parked. Otherwise it ends the run, and all
-    /// later records wait with it.
+    /// Whether a new record whose key is blocked by an earlier record may be parked. Otherwise it
+    /// ends the run, and all later records wait with it. Parking is restricted while parked records
+    /// that have had no attempt are ready, since that backlog might never drain.
     ///
     /// A redrive can take minutes, so its backlog must not stop the lane. It still drains, since a
     /// run parks only one record for every two that it has redriven.
@@ -232,9 +234,10 @@ impl Run {
         Ok(Some(if parked.place.is_some() { call.into_redriven() } else { call }))
     }
 
-    /// Advances the lane's clocks before a redriven record or timer, since the clocks of an idle
-    /// lane are as old as its last run. Returns the next due entry of another key, if there is one:
-    /// a backlog of such entries would otherwise all be held.
+    /// Advances the lane's clocks before a redriven record or timer is handled, since the clocks of
+    /// an idle lane are as old as its last run. Returns the next entry that is then due and whose
+    /// key has no parked record, if there is one. Such entries go first, or the search for the
+    /// entries of the redriven key would hold them all in memory.
     fn catch_up(&mut self, redriven: InputOffset) -> Result<Option<DueEntry>, Blocker> {
         let Some(new) = &self.order.new else { return Ok(None) };
         if new.is_known(&self.deliveries) {

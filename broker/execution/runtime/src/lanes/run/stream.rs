@@ -41,8 +41,9 @@ pub(in crate::lanes) struct StreamRun {
     pub(super) progress: StreamProgress,
     pub(in crate::lanes) watermarks: Watermarks,
     observed: Observation,
-    /// The arrival number of the parked record ahead of which timers are currently firing; `None`
-    /// among new records. A timer that fails gets this number, so that it keeps its place.
+    /// While the timers that precede a parked record are firing: that record's sequence number,
+    /// which orders the parked records of a key. `None` among new records. A timer that fails gets
+    /// this number, so that it keeps its place.
     firing_before: Option<u64>,
 }
 
@@ -388,8 +389,9 @@ impl Run {
         }
     }
 
-    /// Ends the run of a stream module: computes the lane's output watermark, and stores its clocks
-    /// and table positions in its first cursor.
+    /// Ends the run of a stream module: computes the lane's output watermark, which is the event
+    /// time before which it will write no more outputs, and stores that, its clocks and its table
+    /// positions in its first cursor.
     pub(super) fn finish_stream(&mut self) {
         align_keys(&mut self.deliveries);
         self.store.state.file_postponed();

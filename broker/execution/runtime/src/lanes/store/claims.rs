@@ -53,10 +53,12 @@ pub(crate) struct ClaimBuffer {
     /// The position of the current record.
     record: RecordPosition,
     now: Timestamp,
-    /// Whether the current record may claim again the keys that were committed for itself. See
+    /// Whether the current record may claim again the keys that were committed for this same record
+    /// when it became a dead letter after an HTTP call that may have had an effect. See
     /// [`CallClaims::pass_own_claims`].
     passes_own_claims: bool,
-    /// The condition to wait for, after a claim has found its key busy.
+    /// The condition to wait for, after a claim could not be decided because another lane holds its
+    /// key, or because there is no memory for it.
     wait: Option<ClaimWait>,
     /// The results of the module's claims in the current invocation: the hash of each key, and the
     /// record that had already claimed it, if any.

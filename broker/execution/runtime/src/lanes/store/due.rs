@@ -46,20 +46,23 @@ pub struct DueEntries {
 /// removed.
 #[derive(Default)]
 struct Held {
-    /// The index keys, each after the hash of the record key that blocks it.
+    /// The index keys of the held entries, each paired with the hash of its record key, by which a
+    /// parked record blocks it.
     keys: BTreeSet<(u64, IndexKey)>,
-    /// For each clock, the number of `keys` with each due time.
+    /// For each clock, the number of held entries with each due time.
     times: [ChunkMap<Timestamp, u64>; 2],
-    /// The key hashes that were added since entries were last released. They may have no parked
-    /// record.
+    /// The hashes of the record keys whose entries became held since entries were last released.
+    /// The next release checks them too, since such a key may have no parked record.
     added: Vec<u64>,
     /// The memory of the held keys, in bytes.
     bytes: usize,
-    /// The value of `bytes` at which the current run must end; `None` for no limit.
+    /// The memory of the held keys at which the current run must end, in bytes; `None` for no
+    /// limit.
     bytes_max: Option<usize>,
 }
 
-/// The index keys of one clock up to `end`, except those of held entries.
+/// The beginning of the index of one clock, as far as it was read into memory, without the keys of
+/// held entries.
 #[derive(Default)]
 struct Window {
     keys: BTreeSet<IndexKey>,

@@ -38,7 +38,8 @@ use crate::limits::CALL_LINE_BYTES_MAX;
 pub struct CallRules {
     /// The hosts and secrets that the calls may use.
     pub(crate) access: Arc<HttpAccess>,
-    /// Whether the lane handles other keys while a record waits.
+    /// Whether the lane handles other keys while a record waits for a call. If so, a handler may
+    /// not make a call after reading state that all keys share.
     pub(crate) is_ordered_by_key: bool,
 }
 
@@ -81,7 +82,7 @@ type RowsByKey = BTreeMap<Bytes, Option<Bytes>>;
 
 /// An HTTP call that has no result yet, and must be sent once the invocation's commit is durable.
 pub struct AwaitedCall {
-    /// The call's entry in the history.
+    /// The description of the call that is added to the record's history.
     pub stored: StoredCall,
     /// The request to store and send; `None` if the stored request is sent again, because the
     /// operator has chosen to keep it.
@@ -94,14 +95,16 @@ pub struct AwaitedCall {
 /// How an invocation of a handler has ended, as far as its record's history of HTTP calls is
 /// concerned.
 pub struct RunEnd {
-    /// The stage that the record has reached.
+    /// Whether the record now waits for a call, awaits a retry, is a dead letter or is finished.
     pub stage: CallStage,
-    /// A copy of the record, if the history needs one.
+    /// A copy of the record, from which later invocations read it. Only the first call of each
+    /// attempt stores one; otherwise `None`.
     pub input: Option<StoredInput>,
     /// The value for [`CallHistory::origin`], from which the idempotency keys of the calls are
     /// derived. A history that already has one keeps it.
     pub origin: String,
-    /// The idempotency keys that stay reserved for the record while it waits.
+    /// The idempotency keys that the record has claimed, and that stay reserved for it while it
+    /// waits, so that its duplicates are skipped.
     pub reserved_claims: Vec<Fingerprint>,
 }
 

@@ -65,9 +65,10 @@ pub(super) struct Table {
     /// The keys that the run and the invocation have changed, in order. `None` until the run first
     /// scans.
     sorted: Option<BTreeMap<InlineKey, SlotId>>,
-    /// The number of commits that were taken from the table.
+    /// The number of times that a run's changes were taken from the table for a commit. It also
+    /// serves as the number of the last such commit.
     commits: u64,
-    /// How many of those `commits` are known to be durable.
+    /// How many of the commits that were taken from the table are known to be durable.
     durable: u64,
 }
 

@@ -5,6 +5,9 @@
 //! its *readers* are those that read its outputs. A reader can follow the *upstream* watermark of
 //! its writers.
 //!
+//! A lane's *output watermark* is the event time before which it will write no more outputs. The
+//! upstream watermark is the lowest among those of the writers.
+//!
 //! The watermark of an *idle* lane, which receives no records, advances continuously with the wall
 //! clock. So it is committed only on demand: each lane tells its writers the next watermark that it
 //! or one of its own readers *awaits*.
@@ -26,9 +29,11 @@ use crate::limits::WATERMARK_DELAY;
 /// A lane's connections to its writers and readers. Only a stream module with event time has any.
 pub(in crate::lanes) struct Links {
     lane: LaneId,
-    /// The source topics whose writers the lane follows, each with its channels.
+    /// The source topics whose upstream watermark the lane follows, each with the channels through
+    /// which the topic's writers and readers signal each other.
     sources: Vec<(TopicName, Arc<TopicSignals>)>,
-    /// The lane's output topics, each with its channels.
+    /// The lane's output topics, each with the channels through which the topic's writers and
+    /// readers signal each other.
     outputs: Vec<(TopicName, Arc<TopicSignals>)>,
     /// The awaited watermark that the lane last reported to its writers.
     awaited: Option<Timestamp>,

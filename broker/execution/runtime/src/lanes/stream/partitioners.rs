@@ -18,7 +18,8 @@ pub struct Partitioners {
     excluded: AtomicU8,
 }
 
-/// The side that wins when two shards have together ruled out all partitioners.
+/// Whose set of ruled-out partitioners is kept, this shard's or the other one's, if the two sets
+/// together would rule out all partitioners.
 #[derive(Clone, Copy)]
 pub(crate) enum Precedence {
     Own,

@@ -54,12 +54,14 @@ pub(crate) struct Arrived {
     /// The shard that has the oldest record in transit, or that does not respond; `None` if there
     /// is neither.
     pub(crate) slowest: Option<ShardId>,
-    /// Whether the shard `slowest` does not respond, so that `before` is out of date.
+    /// Whether a shard has failed to respond in the current round, so that the time up to which
+    /// records have arrived is out of date.
     pub(crate) is_stale: bool,
 }
 
 impl Arrived {
-    /// The value for a standalone broker, where no record is ever in transit.
+    /// The value that counts all records as arrived. It is for a lane that never waits for other
+    /// shards: there is only one shard, or its module is not a stream module.
     pub(crate) const ALL: Self =
         Self { before: Timestamp(u64::MAX), slowest: None, is_stale: false };
 }
@@ -101,7 +103,7 @@ impl Transit {
         let _ = timeout_at(requested + TRANSIT_WAIT, done).await;
     }
 
-    /// Waits until a round shows that later records have arrived than is `known`.
+    /// Waits until a round shows that records have arrived up to a later time than in `known`.
     pub(crate) async fn wait_for_more(&self, known: Arrived) {
         // This cannot fail, since `self` has the sender.
         let _ = self.state.subscribe().wait_for(|state| state.arrived.before > known.before).await;

@@ -1,7 +1,8 @@
 //! Passes watermarks from stream modules to those that read their outputs.
 //!
-//! The *writers* of a topic are the deployments that have it as an output, and its *upstream
-//! watermark* is the lowest output watermark among their lanes.
+//! A lane's *output watermark* is the event time before which it will write no more outputs. The
+//! *writers* of a topic are the deployments that have it as an output, and its *upstream watermark*
+//! is the lowest output watermark among their lanes.
 //!
 //! A lane commits its output watermark together with the outputs that precede it. So a reader that
 //! notes the upstream watermark, and then the end of its partition, has reached that watermark once
@@ -9,7 +10,7 @@
 //!
 //! A reader that is behind needs the watermarks of the past. So each output batch is
 //! [stamped](stamp) with the upstream watermark of its topic, whether or not the topic has a
-//! reader. A reader has reached the watermark of its next batch.
+//! reader. A reader may advance to the watermark on its next batch before it handles that batch.
 //!
 //! Another shard sends the watermark of its lanes after the outputs that precede it have arrived.
 

@@ -41,13 +41,13 @@ pub struct Watermarks {
 /// A lane's last observation of one input.
 #[derive(Debug, Clone)]
 struct InputTime {
-    /// The end offset of the partition at `observed_ts`.
+    /// The end offset of the partition when the lane last observed it.
     end: Offset,
     observed_ts: Timestamp,
     /// When the lane last read a record that can advance the watermark, or when it started.
     active_ts: Timestamp,
-    /// The watermark of the modules that write the partition, at `observed_ts`. `None` unless the
-    /// lane follows it.
+    /// The watermark of the modules that write the partition, when the lane last observed it.
+    /// `None` unless the lane follows that watermark.
     upstream: Option<OutputWatermark>,
     /// An upstream watermark that the input reaches once the lane has read far enough.
     pending: Option<PendingWatermark>,
@@ -75,7 +75,8 @@ pub enum Followed {
 pub struct LaneActivities(watch::Sender<Vec<Activity>>);
 
 impl Watermarks {
-    /// Starts to observe a lane's inputs at `now`, so that an outage makes no partition idle.
+    /// Starts to observe a lane's inputs. Each counts as having had a record at `now`, so that the
+    /// time in which the lane did not run makes no partition idle.
     pub fn new(spec: &StreamSpec, inputs: usize, now: Timestamp) -> Self {
         let input = InputTime {
             end: Offset::ZERO,
@@ -125,8 +126,10 @@ impl Watermarks {
         });
     }
 
-    /// Returns the upstream watermark that a batch of an input carries. Returns `None` if it
-    /// carries none, or was appended before one of the present writers started.
+    /// Returns the upstream watermark that was stored with a batch of an input when it was written,
+    /// but at most the current one. Returns `None` if the batch has none, or if it was appended
+    /// before one of the lanes that now write the input started, so that its watermark ignores that
+    /// lane.
     pub(crate) fn before_batch(&self, input: usize, envelope: &Envelope) -> Option<Timestamp> {
         let upstream =
             self.inputs[input].upstream.filter(|upstream| upstream.since <= envelope.append_ts)?;
@@ -146,8 +149,8 @@ impl Watermarks {
             && active_ts.ms_until(observed_ts) >= self.idle_ms
     }
 
-    /// Returns the pending upstream watermark of an input, if the lane has read far enough for it
-    /// to apply.
+    /// Returns the upstream watermark that was observed for an input together with an end offset,
+    /// if the lane has read up to that offset, so that the watermark applies.
     pub(crate) fn reached(&self, input: usize, delivery: &Delivery) -> Option<Timestamp> {
         let PendingWatermark { offset, watermark } = self.inputs[input].pending?;
         (offset <= delivery.cursor().next).then_some(watermark)

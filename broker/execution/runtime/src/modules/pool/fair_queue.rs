@@ -24,8 +24,8 @@ pub(super) struct FairQueue<P, T> {
 
 #[derive(Debug)]
 struct Account<T> {
-    /// The payer's used time. It is raised to the queue's virtual start time after the payer has
-    /// been idle.
+    /// The CPU time that was charged to the payer. After the payer has been idle, it is raised to
+    /// the time with which a new payer starts, so that idling earns no credit.
     used: Duration,
     waiting: VecDeque<T>,
     /// Number of jobs that have started and not finished.
@@ -53,8 +53,8 @@ impl<P: Hash + Eq + Clone, T> FairQueue<P, T> {
         self.time.saturating_sub(SLICE)
     }
 
-    /// Returns a payer's account, which is created or brought up to the virtual start time if
-    /// necessary.
+    /// Returns a payer's account, and creates it if necessary. Raises its used time to that with
+    /// which a new payer starts, if it is lower.
     fn account(&mut self, payer: &P) -> &mut Account<T> {
         let start = self.start();
         if self.accounts.len() >= PAYERS_MIN && !self.accounts.contains_key(payer) {

@@ -41,7 +41,8 @@ pub(super) struct StoredRecord {
     pub(super) record: Record,
     /// When the record was appended to the source; `None` if that is unknown.
     pub(super) append_ts: Option<Timestamp>,
-    /// The number of modules that the record has passed through.
+    /// The number of hops that the record has taken through modules, bindings and dead-lettering.
+    /// For a redriven record, this excludes the hop that its last dead letter added.
     pub(super) hops: u8,
     pub(super) is_redriven: bool,
 }

@@ -162,8 +162,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the sessions whose next request is still expected, each after the time at which that
-    /// ends.
+    /// Returns the sessions whose next request is still expected, as pairs of the time until which
+    /// it is expected and the session's ID.
     fn expected_after(&self, now: Instant) -> impl Iterator<Item = &(Instant, u64)> {
         self.expected.range((now, u64::MAX)..)
     }

@@ -3,7 +3,7 @@
 //! An expired record is dropped or dead-lettered instead of delivered. There are two exceptions: a
 //! redriven record does not expire, and neither does a record for which a consuming session had
 //! free [credit](crate::queues::credit) when it arrived. *Credit* is the number of further records
-//! that a session is ready to receive.
+//! that a session is ready to receive. In this file, a *consumer* is a consuming session.
 
 use logmill_model::{Failure, FailureReason, Offset, Timestamp};
 use logmill_state::delivery::{AttemptResult, ExpiryPolicy};

@@ -14,8 +14,8 @@ use crate::limits::{QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES};
 
 /// The expiry times of the parked and leased records, and of the next [`QUEUE_SCAN_MAX`] new ones.
 ///
-/// Each indexed record is in exactly one of the three sets. It may stay there for a while after it
-/// is settled.
+/// Each indexed record is in exactly one of three sets: not expired yet, expired and ready to be
+/// settled, or expired but leased or redriven. It may stay there for a while after it is settled.
 #[derive(Default)]
 pub(super) struct ExpiryIndex {
     /// The policy from which the expiry times were computed.
@@ -43,7 +43,7 @@ impl ExpiryIndex {
     }
 
     /// Notes that a record was parked, for example because its lease has ended. If it has expired,
-    /// it becomes due again.
+    /// the next sweep considers it again.
     pub(super) fn note_parked(&mut self, offset: Offset) {
         if self.held.remove(&offset).is_some() {
             self.due.insert(offset, ());

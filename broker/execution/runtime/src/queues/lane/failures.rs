@@ -62,8 +62,8 @@ struct Block {
 pub(super) enum Disposal {
     /// The record becomes this dead letter.
     Write(PreparedLetter),
-    /// The record is dropped, because the policy or the size limit of the dead-letter queue rejects
-    /// it.
+    /// The record is dropped, because it is the message of an SNS subscription, and the access
+    /// policy or the size limit of that subscription's dead-letter queue rejects it.
     Drop,
     /// The record stays in the queue, because it is unroutable for this reason.
     Keep(WaitReason),
@@ -150,9 +150,9 @@ impl FailureRouter {
         self.block.take().is_some()
     }
 
-    /// Whether the lane may fail a record of its own accord now, because the queue drops failed
-    /// records or their destination accepts records. Begins or ends a block accordingly, and
-    /// updates the lane's status.
+    /// Whether the lane may now fail a record without a worker, as for an expiry or an eviction. It
+    /// may if the queue drops failed records, or if their destination accepts records. Begins or
+    /// ends a block accordingly, and updates the lane's status.
     pub(super) fn check_ready(&mut self, driver: &LaneDriver) -> bool {
         if driver.spec.policy.drops_failed() {
             return true;

@@ -63,8 +63,8 @@ impl QueueLane {
     }
 
     /// Evicts the first records of a queue that exceeds its maximum length, in as many commits as
-    /// that takes. Records for which a consumer has free credit do not count, since the consumer is
-    /// about to receive them.
+    /// that takes. Records that a worker's session is ready to receive do not count, since it is
+    /// about to get them.
     async fn evict_excess(&mut self) -> ControlFlow<()> {
         if !self.max_length.may_evict() {
             return Continue(());

@@ -38,11 +38,11 @@ pub(super) struct LeaseOrder {
     max_priority: u8,
     /// The delay of every record, in milliseconds after its append; 0 for none.
     delay_ms: u64,
-    /// The delay of the records that [take the default delay](takes_default_delay), if `delay_ms`
-    /// is 0.
+    /// The delay in milliseconds of the messages of SNS and AMQP, which [take the default
+    /// delay](takes_default_delay). It applies only if the queue does not delay every record.
     default_delay_ms: u64,
-    /// When the delay of the next new record ends, as of the last attempt to lease it; `None` if it
-    /// was not delayed.
+    /// When the delay of the next new record ends, as of the last time that the lane read it;
+    /// `None` if it was not delayed.
     delayed_until: Option<Timestamp>,
     /// How many key runs of new records were leased ahead of a due retry since a parked record last
     /// began a key run.
@@ -116,8 +116,8 @@ impl LeaseOrder {
         }
     }
 
-    /// Returns the remaining delay of the next new record, as of the last attempt to lease it;
-    /// `None` if there is none.
+    /// Returns the remaining delay of the next new record, as of the last time that the lane read
+    /// it; `None` if there is none.
     pub(super) fn remaining_delay(&self, clock: &Clock) -> Option<Duration> {
         let due = self.delayed_until?;
         let ms = clock.now().ms_until(due);

@@ -183,7 +183,8 @@ impl RecordReader {
         }
     }
 
-    /// Whether the queue has a selection that may drop the record at the cursor without a worker.
+    /// Whether the queue has an expression or a filter that may drop the record at the cursor now,
+    /// without a worker.
     pub(super) fn may_drop_unselected(&self, driver: &LaneDriver) -> bool {
         let Some(selector) = &self.selector else { return false };
         selector.stopped_at != Some(driver.delivery.cursor().next)

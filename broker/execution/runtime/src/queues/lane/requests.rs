@@ -142,8 +142,8 @@ impl QueueLane {
         }
     }
 
-    /// Sends records that the sequencer rejected because the queue was full along the queue's
-    /// route, if it has one.
+    /// Passes on records that the sequencer rejected because the queue was full. They take the
+    /// queue's route for failed records, if it has one.
     async fn route_overflowed(&mut self, records: Vec<Record>) {
         let offset = self.driver.delivery.cursor().next;
         for record in records {

@@ -42,7 +42,8 @@ pub(super) enum Routing {
 }
 
 impl Routing {
-    /// Keeps a record, with the reason "topic `topic` `obstacle`".
+    /// Returns the action that keeps a record in the queue. `obstacle` completes the sentence
+    /// "topic NAME …", which is the reported reason.
     fn keep(topic: &TopicName, obstacle: &str) -> Self {
         Self::Keep(WaitReason::for_topic(topic, format!("topic {topic} {obstacle}")))
     }
@@ -122,8 +123,9 @@ impl Route {
         })
     }
 
-    /// Makes the sequencer omit a routed append if its topic is deleted first, or its queue if a
-    /// key has named one. Otherwise a later queue of that name would get the record.
+    /// Makes the sequencer omit the append of a routed record if the destination topic is deleted
+    /// before the commit. If the record's key has named a queue, the same holds for the deletion of
+    /// that queue. Otherwise a later queue of that name would get the record.
     pub(super) fn tie_to_destination(&self, views: &Views, append: Append) -> Append {
         let catalog = views.catalog();
         let mut ends_with_queue = None;

@@ -26,8 +26,9 @@ const STEP_TIME_MAX: Duration = Duration::from_millis(100);
 /// A lane's selection, and the work that the current step has spent on it.
 pub(super) struct Selector {
     selection: Selection,
-    /// The cursor position at which dropping last stopped. No record is dropped there until a
-    /// worker moves the cursor.
+    /// The cursor position at which the lane last stopped dropping unselected records, because the
+    /// record there is selected or there was none to drop. The lane does not look there again until
+    /// a worker moves the cursor.
     pub(super) stopped_at: Option<Offset>,
     /// The number of records that this step has dropped.
     dropped: usize,

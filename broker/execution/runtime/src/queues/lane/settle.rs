@@ -106,8 +106,9 @@ impl QueueLane {
     }
 
     /// Settles up to `max` records whose leases have expired, as failed attempts. The record of a
-    /// session that has ended is retried without backoff. Does nothing while dead letters are
-    /// blocked. Breaks at shutdown.
+    /// session that has ended is retried without backoff. Does nothing while the lane has stopped
+    /// trying to write dead letters, because their destination accepts no records. Breaks at
+    /// shutdown.
     pub(super) async fn expire_leases(&mut self, max: usize) -> ControlFlow<()> {
         let now = self.driver.db.clock.now();
         if self.failures.blocked_reason().is_some()

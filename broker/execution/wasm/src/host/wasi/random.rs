@@ -1,4 +1,4 @@
-//! WASI's random numbers, derived from the call's seed.
+//! WASI's random numbers, derived from the seed of the module's current invocation.
 
 use wasmtime::Result;
 use wasmtime_wasi::p2::bindings::random::{insecure, insecure_seed, random};
