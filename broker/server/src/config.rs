@@ -127,10 +127,10 @@ pub struct Config {
     /// broker creates one in its data directory. All brokers of a cluster must use the same key.
     /// Backups exclude the key, so keep a copy.
     pub secrets_key: Option<PathBuf>,
-    /// The maximum number of client connections of all protocols. A token gets at most four fifths of
-    /// those that other tokens do not use, and administrators have 1% more, but at least 8. If unset,
-    /// it is 2,048 for each GiB of the machine's memory, up to 16,000. The broker lowers it to fit the
-    /// limit on open files, and logs that.
+    /// The maximum number of client connections of all protocols. A token gets at most four fifths
+    /// of those that other tokens do not use, and another 1% (at least 8 connections) is reserved
+    /// for administrators. If unset, it is 2,048 for each GiB of the machine's memory, up to
+    /// 16,000. The broker lowers it to fit the limit on open files, and logs that.
     pub connections_max: Option<u32>,
     /// The memory for data in flight to and from clients. Half is for batches waiting to become
     /// durable, half for flow-control windows. More memory gives more clients large windows, which
@@ -155,15 +155,16 @@ pub struct Config {
     /// 1/4 of the memory of the machine or container.
     #[schemars(schema_with = "size_schema")]
     pub key_memory: Option<ByteSize>,
-    /// The memory for tracking records that are leased, parked or delayed, or that belong to aborted
-    /// transactions; at least 1 KiB. The records themselves stay on disk. It is shared like `key_memory`.
-    /// If unset, it is 1/16 of the memory of the machine or container.
+    /// The memory for tracking records that are leased, parked or delayed, or that belong to
+    /// aborted transactions; at least 1 KiB. The records themselves stay on disk. One topic,
+    /// deployment or token may use four fifths of what the others leave. If unset, it is 1/16 of
+    /// the memory of the machine or container.
     #[schemars(schema_with = "size_schema")]
     pub delivery_memory: Option<ByteSize>,
     /// The memory for the members of consumer groups; at least 1 KiB. One token may use four fifths
-    /// of what the others leave. In addition, each shard keeps a quarter of this size for idempotent
-    /// producers, and a quarter for transactional IDs. If unset, it is 256 MiB, but from 1/64 to 1/32
-    /// of the memory of the machine or container.
+    /// of what the others leave. In addition, each shard keeps a quarter of this size for
+    /// idempotent producers, and a quarter for transactional IDs. If unset, it is 256 MiB, clamped
+    /// to between 1/64 and 1/32 of the memory of the machine or container.
     #[schemars(schema_with = "size_schema")]
     pub client_memory: Option<ByteSize>,
     /// A checkpoint of a module's state is written when the changes since the last one exceed both

@@ -27,7 +27,8 @@ pub struct ConnectionFile {
     pub listeners: Vec<(Protocol, SocketAddr)>,
     /// The SHA-256 of the server's certificate (DER), in hexadecimal.
     pub fingerprint: String,
-    /// A host name from the operator's certificate, or `None` for a self-signed one. When that
+    /// A host name from the operator's certificate, or the broker's IP address if that certificate
+    /// has none. `None` if the broker has created its own certificate. When the operator's
     /// certificate is renewed, only this file gets the new fingerprint, so clients with a copy of
     /// the file verify the certificate authority and this name instead.
     pub server_name: Option<String>,
@@ -57,9 +58,10 @@ impl ConnectionFile {
         private_file::write(path, &json)
     }
 
-    /// The addresses and credentials that this broker publishes to the other brokers of its
-    /// cluster, and to their clients. The addresses have the host of the setting `advertise`, or
-    /// else are the local ones.
+    /// The addresses and the hashes of credentials that this broker publishes to the other brokers
+    /// of its cluster, and to their clients. The addresses have the host of the setting
+    /// `advertise`, or else are the local ones. The setting `kafka_advertise` replaces the address
+    /// for Kafka.
     pub(crate) fn advertised(
         &self,
         settings: &Settings,

@@ -156,8 +156,8 @@ impl Reloader {
         Ok(())
     }
 
-    /// Updates the places in which clients find the certificate's fingerprint: the connection file,
-    /// and the broker's entry in its cluster.
+    /// Publishes reloaded credentials to clients: rewrites `connection.json` and, in a cluster,
+    /// updates the certificate fingerprint that this broker advertises.
     fn publish(&self, credentials: &Credentials) {
         let ConnectionFile { address, http, listeners, data, .. } = self.connection.clone();
         let connection =

@@ -20,7 +20,8 @@ impl SizeRange {
 
 /// The allowed sizes of a journal file, to which the log appends commits.
 pub(crate) const JOURNAL_FILE_BYTES: SizeRange = SizeRange::new(ByteSize::mib(1), ByteSize::gib(1));
-/// The allowed amounts of disk space to keep free. Commits in flight may need the minimum.
+/// The allowed amounts of disk space to keep free. The lower bound leaves room to write the commits
+/// that are already in flight when the disk fills up.
 pub(crate) const RESERVE_BYTES: SizeRange = SizeRange::new(ByteSize::mib(64), ByteSize::tib(1));
 /// The allowed sizes of a segment, which the log cleaner creates from journal files.
 pub(crate) const SEGMENT_BYTES: SizeRange = SizeRange::new(ByteSize::mib(1), ByteSize::gib(1));

@@ -59,8 +59,8 @@ pub(crate) const LISTENERS: &[Listener] = &[
     },
 ];
 
-/// The formats in which the protocols' webhooks push messages. Those webhooks run even while their
-/// protocol's listener is off.
+/// The request formats of the webhooks that implement Pub/Sub push subscriptions and SNS HTTP
+/// subscriptions. Those webhooks run even while their protocol's listener is off.
 pub(crate) fn webhook_formats(
     renderer: &NotificationRenderer,
 ) -> Vec<Arc<dyn WebhookFormatFactory>> {

@@ -63,13 +63,15 @@ impl Batches {
     }
 
     /// Makes the records skip bindings and routers. Use it only for records that were received
-    /// before their writer reported a [sole destination](crate::TopicWriter::sole_destination).
+    /// before their writer [reported](crate::TopicWriter::sole_destination) that its topic belongs
+    /// to a queue, and has neither.
     pub fn set_direct(&mut self) {
         self.request.is_direct = true;
     }
 
-    /// Makes a full queue [miss](Stored::has_overflowed) the records, instead of failing the whole
-    /// write. The write can still fail because a topic is full, and the caller must then split it.
+    /// Makes a queue that is at its maximum length go without the records, instead of failing the
+    /// whole write; the result [reports](Stored::has_overflowed) them. The write can still fail
+    /// because a topic is full, and the caller must then split it.
     pub fn skip_full_queues(&mut self) {
         self.request.skips_full_queues = true;
     }

@@ -44,7 +44,7 @@ impl Context {
     }
 
     /// A context in the controller shard, which coordinates consumer groups and transactions. Fails
-    /// with the code other shard unless the caller can use that shard locally.
+    /// with `ErrorCode::OtherShard` unless the caller can use that shard locally.
     pub(crate) fn in_coordinator(caller: &Caller) -> Result<Self> {
         // The shards are ordered by ID, so the controller is the first if it is local.
         let cx = Self::in_any_shard(caller);
@@ -134,9 +134,10 @@ impl Context {
         identity.count(operation, authorized.and_then(|()| find()))
     }
 
-    /// Makes the change of the caller's [attempt](Caller::retry_on_conflict) depend on the current
-    /// version of a deployment. Call it before looking the deployment up, so that a change in
-    /// between is a conflict.
+    /// Within [`Caller::retry_on_conflict`], notes the current definition of a deployment, so that
+    /// the request's later change of the catalog fails with a conflict if that definition has
+    /// changed. Call it before looking the deployment up, so that a change in between is a conflict
+    /// too.
     pub(crate) fn observe_deployment(&self, name: &DeploymentName) {
         self.caller.attempt().observe(|| {
             self.engine().shards().with_definitions(|catalog| Observed::deployment(catalog, name))

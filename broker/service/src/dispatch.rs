@@ -31,10 +31,13 @@ use erased::{AnyResponse, Properties, downcast};
 
 impl Caller {
     /// Runs an operation in the shard that has its resource. If another broker owns that shard, a
-    /// control operation is forwarded to it, unless the caller is [pinned](Self::pinned).
+    /// control operation is forwarded to it, unless the caller is [restricted](Self::pinned) to one
+    /// shard.
     ///
     /// # Errors
-    /// Unauthenticated, forbidden, other shard, not owner, unknown, or the operation's own errors.
+    /// Unauthenticated; forbidden; other shard, a redirect that was not followed; not owner, if the
+    /// shard's owner cannot be reached; unknown, if the operation may or may not have run; or the
+    /// operation's own errors.
     pub async fn call<O: Handler>(&self, operation: O) -> Result<O::Response> {
         route(self, Box::new(operation)).await.map(downcast)
     }

@@ -252,8 +252,8 @@ enum Declined {
     Unreachable(Box<BrokerView>, std::io::Error),
 }
 
-/// Returns the shard to which a fault redirects its request, or `None` unless its code is other
-/// shard.
+/// Returns the shard to which a fault redirects its request, or `None` unless its code is
+/// `ErrorCode::OtherShard`.
 pub(crate) fn redirect(fault: &Fault) -> Option<ShardId> {
     if fault.code != ErrorCode::OtherShard {
         return None;

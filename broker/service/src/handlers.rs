@@ -86,7 +86,8 @@ fn parameters<const N: usize>(objects: [Value; N]) -> String {
     fields.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
 }
 
-/// The `confirmed` parameter of an audit entry: `true` if the request accepts any impact, and otherwise absent.
+/// The `confirmed` parameter of an audit entry: `true` unless `mode` is the default, which applies
+/// a change and accepts no impact. Otherwise the parameter is absent.
 fn confirmed_parameter(mode: &Mode) -> Option<bool> {
     (*mode != Mode::default()).then_some(true)
 }

@@ -84,7 +84,9 @@ impl Identity {
         self.credential.proof()
     }
 
-    /// Fails if the client's token was revoked or altered, or has expired.
+    /// Fails if the client has a stored token that was revoked or altered, or has expired, or if
+    /// the shard that authenticated it is stopping and can no longer tell. Never fails for an
+    /// operator token or a webhook signature.
     pub(crate) fn verify(&self) -> Result<()> {
         self.credential.verify(&self.home)
     }

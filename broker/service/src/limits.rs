@@ -50,13 +50,14 @@ pub const MEMORY_BYTES_PER_CONNECTION: u64 = 512 * 1024;
 pub const RESERVED_CONNECTIONS_MIN: usize = 8;
 /// File descriptors that clients must leave for the log, caches and outgoing requests.
 pub const RESERVED_FILES: usize = 2048;
-/// How many times the connection slots or memory that remain free one token may hold. With 4, a
-/// token always leaves a fifth to the others.
+/// One token may hold at most this many times the connection slots, or the memory, that remain
+/// free. With 4, a token always leaves a fifth to the others.
 pub const SHARE_WEIGHT: usize = 4;
 /// Maximum concurrent QUIC handshakes of clients. The handshakes of links have a separate limit of
 /// the same size.
 pub const HANDSHAKES_MAX: usize = 256;
-/// Maximum connections of an HTTP, Kafka or AMQP listener that have not authenticated.
+/// Maximum connections of each TCP listener that have not authenticated. A low limit on open files
+/// reduces it.
 pub const VISITORS_MAX: usize = 512;
 /// Maximum connections that the kernel queues for a listener. It drops further attempts, which clients
 /// repeat only after seconds.

@@ -120,7 +120,7 @@ struct Incoming {
     account: AccountKey,
     /// When the sender last became free to send, because the frame no longer waited for memory.
     since: Instant,
-    /// The bytes that have arrived since `since`.
+    /// The bytes of the frame that have arrived since it began, or last had to wait for memory.
     arrived: usize,
     evict: Arc<Notify>,
 }

@@ -28,7 +28,8 @@ pub enum Permission<'a> {
     Authenticated,
     /// The client needs this right on at least one topic.
     AnyTopic(Right),
-    /// The client needs the right to monitor, to read the state of the whole broker.
+    /// The client reads the status or the metrics of the whole broker. It needs `monitor` or
+    /// `consume` on all topics.
     Monitor,
     /// The client must be an administrator, to manage the broker.
     Administrator,
@@ -36,11 +37,11 @@ pub enum Permission<'a> {
     Token(&'a TokenName),
     /// The client needs this right on the topic.
     Topic(Right, &'a TopicName),
-    /// The client needs any right on the topic other than `read-state`.
+    /// The client needs `produce`, `consume`, `deploy` or `admin` on the topic.
     Describe(&'a TopicName),
-    /// Like `Describe`, for a lookup that is the first step of a request which needs this right. A
-    /// denial names that right. `None` stands for a declaration, which needs `deploy` only if the
-    /// topic is missing.
+    /// The client looks up the topic, which needs `produce`, `consume`, `deploy` or `admin` on it.
+    /// The lookup is the first step of a request that needs the given right, so a denial names that
+    /// right. `None` stands for a declaration, which needs `deploy` only if the topic is missing.
     Find(Option<Right>, &'a TopicName),
     /// The client must be allowed to create a binding from this topic. The engine authorizes the
     /// binding's destination and conditions.
@@ -57,20 +58,22 @@ pub enum Permission<'a> {
     /// The client manages this deployment. It needs the right to deploy on the name and on the
     /// deployment's topics.
     Deployment(&'a DeploymentName),
-    /// Like `Deployment`, but the right is also needed on the deployment's dead-letter topic.
+    /// The client needs the right to deploy on this deployment's name, on its sources and outputs,
+    /// and on its dead-letter topic.
     DeadLetters(&'a DeploymentName),
-    /// Like `Deployment`, but the right is also needed on the topics of the deployment's earlier
-    /// versions.
+    /// The client needs the right to deploy on this deployment's name, and on the sources and
+    /// outputs of all its stored versions.
     History(&'a DeploymentName),
-    /// The client reads this deployment's state. Unless the client could create the deployment, a
-    /// missing one counts as one on the topic of the same name, so that a denial does not reveal
-    /// whether it exists.
+    /// The client reads this deployment's state, which needs `read-state` on its name and grants on
+    /// the topics that it uses. Unless the client has `deploy`, a missing deployment is treated as
+    /// if it used the topic of the same name, so that a denial does not reveal whether it exists.
     State(&'a DeploymentName),
-    /// The client needs this right on the topics of a queue. A missing queue counts as one on the
-    /// topic of the same name, so that a denial does not reveal whether it exists.
+    /// The client needs this right on the topics of a queue and, unless it only produces, `consume`
+    /// or `deploy` on the queue's name. A missing queue is treated as if it read the topic of the
+    /// same name, so that a denial does not reveal whether it exists.
     Queue(Right, &'a DeploymentName),
-    /// Like `Queue`, for clients that cannot be redirected: a queue of another shard counts as
-    /// missing.
+    /// The client needs this right on the topics of a queue, as for `Queue`, but cannot be
+    /// redirected to another shard. So a queue of another shard counts as missing.
     LocalQueue(Right, &'a DeploymentName),
     /// The client takes part in this consumer group. It needs the right to consume on the group's
     /// name and on these topics.

@@ -78,8 +78,8 @@ pub struct Service {
     pub(crate) unverified_memory: Memory,
     /// The progress of the process's shutdown.
     phase: watch::Receiver<Phase>,
-    /// Whether a shutdown has begun. This is set earlier than `phase` advances, which happens only
-    /// after the shards are handed off.
+    /// Whether a shutdown has begun, so that the broker reports itself as not ready. This is set
+    /// before the shards are handed off; the broker stops accepting clients only after that.
     is_leaving: AtomicBool,
     /// The local shards.
     shards: watch::Sender<BTreeMap<ShardId, Arc<Shard>>>,

@@ -5,8 +5,8 @@ use figment::{Metadata, Profile, Provider};
 
 /// The prefix of environment variables that are settings.
 const PREFIX: &str = "LOGMILL_";
-/// The variables with the prefix of settings that are not settings, but belong to other commands or
-/// to tests.
+/// The environment variables that begin with `LOGMILL_` but are not settings of the server. They
+/// belong to other commands or to tests.
 pub(super) const NOT_SETTINGS: [&str; 11] = [
     "LOGMILL_BLESS",
     "LOGMILL_CA",

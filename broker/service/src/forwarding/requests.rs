@@ -40,7 +40,7 @@ logmill_wire::request_table! {
 
     /// Runs an operation of the public protocol. [`ForwardedRequest::operation`] builds this request.
     Control: control(request: Embedded<Request>) -> Embedded<Response>;
-    /// Lists the queues on which the client has any right.
+    /// Lists the queues on which the client has `produce`, `consume` or `deploy`.
     Queues: queues() -> Vec<(DeploymentName, DeploymentSpec)>;
     /// Reads up to `max` records of a partition, without waiting for new ones.
     Read: read(topic: TopicName, partition: u32, from: StartPosition, max: usize) -> ReadRecords;

@@ -1,6 +1,9 @@
 //! Membership in a consumer group through Kafka's classic rebalance protocol.
 //!
 //! The *coordinator* of all groups is the broker that owns shard 0.
+//!
+//! The `# Errors` sections name error codes in words: *other shard* redirects a request, and
+//! *corrupt* reports damaged data.
 
 use bytes::Bytes;
 use logmill_engine::{ClassicGroup, CommittedOffset, Committer, Error, Join, Joined, MemberError};

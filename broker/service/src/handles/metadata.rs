@@ -4,6 +4,13 @@
 //! A *shard* is a log with one owning broker. The *controller* shard commits the definitions, and
 //! lookups read a local shard's replica of them, which may be a moment old. An *exchange* is a
 //! topic in the role of an AMQP exchange.
+//!
+//! *Any right* on a topic means `produce`, `consume`, `deploy` or `admin`. The caller's *attempt*
+//! is one run of a request in [`Caller::retry_on_conflict`]: it records the request's lookups, and
+//! its change fails if one of them is outdated.
+//!
+//! The `# Errors` sections name error codes in words: *other shard* redirects a request, and *not
+//! owner* means that a shard's owner cannot be reached.
 
 use std::collections::BTreeMap;
 

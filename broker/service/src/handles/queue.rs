@@ -4,6 +4,12 @@
 //! *settle* each lease, for example with an ack. Records that fail for good go to its *dead-letter
 //! topic*. A *shard* is a log with one owning broker, a *spread* queue has partitions in several
 //! shards, and the *controller* shard has all definitions.
+//!
+//! *Any right* on a queue means `produce`, `consume`, `deploy` or `admin`.
+//!
+//! The `# Errors` sections name error codes in words: *other shard* redirects a request, *not
+//! owner* means that a shard's owner cannot be reached, and *unknown* that a request may or may not
+//! have taken effect.
 
 use std::collections::BTreeMap;
 
@@ -42,9 +48,11 @@ pub struct Queue {
     /// Whether this handle leases and settles [key runs](QueuePoll::key_runs): several consecutive
     /// records of one key at once.
     pub key_runs: bool,
-    /// The value of [`QueuePoll::resumes_expired`] with which this handle settles leases.
+    /// Whether any settlement through this handle, and not only an ack, still counts after its
+    /// lease has expired, as long as no other worker has received the record.
     pub resumes_expired: bool,
-    /// The value of [`QueuePoll::retries_last`] with which this handle settles leases.
+    /// Whether the records that this handle retries go behind up to 100 waiting records, in a queue
+    /// without an order or priorities. If false, they are delivered first once they are due.
     pub retries_last: bool,
 }
 

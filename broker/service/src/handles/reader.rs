@@ -3,6 +3,9 @@
 //! A *shard* is a log with one owning broker. A result is *stale* if this broker had lost the shard
 //! to another when it computed it. Most methods rule that out by confirming ownership before they
 //! return.
+//!
+//! The `# Errors` sections name error codes in words: *other shard* redirects a request, and
+//! *corrupt* reports damaged data.
 
 use logmill_engine::{ActiveProducer, Chunk, Extent, Isolation, PartitionChunk, Subscribe};
 use logmill_model::internal::ResourceName;
@@ -31,8 +34,8 @@ pub struct FetchFormat {
     /// Whether the timestamp of a record is the time at which the broker appended it, rather than
     /// its producer's.
     pub uses_append_time: bool,
-    /// The codec with which batches are compressed for consumers. `None` is Kafka's setting
-    /// `producer`.
+    /// The codec with which batches are compressed for consumers, or `None` if they get the
+    /// producer's codec (Kafka's `compression.type=producer`).
     pub compression: Option<KafkaCodec>,
     /// Whether the topic only routes its records to other topics, and stores none.
     pub is_route_only: bool,
@@ -195,7 +198,8 @@ impl TopicReader {
         self.cx.confirmed(page).await
     }
 
-    /// Watches the end offset of a partition. The channel closes when the topic is deleted.
+    /// Watches the stable end of a partition. Every append counts as a change. The channel closes
+    /// when the topic is deleted.
     ///
     /// # Errors
     /// Unknown topic or partition, other shard.
@@ -265,18 +269,21 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// The next offset to read.
+    /// The next offset to read. If the subscription reads with corrections applied, the offset at
+    /// which it started instead.
     pub fn position(&self) -> Offset {
         self.inner.position()
     }
 
-    /// The partition's end offset.
+    /// The offset up to which the subscription can read now: the partition's stable end, but never
+    /// less than the subscription's position. If it reads with corrections applied, the highest
+    /// possible offset.
     pub fn end(&self) -> Offset {
         self.inner.end()
     }
 
-    /// The snapshot of corrections that a client needs to resume this subscription, or `None`
-    /// unless it reads with corrections applied.
+    /// The bounds that fix which records and corrections this subscription reads, and which a
+    /// client needs to resume it. `None` unless it reads with corrections applied.
     pub fn snapshot(&self) -> Option<CorrectedSnapshot> {
         self.inner.snapshot()
     }

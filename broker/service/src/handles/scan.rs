@@ -78,7 +78,8 @@ impl Scan {
         }
     }
 
-    /// Passes the records of one batch to `take`. `base` is the offset of delta 0.
+    /// Passes the records of one batch to `take`, from the scan's next offset until the response is
+    /// full. `base` is the batch's base offset, to which the offsets of its records are relative.
     fn take(
         &mut self,
         base: Offset,

@@ -101,7 +101,8 @@ impl QueueSession {
         self.session.set_credit(credit);
     }
 
-    /// Announces that these leases are about to be settled, so that their credit already counts as free.
+    /// Announces that these leases are about to be settled. From now on, their credit keeps
+    /// arriving records from expiring, although it can be spent only after the settlement.
     pub fn announce_settlements(&self, leases: impl Iterator<Item = LeaseId>) {
         self.session.announce_settlements(leases);
     }
@@ -124,7 +125,8 @@ impl QueueSession {
         &self.queue.name
     }
 
-    /// Makes the session [passive](SessionRole::Passive), for a canceled consumer that keeps its leases.
+    /// Makes the session [passive](SessionRole::Passive), for a canceled consumer. It keeps its
+    /// leases, but no longer conflicts with other sessions or keeps an auto-delete queue alive.
     pub fn make_passive(&self) {
         self.session.make_passive();
     }

@@ -8,6 +8,13 @@
 //! such as a queue, a binding or a webhook.
 //!
 //! All of this runs in shard 0, the *controller*: the log that commits the definitions.
+//!
+//! *Any right* or *a right* on a resource means `produce`, `consume`, `deploy` or `admin`. The
+//! caller's *attempt* is one run of a request in [`Caller::retry_on_conflict`]: it records the
+//! request's lookups, and its change fails if one of them is outdated.
+//!
+//! The `# Errors` sections name error codes in words: *queue locked* means that a queue is
+//! exclusive to another connection.
 
 use std::sync::Arc;
 
@@ -162,7 +169,7 @@ impl Topology {
         Ok(self.change(Command::RemoveQueue(name, only, self.connection())).await?.ready)
     }
 
-    /// Discards the ready records of a queue, and returns their number. Leased records stay.
+    /// Skips the ready records of a queue for good, and returns their number. Leased records stay.
     ///
     /// # Errors
     /// As [`queue`](Self::queue); forbidden without the right to consume.
@@ -174,7 +181,8 @@ impl Topology {
     /// Skips the ready records before an offset, in a queue on one partition. Leased records stay.
     ///
     /// # Errors
-    /// As [`queue`](Self::queue); forbidden without the right to seek.
+    /// As [`queue`](Self::queue); forbidden without `deploy` on the queue's name and its topics,
+    /// including its dead-letter topic.
     pub async fn advance_queue(&self, name: DeploymentName, to: Offset) -> Result<()> {
         self.cx.caller.call(QueueAdvance { name, to }).await.map(drop).map_err(reject_redirect)
     }
@@ -320,11 +328,13 @@ impl Topology {
         Ok(())
     }
 
-    /// Creates a binding, provided that its `ends` are still as the caller has found them, or
-    /// leaves an existing binding unchanged. Returns whether the binding is new.
+    /// Creates a binding, or leaves an existing binding unchanged. Returns whether the binding is
+    /// new. `ends` describes its source and destination as the caller has found them, and the
+    /// binding is created only if that still holds.
     ///
-    /// Creating the [declared](BindingEnds::declared) topics needs no further right, so list only
-    /// topics that the protocol predefines, with no settings from the client.
+    /// `ends` can also [list topics](BindingEnds::declared) to create with the binding. That needs
+    /// no further right, so list only topics that the protocol predefines, with no settings from
+    /// the client.
     ///
     /// # Errors
     /// Forbidden, unknown topic, queue locked, quota exceeded; deployment rejected for invalid

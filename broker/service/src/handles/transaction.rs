@@ -2,6 +2,9 @@
 //!
 //! A producer registers a *transactional ID*, which *fences* the ID's previous producer. The
 //! *coordinator* of all transactions is the broker that owns shard 0.
+//!
+//! The `# Errors` sections name error codes in words: *other shard* redirects a request, and
+//! *corrupt* reports damaged data.
 
 use logmill_engine::{TransactionRecord, TransactionResult};
 use logmill_model::{ProducerIdentity, Right, TopicName, TransactionalId};

@@ -14,6 +14,10 @@
 //! which the other shards receive them, so that all of them are stored or none. A *spread* topic
 //! has partitions in several shards. *Routers* and *bindings* copy a topic's records to other
 //! topics in the commit that appends them.
+//!
+//! The `# Errors` sections name error codes in words: *other shard* redirects a request, *not
+//! owner* means that a shard's owner cannot be reached, and *unknown* that a request may or may not
+//! have taken effect.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
