@@ -166,7 +166,8 @@ fn unsupported_argument(name: &str) -> Error {
     Code::PreconditionFailed.error(format!("Logmill does not support the argument {name}"))
 }
 
-/// Returns the `value` of the argument `name` as a string, or an error if it is none or not UTF-8.
+/// Returns the `value` of the argument `name` as text. Fails unless it is a string or byte array
+/// with valid UTF-8.
 fn text<'a>(name: &str, value: &'a AMQPValue) -> Result<&'a str> {
     let text = as_bytes(value).and_then(|bytes| str::from_utf8(bytes).ok());
     text.ok_or_else(|| invalid(name, "a string"))
@@ -245,7 +246,8 @@ pub(crate) fn consumer_timeout(arguments: &FieldTable) -> Result<Option<Duration
 }
 
 /// Converts a `queue.declare` of the queue `name` to the declaration of a Logmill queue.
-/// `namespace` is that of the client's virtual host. Fails for an invalid or unsupported argument.
+/// `namespace` is the part that the client's virtual host adds to Logmill names. Fails for an
+/// invalid or unsupported argument.
 pub(crate) fn queue_declaration(
     namespace: &str,
     name: &str,
@@ -443,9 +445,9 @@ pub(crate) fn check_exchange(
     check_equivalent(resource, arguments(Some(received)).into_iter().zip(arguments(current)))
 }
 
-/// Returns the `x-dead-letter-exchange` that corresponds to `route` in `namespace`, or else a
-/// description of the route's target. A route to a topic counts as the `expected` exchange if that
-/// topic can be this exchange.
+/// Returns the `x-dead-letter-exchange` that corresponds to a queue's dead-letter `route`, for the
+/// virtual host with this `namespace`. If no exchange there does, returns a description of the
+/// route's target. A route to a topic yields the `expected` exchange if that topic can act as it.
 fn exchange_name(namespace: &str, route: &DeadLetterRoute, expected: Option<&str>) -> String {
     match &route.target {
         RouteTarget::Topic(topic) => match expected {

@@ -58,16 +58,17 @@ pub(crate) struct Connection {
     batch: Batch,
     /// The submitted batches of messages that are not confirmed yet, oldest first.
     pending_batches: FuturesOrdered<PendingBatch>,
-    /// The total size of the messages whose frames are still arriving, in bytes.
+    /// The total size of what has arrived of the messages that are still incomplete, in bytes.
     incomplete_bytes: usize,
-    /// The memory that is reserved for `incomplete_bytes`; `None` while none is.
+    /// The memory that is reserved for the messages whose frames are still arriving; `None` while
+    /// none is.
     incomplete_memory: Option<MemoryPermit>,
     /// The settlements that are buffered, and not yet submitted.
     settlements: Vec<Settlement>,
     /// The submitted settlements. Each task returns its channel number and its result.
     settling: JoinSet<(u16, Result<()>)>,
-    /// For each queue with nacks in flight, a receiver that closes when the latest of them has
-    /// completed.
+    /// For each queue with submitted nacks or rejects, a receiver that closes when the latest of
+    /// them has completed. The next ones wait for it, so that they take effect in order.
     pending_nacks: BTreeMap<DeploymentName, oneshot::Receiver<()>>,
     deadline_timer: DeadlineTimer,
     /// The tasks of the running consumers.
@@ -86,8 +87,9 @@ struct Channel {
     prefetch: u16,
     /// The channel's running consumers, by consumer tag.
     subscriptions: BTreeMap<ShortString, Subscription>,
-    /// The queue name and the session of the last `basic.get`, for reuse by the next one. The
-    /// session stays open only while it has unacknowledged messages.
+    /// The queue name of the last `basic.get`, and the session through which it has leased from
+    /// that queue, for reuse by the next one. The session stays open only while it has
+    /// unacknowledged messages.
     fetching: Option<(String, Weak<QueueSession>)>,
     /// The queue that was declared last on the channel, which an empty queue name stands for.
     last_queue: Option<String>,
@@ -124,7 +126,8 @@ async fn forced(caller: Caller) -> Error {
     }
 }
 
-/// Waits until the budget evicts the `memory` permit. Never returns for `None`.
+/// Waits until the memory budget demands `memory` back, because other clients need it. Never
+/// returns for `None`.
 async fn evicted(memory: Option<&MemoryPermit>) {
     match memory {
         Some(memory) => memory.evicted().await,
@@ -284,8 +287,9 @@ impl Connection {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Handles a method on the channel `number`. A publish or a settlement is only buffered, and
-    /// any other method runs at once.
+    /// Handles a method on the channel `number`. A publish or a settlement is only buffered. Any
+    /// other method runs before this returns, once all earlier messages and settlements are
+    /// durable.
     async fn handle_method(&mut self, number: u16, method: AMQPClass) -> Result<()> {
         use basic::AMQPMethod as B;
         if let Some(channel) = self.channels.get(&number) {

@@ -110,8 +110,9 @@ impl ChannelSender {
         (bytes, permit)
     }
 
-    /// Adds `lease` to `unacked`, and returns its delivery tag. With a `timeout`, also schedules
-    /// the check of its deadline.
+    /// Adds `lease` to the channel's `unacked` deliveries, and returns its delivery tag.
+    /// `is_counted` is whether it counts toward the global prefetch count. With a `timeout`, also
+    /// schedules the check of its deadline.
     fn track(
         &self,
         unacked: &mut UnackedDeliveries<Lease>,

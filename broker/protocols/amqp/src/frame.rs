@@ -191,8 +191,8 @@ pub(crate) fn put_content(
 }
 
 /// Encodes the frame by which the broker that has authenticated a client names the client's
-/// `account` to a broker that relays the connection. That broker needs it to count the connection
-/// against the account's limit.
+/// `account` to a broker that relays the connection. The account is the credential, such as a
+/// token, against whose connection limit the relaying broker must count the connection.
 ///
 /// The frame precedes `open-ok`. It is a body frame on channel 0, which AMQP does not use, and
 /// never reaches the client.

@@ -36,8 +36,8 @@ pub(crate) const EXPIRY_MS_MAX: u64 = 315_360_000_000;
 pub(crate) const NATIVE_EXCHANGES_MAX: usize = 1024;
 /// A connection's consumers pause while its send buffer has this many bytes.
 pub(crate) const UNSENT_DELIVERY_BYTES_MAX: usize = 256 * 1024;
-/// A consumer that waits this long for room in the send buffer gives up its credit until it
-/// continues, so that its queue's messages can expire.
+/// A consumer that waits this long for room in the send buffer stops counting as ready for messages
+/// until it continues. Otherwise, it would keep the messages of its queue from expiring.
 pub(crate) const UNSENT_DELIVERY_WAIT: Duration = Duration::from_millis(500);
 /// A connection is not read while its send buffer has this many bytes, not counting deliveries.
 pub(crate) const UNSENT_REPLY_BYTES_MAX: usize = 1024 * 1024;
@@ -48,6 +48,7 @@ pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest delay between the retries of a publish.
 pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// The shortest time without reading a connection that postpones its consumer timeouts. A blocked
-/// connection pauses at least this long.
+/// If the broker does not read a connection for at least this long, the consumer timeouts of its
+/// deliveries are postponed by that time. A connection that is blocked, such as by a full disk,
+/// pauses at least this long.
 pub(crate) const STALL_MIN: Duration = RETRY_INTERVAL;

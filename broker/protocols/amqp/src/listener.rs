@@ -128,7 +128,8 @@ async fn serve_here(
     }
 }
 
-/// Runs the handshake, admits the client, and handles its frames until the connection closes.
+/// Runs the handshake, counts the client against the limits on connections, and handles its frames
+/// until the connection closes.
 async fn handle_frames(
     mut frames: Frames<impl AsyncRead + Unpin + Send>,
     send_buffer: &SendBuffer,

@@ -241,9 +241,10 @@ pub(crate) fn render(record: &Record, delivery_count: Option<u32>) -> Rendered<'
     }
 }
 
-/// Encodes the properties of a delivery. `exchange` is the one that `record` was published to.
-/// `full_key` is the record's key if that is not a valid routing key. The other arguments are as in
-/// [`render`].
+/// Encodes the properties of a delivery of `record`. `history` says how it was dead-lettered, if it
+/// was, and `exchange` is the one that it was published to. `delivery_count` is the value for the
+/// header `x-delivery-count`, if any. `full_key` is the record's key if that is not a valid routing
+/// key.
 fn render_properties<'a>(
     record: &'a Record,
     history: Option<&DeathHistory>,
@@ -315,7 +316,8 @@ fn render_properties<'a>(
 }
 
 /// Encodes the published AMQP headers `fields` of a message as a field table, together with those
-/// that RabbitMQ adds for its `history` and `delivery_count`.
+/// that RabbitMQ adds: `x-death` and related headers for its dead-letter `history`, and
+/// `x-delivery-count` for its `delivery_count`.
 fn encode_published(
     record: &Record,
     fields: &[Field<'_>],

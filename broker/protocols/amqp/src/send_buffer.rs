@@ -23,7 +23,7 @@ pub(crate) struct SendBuffer(watch::Sender<Unsent>);
 #[derive(Default)]
 struct Unsent {
     bytes: Vec<u8>,
-    /// The number of `bytes` that belong to deliveries, which `permits` account for.
+    /// How many of the unsent bytes belong to deliveries, whose memory is covered by permits.
     delivery_bytes: usize,
     /// The memory permits of the deliveries in `bytes`, which are released once those are written.
     permits: Vec<MemoryPermit>,

@@ -27,7 +27,7 @@ pub(crate) struct UnackedDeliveries<T> {
     deliveries: ChunkMap<u64, Entry<T>>,
     /// The timeouts of the deliveries that have one, by deadline and tag.
     timeouts: BTreeMap<(Instant, u64), Duration>,
-    /// The number of deliveries that count toward `prefetch`.
+    /// The number of deliveries that count toward the global prefetch count.
     counted: usize,
     /// The channel's global prefetch count, which limits the deliveries of all its consumers
     /// together; 0 for no limit.
@@ -65,8 +65,9 @@ impl<T: Clone> UnackedDeliveries<T> {
         tag
     }
 
-    /// Sets the `deadline` of the delivery `tag`, which must not have one in `timeouts`. `timeout`
-    /// is the consumer timeout that the deadline derives from.
+    /// Sets the `deadline` by which the delivery `tag` must be settled. Any earlier deadline of it
+    /// must already have been removed from `timeouts`. `timeout` is the consumer timeout that the
+    /// deadline derives from.
     pub(crate) fn set_deadline(&mut self, tag: u64, deadline: Instant, timeout: Duration) {
         if let Some((_, entry)) = self.deliveries.get_mut(&tag) {
             entry.deadline = Some(deadline);

@@ -51,7 +51,7 @@ pub trait Broker: Send + Sync {
 
     /// Reads up to `max` records of a partition's corrected view, which has the corrections of
     /// repairs applied. The view starts at `from`. If `after` is set, the read continues after the
-    /// record with that offset or ID.
+    /// record with that offset, or with that ID if a repair has added the record.
     fn read_corrected<'a>(
         &'a self,
         topic: &'a TopicName,
@@ -86,8 +86,9 @@ pub trait Broker: Send + Sync {
     /// Returns the recent warnings of this broker, newest first.
     fn warnings(&self) -> Vec<Event>;
 
-    /// Returns an [excerpt](History::excerpt) of the metrics of all available brokers, with all
-    /// samples of the deployment `chart`.
+    /// Returns the recent metrics of all available brokers, merged. The [excerpt](History::excerpt)
+    /// has the last hour of the broker-wide series and of the deployment `chart`, and only the
+    /// current rate of other deployments and of topics.
     ///
     /// The result is not filtered by rights, so look up only resources that the visitor may see.
     fn history<'a>(&'a self, chart: Option<&'a DeploymentName>) -> BoxFuture<'a, History>;

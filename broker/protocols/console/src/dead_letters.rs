@@ -3,6 +3,9 @@
 //!
 //! An action applies only to the dead letters that the user has seen. So the form submits the
 //! bounds of the displayed ones, and dead letters outside them are left alone.
+//!
+//! A *cause* is a dead letter's reason together with its error text, without the variable parts of
+//! that text. The search for open dead letters is limited, so it may miss the oldest ones.
 
 mod detail;
 mod search;
@@ -55,13 +58,15 @@ async fn list(Extension(broker): BrokerExt) -> Page {
 struct Selected {
     /// The reason of the selected cause, or empty to select all open dead letters.
     reason: String,
-    /// The [`failure::pattern`] of the selected cause's error text.
+    /// The error text of the selected cause, with its variable parts replaced by
+    /// [`failure::pattern`].
     detail: String,
     /// The failure time of the newest dead letter that the user has seen, in milliseconds. Actions
     /// ignore later ones.
     until: String,
-    /// The offsets of the oldest dead letters that the user has seen, from [`format_oldest`].
-    /// Actions ignore earlier ones, which the limited search finds once newer ones are closed.
+    /// For each partition, the offset of the oldest dead letter that the user has seen, as in
+    /// `0:17,2:4`. Actions ignore earlier ones, which the limited search finds only once newer ones
+    /// are redriven or purged.
     oldest: String,
 }
 
@@ -73,7 +78,7 @@ impl Selected {
     }
 }
 
-/// Formats the lowest offset in each partition that has entries, as in `0:17,2:4`.
+/// Formats the lowest offset of these dead letters in each partition, as in `0:17,2:4`.
 fn format_oldest(entries: &[Entry]) -> String {
     let mut oldest: BTreeMap<u32, u64> = BTreeMap::new();
     for entry in entries {
@@ -106,14 +111,14 @@ struct Show {
     selected: Selected,
     /// The failure time of the newest selected dead letter.
     until: Timestamp,
-    /// The offsets of the oldest selected dead letters, from [`format_oldest`].
+    /// For each partition, the offset of the oldest selected dead letter, as in `0:17,2:4`.
     oldest: String,
     /// The number of selected dead letters.
     count: usize,
     /// The number of distinct keys among the selected dead letters.
     keys: u64,
     entries: Vec<Entry>,
-    /// The number of open dead letters older than the searched range.
+    /// The number of open dead letters that are too old for the search to have found them.
     older: u64,
     /// The number of selected dead letters whose event time is behind the watermark.
     late: usize,

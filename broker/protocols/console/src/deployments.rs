@@ -22,10 +22,10 @@ use crate::layout::{Frame, Page, done, render};
 use crate::watermarks::Watermarks;
 use crate::{History, form, module_log, text};
 
-/// The maximum number of lanes that a deployment's page shows. Waiting lanes come first, and then
-/// those with the highest lag.
+/// The maximum number of lanes that a deployment's page shows. Lanes that wait for something or are
+/// halted come first, and then those with the highest lag.
 const LANES_MAX: usize = 50;
-/// The maximum number of log entries that a deployment's page shows.
+/// The maximum number of lines from the module's log that a deployment's page shows.
 const LOG_LINES_SHOWN: usize = 50;
 
 pub(crate) fn routes() -> Router {
@@ -114,7 +114,8 @@ struct Show {
     log: Vec<ModuleLogLine>,
     chart: Chart,
     watermarks: Option<Watermarks>,
-    /// The mean duration of the module's recent calls, in milliseconds, if it has had any.
+    /// The mean duration of a sample of the module's recent invocations, in milliseconds, if it has
+    /// had any.
     call_ms: Option<f32>,
 }
 
@@ -239,7 +240,7 @@ struct Change {
     accepted: Option<String>,
     /// The new memory limit of the module, in MiB.
     memory: String,
-    /// The new time limit of a module call, in milliseconds.
+    /// The new time limit of one invocation of the module, in milliseconds.
     deadline: String,
 }
 

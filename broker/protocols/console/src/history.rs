@@ -39,8 +39,8 @@ pub struct History {
     pub(crate) handled: VecDeque<f32>,
     /// Records processed per second, by deployment.
     pub(crate) by_deployment: BTreeMap<String, VecDeque<f32>>,
-    /// The mean duration of each deployment's module calls in the latest interval that had any, in
-    /// milliseconds.
+    /// The mean duration of an invocation of each deployment's module, in milliseconds, in the
+    /// latest interval that had any. Only the first invocation of each run is measured.
     pub(crate) call_ms: BTreeMap<String, f32>,
     /// The 99th percentile of the time to acknowledge a produced record, in milliseconds.
     pub(crate) ack_ms: VecDeque<f32>,
@@ -48,7 +48,7 @@ pub struct History {
     pub(crate) growth: VecDeque<f32>,
     /// The latest sample of each topic.
     topics: BTreeMap<TopicName, TopicSample>,
-    /// The time of the samples in `topics`.
+    /// The time at which the topics were last sampled.
     topics_ts: Timestamp,
 }
 
@@ -63,7 +63,7 @@ struct TopicSample {
 
 serialize_as_array!(TopicSample [end, rate]);
 
-/// The cumulative duration and number of a deployment's module calls.
+/// The cumulative duration and number of the measured invocations of a deployment's module.
 #[derive(Debug, Clone, Copy, Default)]
 struct CallTotals {
     seconds: f64,
@@ -75,7 +75,7 @@ struct CallTotals {
 struct Bucket {
     /// The upper bound, in seconds.
     limit: f64,
-    /// The number of observations up to that bound.
+    /// The number of observations up to the bucket's upper bound, including those in lower buckets.
     count: f64,
 }
 
@@ -87,7 +87,7 @@ struct Reading {
     received: f64,
     /// The number of records that each deployment has processed.
     handled: BTreeMap<String, f64>,
-    /// The module calls of each deployment.
+    /// The total duration and number of the measured module invocations, by deployment.
     calls: BTreeMap<String, CallTotals>,
     /// The histogram of the times to acknowledge a produced record.
     acks: Vec<Bucket>,

@@ -1,4 +1,6 @@
 //! Reads the log of a deployment, which has the lines that its module has logged, for display.
+//!
+//! An *entry* here is one logged message, and a *call* is one invocation of the module.
 
 use logmill_model::{DeploymentName, LogLevel};
 use logmill_wire::{ModuleLogLine, ops};

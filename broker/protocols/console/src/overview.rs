@@ -19,13 +19,13 @@ const PROBLEMS_MAX: usize = 20;
 const DEPLOYMENTS_MAX: usize = 20;
 /// The maximum number of events that the overview shows.
 const EVENTS_MAX: usize = 30;
-/// The number of samples, ten minutes' worth, from which the log's growth is used to predict when
-/// the disk is full.
+/// The minimum number of samples of the log's growth, ten minutes' worth, that the overview needs
+/// before it predicts when the disk will be full.
 const GROWTH_SAMPLES_MIN: usize = 60;
 const HOUR_MS: u64 = 3_600_000;
 /// The longest time until the disk is full that the overview shows, in seconds: about a year.
 const DISK_FORECAST_SECONDS_MAX: f32 = 3.2e7;
-/// The width of the disk's usage bar when the disk is full.
+/// The width of the disk's usage bar when the disk is full, in the coordinates of its SVG image.
 const DISK_BAR_WIDTH: f32 = 120.0;
 
 pub(crate) fn routes() -> Router {

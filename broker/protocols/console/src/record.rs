@@ -14,9 +14,9 @@ use crate::broker::{Broker, BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, render};
 use crate::{module_log, value};
 
-/// The maximum number of deployments whose logs are searched for a record.
+/// The maximum number of deployments whose module logs are searched for messages about a record.
 const LOGS_MAX: usize = 5;
-/// The maximum number of log entries that are shown for each deployment.
+/// The maximum number of messages from the module's log that are shown for each deployment.
 const LOG_LINES_MAX: usize = 50;
 
 pub(crate) fn routes() -> Router {
@@ -31,8 +31,8 @@ struct Consumer {
 
 impl Consumer {
     /// Counts the attempts, and returns at least 1. An ack that arrived after its lease ended is
-    /// not an attempt, but implies one. A run that only began to wait for an HTTP call is not one
-    /// either.
+    /// not an attempt, but implies one. A run of the handler that ended by waiting for an HTTP call
+    /// is not one either, since its attempt continues.
     fn attempt_count(&self) -> usize {
         let has_ended = |attempt: &&TracedAttempt| {
             !attempt.is_late_ack() && attempt.verdict != TracedVerdict::Waiting
@@ -78,7 +78,7 @@ struct Show {
     logs: Vec<Log>,
 }
 
-/// The entries that a deployment logged for the record, oldest first.
+/// The messages that a deployment's module logged while it processed the record, oldest first.
 struct Log {
     name: DeploymentName,
     lines: Vec<ModuleLogLine>,
@@ -125,8 +125,9 @@ async fn show(
     })
 }
 
-/// Returns the log entries for a record, from the deployments that failed on it. A trace has only
-/// the kind of each failure, so its text is available only as long as the log retains it.
+/// Returns the messages that modules have logged for a record, from the deployments that failed on
+/// it. The record's `trace` lists its attempts, but has only the kind of each failure. So the error
+/// text is available only as long as the module's log retains it.
 async fn failure_logs(
     broker: &dyn Broker,
     trace: &Trace,

@@ -136,7 +136,7 @@ struct Show {
     wanted: DifferenceQuery,
     state: Vec<StateRow>,
     differences: Vec<Difference>,
-    /// The number of matching differences after this page.
+    /// The number of differences of the selected kind that follow those on this page.
     more: usize,
     /// The deployment's active version, or `None` if the deployment cannot be described, as after
     /// its deletion.

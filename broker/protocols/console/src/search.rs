@@ -135,7 +135,7 @@ struct Results {
     rows: Vec<Row>,
     /// The number and size of the records that were scanned, as text.
     scanned: String,
-    /// Whether the page ends because the search has reached the limit of one request.
+    /// Whether the page ends early, because the search has scanned as much as one request may.
     is_limited: bool,
     is_unordered: bool,
     failure: Option<Failure>,

@@ -59,20 +59,20 @@ struct Show {
     frame: Frame,
     name: DeploymentName,
     selection: Selection,
-    /// Whether the user may open the deployment's page, and has a use for links to timelines.
+    /// Whether the user may open the deployment's page. Only then does this page link to it, and to
+    /// the timelines of keys.
     is_linked: bool,
     /// Whether the deployment is a stream module, or the user may not see whether it is.
     may_be_stream: bool,
     /// The size of the deployment's whole state as text, if it is known.
     total: Option<String>,
-    /// The selected key, whose values are in `entries`. If it is `None`, the page lists `keys`
-    /// instead.
+    /// The selected key, whose values the page shows. If it is `None`, the page lists keys instead.
     key: Option<String>,
     /// The path of the selected key's timeline.
     timeline: Option<String>,
     keys: Vec<KeyRow>,
     entries: Vec<Entry>,
-    /// Whether the values are entries of a stream module.
+    /// Whether the values on this page are named entries of a stream module.
     has_entries: bool,
     /// The number and size of the values on this page, as text.
     summary: String,
@@ -126,7 +126,8 @@ struct Entry {
     size: String,
     due: Option<String>,
     value: String,
-    /// The URL query of the page that shows the whole value, or `None` if `value` is complete.
+    /// The URL query of the page that shows the whole value, or `None` if the value is not
+    /// shortened here.
     complete: Option<String>,
 }
 

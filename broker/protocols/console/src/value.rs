@@ -63,8 +63,8 @@ pub(crate) fn excerpt(value: &[u8], bytes_max: usize) -> (String, bool) {
     (format!("{}…", &text[..text.floor_char_boundary(bytes_max)]), false)
 }
 
-/// Formats a short preview of a value. Unlike [`preview`], it also shows text with control
-/// characters in hexadecimal.
+/// Formats the start of a value for a table row. Unlike [`preview`], it treats text with control
+/// characters as binary, and shows it in hexadecimal.
 pub(crate) fn summary(value: &[u8]) -> String {
     if printable(value).is_some() { preview(Some(value)) } else { hexadecimal_preview(value) }
 }
@@ -123,7 +123,8 @@ pub(crate) fn preview(value: Option<&[u8]>) -> String {
     failure::printable(&start)
 }
 
-/// Formats a key in the notation that key fields accept, shortened like a [`preview`].
+/// Formats a record key as one line of visible characters, in the notation that the console's forms
+/// accept for keys. A long key is shortened like a [`preview`], and a missing one is a dash.
 pub(crate) fn key(key: Option<&[u8]>) -> String {
     preview(key.map(format_key).as_deref().map(str::as_bytes))
 }

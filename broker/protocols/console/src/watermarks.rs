@@ -38,7 +38,8 @@ struct Row {
     processing_timer: Cell,
 }
 
-/// A table cell with a time, and a note on its distance from the clock that matters for it.
+/// A table cell with a time and a note. The note says how far a lane's clock is from the broker's
+/// current time, or how far a timer is from being due.
 struct Cell {
     time: String,
     note: String,

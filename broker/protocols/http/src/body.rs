@@ -28,7 +28,8 @@ pub(crate) async fn receive(
     receive_within(body, max, memory, limits::FRAME_DEADLINE).await
 }
 
-/// Receives a body like [`receive`], but allows the client to pause for up to `grace`.
+/// Receives a body of at most `max` bytes, charging it to `memory` as it arrives. The client may
+/// pause for up to `grace`.
 async fn receive_within(
     mut body: Body,
     max: usize,
@@ -52,7 +53,7 @@ async fn receive_within(
 ///
 /// The body is read under the memory budget and the deadline for unauthenticated clients. After
 /// `verify` has accepted the body, it is charged to the budget of the authenticated caller. Returns
-/// the two results of `verify`, and the body with its permit.
+/// the caller and the value that `verify` has returned, and the body with its permit.
 ///
 /// # Errors
 /// The errors of [`receive`] and of `verify`, or if the connection limit is reached.

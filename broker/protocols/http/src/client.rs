@@ -59,8 +59,8 @@ impl Visitor {
         }
     }
 
-    /// Authenticates with `token`, or anonymously if it is empty, and [admits](Self::admit) the
-    /// connection.
+    /// Authenticates with `token`, or anonymously if it is empty, and [counts](Self::admit) the
+    /// connection against the caller's connection limit.
     pub(crate) async fn sign_in_as(&self, token: &str) -> Result<Caller, Failure> {
         let caller = match self.peer.authenticate(&self.shard(None)?, None, token).await {
             Ok(caller) => caller,
@@ -74,8 +74,9 @@ impl Visitor {
         Ok(caller)
     }
 
-    /// Counts the connection against the connection limit of `account`, so that new connections can
-    /// no longer evict it. Fails if the limit is reached.
+    /// Counts the connection against the connection limit of `account`, the credential with which
+    /// the client has authenticated. From then on, it is no longer closed to make room for new
+    /// connections. Fails if the limit is reached.
     pub(crate) fn admit(&self, account: &Account) -> Result<(), Failure> {
         self.connection.admit(&self.peer.service, account)
     }

@@ -5,6 +5,9 @@
 //! request *admits* the connection as a *client*: it takes a connection permit of the request's
 //! account, from the pool shared with QUIC clients, and stays open until that account no longer
 //! uses it.
+//!
+//! An *account* is the credential to which connections are charged, such as a token or a topic's
+//! webhook secret.
 
 pub(super) mod tunnel;
 

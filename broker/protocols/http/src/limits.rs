@@ -7,7 +7,8 @@ pub(crate) use logmill_service::limits::*;
 
 /// Maximum lifetime of a connection on which no request has been authenticated.
 pub(crate) const HTTP_VISIT_MAX: Duration = Duration::from_secs(60);
-/// Idle timeout of HTTP clients. Proxies keep connections for a minute and should close them first.
+/// How long an HTTP connection may be idle before the broker closes it. It is longer than the
+/// minute for which proxies keep idle connections, so that a proxy closes first.
 pub(crate) const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// Maximum buffer size of a connection in each direction, excluding bodies.
 pub(crate) const HTTP_BUFFER_BYTES: usize = 64 * 1024;

@@ -160,7 +160,8 @@ pub(super) struct Authenticated {
     pub(super) memory: MemoryPermit,
 }
 
-/// Reads the body of a request, and authenticates it by its signature, or else by its bearer token.
+/// Reads the body of a request, and authenticates it by its AWS signature, or else by its bearer
+/// token. A request with neither is anonymous, if the broker allows that.
 pub(super) async fn authenticate(
     visitor: &Visitor,
     shard: &Arc<Shard>,

@@ -35,8 +35,9 @@ impl Backlog {
         Key(self.0.hasher().hash_one((topic, partition)))
     }
 
-    /// When a partition with a backlog was last served, or `None` if it has no backlog. A fetch
-    /// serves partitions in ascending order of this value.
+    /// When a fetch response last had records of a partition with a backlog, or `None` if the
+    /// partition has no backlog. A fetch serves the partitions without a backlog first, and then
+    /// the others from the oldest time to the newest.
     pub(crate) fn served_at(&self, key: Key) -> Option<Instant> {
         self.0.get(&key).copied()
     }

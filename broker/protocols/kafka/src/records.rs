@@ -316,8 +316,8 @@ fn write(
     to[start + 17..start + CHECKED_FROM].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// Converts a stored producer epoch to the one that Kafka clients see, which is lower by
-/// `KAFKA_EPOCHS`.
+/// Converts a stored producer epoch to the one that Kafka clients see. Logmill stores the epochs of
+/// Kafka producers with `KAFKA_EPOCHS` added, to keep them apart from those of its own producers.
 pub(crate) fn client_epoch(epoch: u32) -> i16 {
     i16::try_from(epoch.saturating_sub(KAFKA_EPOCHS)).unwrap_or(i16::MAX)
 }

@@ -130,8 +130,8 @@ impl Session {
         }
     }
 
-    /// Reserves memory like [`reserve`](Self::reserve), for a response whose records have yet to be
-    /// read.
+    /// Waits until the client's memory budget covers the current request and a response of
+    /// `response_bytes` whose records have yet to be read.
     pub(crate) async fn reserve_for_read(&mut self, response_bytes: usize) {
         let bytes = self.request_bytes + response_bytes;
         if bytes > UNCHARGED_BYTES_MAX {
@@ -153,8 +153,9 @@ impl Session {
         self.reserve(0).await;
     }
 
-    /// Returns the brokers to advertise to the client. A standalone broker, and any broker to an
-    /// unauthenticated client, lists only itself, at the address that the client used.
+    /// Returns the brokers to advertise to the client. If this broker is standalone, or the client
+    /// has not authenticated, that is only this broker, at the address at which the client reaches
+    /// it.
     pub(crate) fn nodes(&self) -> Vec<Node> {
         let node = |broker: BrokerView| {
             let (host, port) = split_host(broker.address.kafka.as_deref()?)?;

@@ -47,8 +47,8 @@ enum Closed {
 struct Shared {
     /// The flow control of all `StreamingPull` calls.
     credits: Arc<Credits>,
-    /// Has a permit for each byte that calls may buffer while they wait, up to
-    /// [`limits::WAITING_BYTES_MAX`].
+    /// The budget for the request bytes that all calls together may buffer while they wait, such as
+    /// for memory. It has one permit per byte, up to [`limits::WAITING_BYTES_MAX`].
     waiting_bytes: Arc<Semaphore>,
 }
 
@@ -164,8 +164,8 @@ impl Connection {
         Box::pin(self.call(request)).await.unwrap_or_else(|error| error.0.into_http())
     }
 
-    /// Authenticates a call by its token, and admits the connection. The returned caller works only
-    /// on this shard.
+    /// Authenticates a call by its token, and admits the connection. The requests of the returned
+    /// caller run only on the controller shard.
     async fn authenticate(&self, headers: &HeaderMap) -> Result<Caller> {
         let token = token(headers)?;
         let caller =

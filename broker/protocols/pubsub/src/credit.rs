@@ -56,7 +56,7 @@ struct Table {
 struct Outstanding {
     /// The size of each message in bytes, ordered by acknowledgment deadline.
     sizes: BTreeMap<(Timestamp, Delivery), usize>,
-    /// The sum of `sizes`.
+    /// The total size of the messages, in bytes.
     bytes: usize,
     /// Notified whenever a message is removed.
     freed: Arc<Notify>,
@@ -130,7 +130,8 @@ impl Credit {
     /// Returns how many more messages the stream may get, after forgetting those whose deadline has
     /// passed by `now`.
     ///
-    /// If it may get none, the error is the earliest deadline of its outstanding messages.
+    /// If it may get none, returns `Err` with the earliest deadline of its outstanding messages, at
+    /// which it regains credit unless a message is settled sooner.
     pub(crate) fn available(&self, now: Timestamp) -> Result<usize, Timestamp> {
         let mut table = self.credits.0.lock();
         loop {

@@ -1,5 +1,7 @@
 //! The limits of the Pub/Sub API. Those for which no reason is given are
 //! [Google's](https://cloud.google.com/pubsub/quotas). Sizes are in bytes.
+//!
+//! A *call* is a gRPC call, which is one HTTP/2 stream.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -13,7 +15,8 @@ pub(crate) const STREAMS_MAX: u32 = 128;
 /// The HTTP/2 flow-control window of a call. Its client may send this much per round trip, so
 /// HTTP/2 buffers this much while the broker does not read the call.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-/// How much a call may receive while it is busy, before its whole window counts toward
+/// How much the broker reads of a call's requests while that call waits, such as for memory. Beyond
+/// it, the broker stops reading, and the call's whole flow-control window counts toward
 /// [`WAITING_BYTES_MAX`].
 pub(crate) const READ_AHEAD_BYTES: u32 = 64 * 1024;
 /// The maximum number of bytes that the waiting calls of all connections buffer: enough for all
@@ -54,8 +57,8 @@ pub(crate) const COMMIT_BYTES: usize = logmill_model::limits::COMMIT_BYTES / 2;
 /// A `PullResponse` gets no further messages once it has this size. By default, gRPC clients accept
 /// 4 MiB.
 pub(crate) const PULL_BYTES: usize = 2 * 1024 * 1024;
-/// How long a `Pull` waits for a message, and how often an idle `StreamingPull` counts as a use of
-/// its subscription.
+/// How long a `Pull` waits for a message. An idle `StreamingPull` polls its subscription at the
+/// same interval, which keeps that from expiring as unused.
 pub(crate) const PULL_WAIT: Duration = Duration::from_secs(10);
 /// The maximum number of unacknowledged messages that the broker tracks for all `StreamingPull`
 /// calls with flow control. Beyond it, a stream gets more messages only while it has none
@@ -73,8 +76,8 @@ pub(crate) const DELIVERY_ATTEMPTS: RangeInclusive<i32> = 5..=100;
 pub(crate) const BACKOFF_MS: RangeInclusive<u64> = 0..=600_000;
 /// The range of a message retention, in milliseconds.
 pub(crate) const RETENTION_MS: RangeInclusive<u64> = 600_000..=31 * DAY_MS;
-/// The default message retention of a subscription, in milliseconds. So a topic keeps its messages
-/// at least this long.
+/// The default message retention of a subscription, in milliseconds. It is also the least time for
+/// which a topic keeps its messages, so that the topic can serve such a subscription.
 pub(crate) const RETENTION_MS_DEFAULT: u64 = 7 * DAY_MS;
 /// The range of the time after which an unused subscription is deleted, in milliseconds.
 pub(crate) const EXPIRATION_MS: RangeInclusive<u64> = DAY_MS..=3650 * DAY_MS;

@@ -15,8 +15,8 @@ use crate::api::PubsubMessage;
 use crate::api::push_config::Wrapper;
 use crate::{message, settings};
 
-/// Creates the format of the webhooks of push subscriptions. A broker needs it even while its
-/// Pub/Sub listener is off.
+/// Creates the webhook format, which renders each request, for the webhooks of push subscriptions.
+/// A broker needs it even while its Pub/Sub listener is off, because those webhooks keep running.
 #[derive(Debug, Clone, Copy)]
 pub struct PushFormatFactory;
 
@@ -40,7 +40,8 @@ impl WebhookFormatFactory for PushFormatFactory {
 struct PushFormat {
     /// The full Pub/Sub name of the subscription.
     subscription: String,
-    /// Whether the body is wrapped in JSON, which it is for `None`.
+    /// The subscription's choice between a JSON wrapper and the unwrapped data as the body. `None`
+    /// means JSON.
     wrapper: Option<Wrapper>,
 }
 

@@ -17,8 +17,8 @@ use crate::limits::RETENTION_MS_DEFAULT;
 use crate::message::to_duration;
 use crate::names::Name;
 
-/// The Pub/Sub settings of a topic that have no counterpart in its policy. They are stored in its
-/// [`GatewayTopic`].
+/// The Pub/Sub settings of a topic that have no counterpart among Logmill's topic settings. They
+/// are stored with the topic's definition, in its [`GatewayTopic`].
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct TopicSettings {
@@ -39,7 +39,8 @@ impl TopicSettings {
     }
 }
 
-/// A Logmill topic that Pub/Sub clients can use, since its records form a single sequence.
+/// A Logmill topic that Pub/Sub clients can use: it has one partition, is in the controller shard,
+/// and is neither compacted nor route-only.
 pub(crate) struct Topic {
     name: Name,
     pub(crate) record: Arc<TopicRecord>,
@@ -63,8 +64,8 @@ impl Topic {
         found.filter(|topic| !topic.is_hidden()).ok_or_else(|| name.not_found())
     }
 
-    /// Wraps the topic with this `record`. Fails if its records do not form a single sequence, such
-    /// as with several partitions.
+    /// Wraps the topic whose stored definition is `record`. Fails if the topic has several
+    /// partitions, is compacted or route-only, or is in another shard.
     pub(crate) fn new(name: Name, record: Arc<TopicRecord>) -> Result<Self> {
         let Some(problem) = record.why_no_single_sequence() else {
             return Ok(Self { name, record });

@@ -11,8 +11,8 @@ use crate::read_ahead::Unsent;
 pub(crate) struct Client {
     pub(crate) caller: Caller,
     connection: Connection,
-    /// The single permit for a slow request, which is held until the client has received the
-    /// response.
+    /// Lets the client run only one slow request at a time, which is one that reads much from the
+    /// disk. The permit is held until the client has received the response.
     pub(crate) slow_request: Semaphore,
     /// The permits for requests with a large response, which are held until the client has received
     /// the response.

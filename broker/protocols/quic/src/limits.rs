@@ -59,10 +59,11 @@ pub(crate) const RESPONSES_BYTES: usize = 16 * 1024;
 pub(crate) const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum concurrent requests with a large response per client.
 pub(crate) const LARGE_RESPONSES_MAX: usize = 4;
-/// The size above which a response counts toward [`RESPONSE_BYTES_MAX`].
+/// The size in bytes above which a response needs memory from the budget for a token's unsent
+/// responses, [`RESPONSE_BYTES_MAX`].
 pub(crate) const LARGE_RESPONSE_BYTES: usize = 64 * 1024;
-/// The size from which a request counts toward [`UPLOAD_BYTES_MAX`]. Smaller requests never wait
-/// for memory.
+/// The size in bytes from which a request needs memory from the budget for uploads and large
+/// requests, [`UPLOAD_BYTES_MAX`]. Smaller requests never wait for memory.
 pub(crate) const LARGE_REQUEST_BYTES: usize = logmill_wire::limits::REQUEST_BYTES_MAX + 1;
 /// The memory that one byte of a request can take once it is decoded, roughly.
 pub(crate) const DECODED_BYTES_PER_BYTE: usize = 32;

@@ -111,7 +111,8 @@ pub(crate) fn link(traffic: Traffic, is_loopback: bool) -> Arc<TransportConfig> 
     Arc::new(transport)
 }
 
-/// Number of buffers that a client's window bounds: receive, send and subscription read-ahead.
+/// The number of a client's buffers that may each grow to the size of its window: those for
+/// received data, for data being sent, and for what its subscriptions have read ahead.
 const WINDOWS: usize = 3;
 
 /// The memory that all clients share for the part of their windows above the minimum.

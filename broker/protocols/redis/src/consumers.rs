@@ -1,5 +1,5 @@
-//! Remembers when the consumers of groups were last seen. Only `XINFO` shows that, so it is kept in
-//! memory and not stored.
+//! Remembers when the consumers of Redis consumer groups were last seen. Only `XINFO` and the reply
+//! to `XGROUP CREATECONSUMER` depend on that, so it is kept in memory and not stored.
 
 use std::collections::BTreeMap;
 

@@ -32,7 +32,7 @@ pub(crate) const JSON: &[u8] = b"json";
 pub(crate) const CBOR: &[u8] = b"cbor";
 
 /// The ID of an entry, `MS-SEQUENCE`. IDs increase with offsets, because an ID that a client
-/// chooses must exceed the previous one, and precede the time of its append.
+/// chooses must exceed the previous one, and its `MS` must be earlier than the entry's append time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct EntryId {
     /// A Unix time in milliseconds. In a generated ID, it is the record's append time.
@@ -61,7 +61,7 @@ impl EntryId {
 
     /// Returns the ID of the `record` at `offset`: the one that its client has chosen, or else the
     /// generated one. `topic` is the [identity](logmill_model::internal::TopicRecord::identity) of
-    /// its topic.
+    /// its topic, a number that no other topic has.
     pub(crate) fn from_record(
         record: &impl RecordView,
         topic: u64,
@@ -76,8 +76,9 @@ impl EntryId {
             .unwrap_or_else(|| Self::generated(append_ts, offset))
     }
 
-    /// Returns the header that gives this ID to the record at `offset` of the topic with the
-    /// identity `topic`. A copy of the record at any other position ignores it.
+    /// Returns the header that gives this ID to the record at `offset` of a topic. `topic` is that
+    /// topic's identity, a number that no other topic has. A copy of the record at any other
+    /// position ignores the header.
     pub(crate) fn to_header(self, topic: u64, offset: Offset) -> Header {
         Header::new(ID_HEADER, format!("{topic}/{offset}/{self}"))
     }

@@ -2,6 +2,9 @@
 //!
 //! The group's consumers are the queue's workers. A *pending* entry, which is delivered and not yet
 //! acknowledged, is a lease without a time limit.
+//!
+//! The terms are those of Redis Streams: a *stream* is a topic with one partition, and an *entry*
+//! is one of its records.
 
 use logmill_model::{
     DeploymentName, DeploymentSpec, ForeignName, Offset, ReaderNaming, ReaderScope, Right,
@@ -68,8 +71,9 @@ impl Group {
         Ok(Some(Self { stream, queue }))
     }
 
-    /// Returns the leases of the group's pending entries, and a view of its stream. The view is
-    /// taken later, so it has all those entries, unless retention has just removed some.
+    /// Returns the leases of the group's pending entries, and a snapshot of its stream. The
+    /// snapshot is taken later, so it has all those entries, unless retention has just removed
+    /// some.
     pub(crate) async fn pending(&self, caller: &Caller) -> Result<(LeaseTable, View)> {
         Ok((self.queue.lease_table().await?, self.stream.view(caller).await?))
     }

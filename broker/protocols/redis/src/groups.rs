@@ -1,5 +1,8 @@
 //! Runs the commands that create, move, describe and delete consumer groups and their consumers.
 //! Each group is a queue on the topic of its stream.
+//!
+//! The terms are those of Redis Streams. An *entry* is a record of a stream. It is *pending*, as a
+//! lease in the group's queue, from its delivery to a consumer until it is acknowledged.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -43,7 +46,8 @@ pub(crate) async fn list(
     Ok(groups)
 }
 
-/// Returns the operation that deletes a group, and with it the record of its pending entries.
+/// Returns the operation that deletes a group's queue. The group's pending entries stay in the
+/// stream, but are no longer tracked.
 pub(crate) fn deletion(name: &GroupName) -> ops::ModuleDelete {
     ops::ModuleDelete { name: name.queue(), owner: None, discards_messages: false }
 }

@@ -77,8 +77,8 @@ pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> 
     }
 }
 
-/// Returns the key and the stream of each topic that can act as a stream, has not expired, and on
-/// which the caller has a right.
+/// Returns the key and the stream of each topic that Redis clients can use as a stream, that has
+/// not expired, and on which the caller has a right.
 async fn list(cx: &Context<'_>) -> Result<Vec<(String, Stream)>> {
     let topics = cx.topology.topics("").await?.into_iter();
     let topics = topics.filter(|(_, record)| record.expires_ts.is_none_or(|at| at > cx.now()));

@@ -1,4 +1,7 @@
 //! The limits of Redis connections. Sizes are in bytes.
+//!
+//! An *entry* is a record of a Redis stream, and a *consumer* is a named reader in one of its
+//! groups.
 
 use std::time::Duration;
 
@@ -11,7 +14,7 @@ pub(crate) const ARGUMENTS_MAX: usize = 65_536;
 /// Maximum size of an inline request, which is a plain line of words. Redis has the same limit.
 pub(crate) const INLINE_BYTES_MAX: usize = 64 * 1024;
 /// How much memory a connection may use for requests without reserving it from the budget. This is
-/// also the maximum size of a request that blocks.
+/// also the maximum size of an `XREAD` or `XREADGROUP` request with `BLOCK`.
 pub(crate) const UNRESERVED_BYTES: usize = 128 * 1024;
 /// The number of consecutive requests without authentication after which a connection is closed.
 pub(crate) const UNAUTHENTICATED_REQUESTS_MAX: u32 = 64;

@@ -4,6 +4,9 @@
 //! An entry is *pending* from its delivery until it is acknowledged, and is then a lease in the
 //! group's queue. An entry is *discarded* once `XDEL` or a trim has removed it. Its record stays in
 //! the log, and it may still be pending.
+//!
+//! The terms are those of Redis Streams: an entry is a record of a stream, and to *claim* a pending
+//! one is to transfer it to another consumer.
 
 use std::ops::Bound;
 
@@ -212,7 +215,8 @@ struct Selected {
 }
 
 impl Selected {
-    /// Returns the reply items of the entries whose flag in `changed` is set.
+    /// Returns the reply items of the entries that the command has actually transferred or
+    /// acknowledged. `changed` has a flag for each selected entry, in order.
     fn into_changed(self, changed: Vec<bool>) -> Vec<Reply> {
         let flagged = self.replies.into_iter().zip(changed);
         flagged.filter_map(|(reply, is_changed)| is_changed.then_some(reply)).collect()

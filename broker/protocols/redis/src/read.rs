@@ -1,5 +1,7 @@
 //! Runs the commands on one stream, such as `XRANGE`, and the reads that may block: `XREAD` and
 //! `XREADGROUP`.
+//!
+//! A Redis *stream* is a topic with one partition, and an *entry* is one of its records.
 
 use std::ops::Bound;
 

@@ -38,7 +38,8 @@ pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
     pub(crate) shard: Arc<Shard>,
     peer: Peer,
-    /// Admits the connection against the limits of the client's account.
+    /// Counts the connection against the connection limit of the credential with which the client
+    /// authenticates.
     visitor: Visitor,
     /// The authenticated client and its view of the topics; `None` until it has authenticated.
     pub(crate) identity: Option<(Caller, Topology)>,
@@ -64,7 +65,8 @@ impl Context<'_> {
         self.caller.identity().home().now()
     }
 
-    /// Waits until the token's quota and the memory budget allow a reply with entries.
+    /// Waits until the token's throughput quota and the memory budget allow a reply with stream
+    /// entries.
     pub(crate) async fn ready_to_read(&mut self) -> Result<()> {
         self.caller
             .identity()
@@ -75,14 +77,16 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// Encodes `record` as the entry `id`, and counts it toward the size of the reply.
+    /// Encodes `record` as the stream entry with this `id`, and counts it toward the size of the
+    /// reply.
     pub(crate) fn entry(&mut self, id: EntryId, record: &impl RecordView) -> Reply {
         let encoded = entry::encode(id, record);
         self.output.charge(encoded.len());
         Reply::Encoded(encoded)
     }
 
-    /// Like [`entry`](Self::entry), and also counts the record toward the token's quota.
+    /// Encodes `record` as the stream entry with this `id`, and counts it toward both the size of
+    /// the reply and the token's throughput quota.
     pub(crate) fn send_entry(&mut self, id: EntryId, record: &impl RecordView) -> Reply {
         self.caller
             .identity()
@@ -140,8 +144,8 @@ impl Session {
         self.identity = self.peer.anonymous(&self.shard).and_then(|caller| self.admit(caller).ok());
     }
 
-    /// Counts the connection against the limit of the caller's account, and returns the session's
-    /// new identity.
+    /// Counts the connection against the connection limit of the caller's credential, and returns
+    /// the session's new identity.
     fn admit(&self, caller: Caller) -> Result<(Caller, Topology)> {
         let admitted = self.visitor.admit(&self.peer.service, caller.identity().account());
         admitted

@@ -127,7 +127,7 @@ pub(crate) struct Output {
     budget: MemoryBudget,
     /// The memory that is reserved for the replies since the last flush.
     memory: MemoryPermit,
-    /// The number of bytes that `memory` covers.
+    /// The size of the memory that is reserved for the replies since the last flush, in bytes.
     reserved: usize,
     /// The number of bytes that the items of the reply in progress occupy so far.
     used: usize,
@@ -190,8 +190,8 @@ impl Output {
         }
     }
 
-    /// Waits for the memory for another read from the log, unless the reply in progress has room
-    /// left or has reached [`REPLY_BYTES_MAX`].
+    /// Waits until the reply in progress has memory for the entries of another read from the log.
+    /// Does nothing if it has reserved memory left, or has reached [`REPLY_BYTES_MAX`].
     pub(crate) async fn reserve(&mut self) {
         if self.used >= self.reserved && self.used < REPLY_BYTES_MAX {
             self.reserved = self.used + READ_BYTES;

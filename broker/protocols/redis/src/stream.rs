@@ -14,7 +14,8 @@ use crate::view::View;
 /// The first part of a topic's name if the key of its stream needs escaping.
 pub(crate) const KIND: &str = "stream";
 
-/// A topic that can act as a stream, since its records form a single sequence.
+/// A topic that can act as a Redis stream: it has one partition, is in this shard, and is neither
+/// compacted nor route-only.
 #[derive(Clone)]
 pub(crate) struct Stream {
     pub(crate) topic: TopicName,
@@ -32,8 +33,8 @@ pub(crate) fn topic_name(key: &str) -> TopicName {
 }
 
 impl Stream {
-    /// Wraps a topic as a stream. Fails with `WRONGTYPE` unless its records have one order, and
-    /// none can disappear between two others.
+    /// Wraps a topic, whose stored definition is `record`, as a stream. Fails with `WRONGTYPE` if
+    /// the topic has several partitions, is compacted or route-only, or is in another shard.
     pub(crate) fn new(topic: TopicName, record: Arc<TopicRecord>) -> Result<Self> {
         let Some(problem) = record.why_no_single_sequence() else {
             return Ok(Self { topic, record });

@@ -91,14 +91,16 @@ pub(crate) struct Transaction {
     pub(crate) bytes: usize,
     /// The number of commands that change no stream.
     reads: usize,
-    /// The place of the latest command, ignoring those that may be [anywhere](Place::Anywhere).
+    /// Where in a transaction the latest command is allowed, ignoring the commands that may be
+    /// [anywhere](Place::Anywhere). It restricts which commands may follow.
     last_place: Option<Place>,
     /// The keys that the queued `XADD`s add to.
     added: BTreeSet<String>,
     /// The keys that a queued `XADD` with an explicit ID adds to.
     added_explicitly: BTreeSet<String>,
-    /// The keys whose expiry a queued command changes before any `XADD` to them, which may create
-    /// them.
+    /// The keys whose expiry a queued command changes before any `XADD` to them. A later `XADD` to
+    /// such a key is rejected: if it created the stream, the expiry would apply to that, unlike in
+    /// Redis.
     expired_first: BTreeSet<String>,
 }
 

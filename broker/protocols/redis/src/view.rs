@@ -29,16 +29,17 @@ pub(crate) struct Entry {
 /// latest read from the log.
 pub(crate) struct View {
     pub(crate) reader: TopicReader,
-    /// The [identity](logmill_model::internal::TopicRecord::identity) of the stream's topic, for
-    /// which explicit IDs are valid.
+    /// The [identity](logmill_model::internal::TopicRecord::identity) of the stream's topic, a
+    /// number that no other topic has. An entry ID that a client has chosen counts only if it was
+    /// stored for this topic.
     pub(crate) topic: u64,
     /// The stream's range of offsets at the time of the snapshot, and which of them are discarded.
     pub(crate) extent: Extent,
-    /// The offsets that the latest read has covered.
+    /// The offsets that the latest read from the log has covered.
     loaded: Range<Offset>,
     /// The decompressed size of the latest read, in bytes.
     loaded_bytes: usize,
-    /// The entries within `loaded`, in order.
+    /// The cached entries from the latest read from the log, in order.
     entries: Vec<Entry>,
 }
 
@@ -58,9 +59,9 @@ impl View {
         self.extent.offsets.end
     }
 
-    /// Replaces the cached entries with about `bytes_max` of them, starting with the batch that has
-    /// the offset `from`. Afterward, `from` is either within `loaded`, or no longer within the
-    /// extent.
+    /// Replaces the cached entries with about `bytes_max` bytes of entries, starting with the batch
+    /// that has the offset `from`. Afterward, the cached range of offsets contains `from`, unless
+    /// retention has removed that offset from the stream.
     async fn load(&mut self, from: Offset, bytes_max: usize) -> Result<()> {
         let end = self.end();
         self.entries.clear();

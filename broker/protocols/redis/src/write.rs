@@ -344,16 +344,17 @@ pub(crate) async fn trim(
     discard(cx, stream, to_discards(cx, stream, &[(rule, end)]).await?).await
 }
 
-/// Applies the options `MAXLEN` and `MINID` of `XADD`s, each to the entries before its offset.
-/// Unlike `XTRIM`, this needs no right to consume.
+/// Applies the options `MAXLEN` and `MINID` of `XADD`s. Each of the `trims` is paired with an
+/// offset, and considers only the entries before it. Unlike `XTRIM`, this needs no right to
+/// consume.
 async fn cap(cx: &Context<'_>, stream: &Stream, trims: &[(Trim, Offset)]) -> Result<()> {
     let discards = to_discards(cx, stream, trims).await?;
     Box::pin(cx.caller.writer(&stream.topic)?.cap(stream.partition(), discards)).await?;
     Ok(())
 }
 
-/// Converts each trim to the request that discards what it removes of the entries before its
-/// offset.
+/// Converts each of the `trims` to a request that discards the oldest entries. Each is paired with
+/// an offset, and considers only the entries before it.
 async fn to_discards(
     cx: &Context<'_>,
     stream: &Stream,

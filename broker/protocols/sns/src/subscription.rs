@@ -268,8 +268,8 @@ impl Subscription {
         Ok(DeployRequest { complete: true, ..DeployRequest::webhook(name, target, patch) })
     }
 
-    /// Returns the recipient that the subscription's messages are rendered for, in the region in
-    /// which it was created.
+    /// Returns the subscription's protocol, topic ARN, ID and raw delivery flag, which determine
+    /// how its messages are rendered. The ARN names the region in which it was created.
     pub(crate) fn subscriber(&self) -> FanOutSubscriber {
         let topic = TopicArn { region: self.region.clone(), ..self.arn.topic.clone() };
         FanOutSubscriber {
@@ -292,8 +292,8 @@ impl Subscription {
         parse_queue("Endpoint", &self.endpoint.address).map(Some)
     }
 
-    /// Returns the token that confirms the subscription: the 32 hexadecimal digits of its ID,
-    /// followed by its secret.
+    /// Returns the confirmation token, by which the endpoint confirms the subscription: the 32
+    /// hexadecimal digits of the subscription's ID, followed by its secret.
     pub(crate) fn token(&self) -> String {
         format!("{}{}", self.arn.id.replace('-', ""), self.endpoint.secret)
     }

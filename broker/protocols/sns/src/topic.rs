@@ -96,8 +96,9 @@ impl Topic {
         Self::from_stored(region, name.as_str(), record.gateway.as_ref()?)
     }
 
-    /// The inverse of [`to_stored`](Self::to_stored). Returns `None` unless the stored SNS name
-    /// maps to the Logmill topic `name`.
+    /// Reads an SNS topic from the name, attributes and tags that [`to_stored`](Self::to_stored)
+    /// has returned, for a client in `region`. Returns `None` unless the stored SNS name maps to
+    /// the Logmill topic `name`.
     fn from_stored(region: &str, name: &str, stored: &GatewayTopic) -> Option<Self> {
         let arn = TopicArn::new(region, &stored.name).ok()?;
         if arn.topic().as_str() != name {

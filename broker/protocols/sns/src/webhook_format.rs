@@ -18,7 +18,8 @@ const AGENT: HeaderValue = HeaderValue::from_static("Amazon Simple Notification 
 /// of one.
 const NOT_A_SUBSCRIPTION: &str = "only the SNS API can create a webhook that sends SNS messages";
 
-/// Creates the format of the webhooks of HTTP and HTTPS subscriptions.
+/// Creates the webhook format, which renders each request, for the webhooks of HTTP and HTTPS
+/// subscriptions.
 pub struct SubscriberFormatFactory {
     renderer: NotificationRenderer,
 }

@@ -18,8 +18,8 @@ use crate::{Error, Kind};
 /// memory, because a decoded value can take a hundred times its encoded size.
 const VALUES_MAX: usize = 4096;
 
-/// Handles SQS requests. It holds move tasks and recent receive attempts; all other state is in the
-/// engine.
+/// Handles SQS requests. It holds the message move tasks, and the recent `ReceiveMessage` responses
+/// that clients of FIFO queues may request again. All other state is in the engine.
 #[derive(Default)]
 pub struct Api {
     moves: Arc<Moves>,
@@ -30,8 +30,8 @@ impl Api {
     /// Returns the resource whose owner must handle a request in a cluster.
     ///
     /// That is the controller shard for a request that changes a queue's definition. Otherwise it
-    /// is the queue, whose owner has its leases, receive attempts and move tasks. `None` if any
-    /// broker can handle the request, or will reject it.
+    /// is the queue, whose owner has its leases, its cached `ReceiveMessage` responses and its
+    /// message move tasks. `None` if any broker can handle the request, or will reject it.
     #[must_use]
     pub fn resource(operation: &str, body: &[u8]) -> Option<Resource> {
         let request: Addressed = parse(body).ok()?;

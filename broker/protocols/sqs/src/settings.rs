@@ -139,8 +139,9 @@ impl Queue {
         }
     }
 
-    /// Adds the deployment's own delay to the attribute `DelaySeconds` of a standard queue, since a
-    /// message waits for both in turn. The result must not be stored.
+    /// Adds the delivery delay of a standard queue's deployment, which can be set only outside the
+    /// SQS API, to the attribute `DelaySeconds`. A message waits for both in turn. The result must
+    /// not be stored.
     pub(crate) fn resolve_delay(&mut self) {
         let seconds = self.settings.queue().map_or(0, |queue| queue.delay_ms.div_ceil(1000));
         if !self.is_fifo() && seconds > 0 {

@@ -43,7 +43,8 @@ impl Channel {
         }
     }
 
-    /// Removes the consumer `tag` from the channel's tables, without stopping it.
+    /// Removes the consumer `tag` from the channel's running consumers, and as its direct reply-to
+    /// consumer, without stopping its task.
     fn unsubscribe(&mut self, tag: &ShortString) -> Option<Subscription> {
         self.replies.take_if(|(consumer, _)| *consumer == *tag);
         self.subscriptions.remove(tag)

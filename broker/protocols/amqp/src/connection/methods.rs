@@ -93,7 +93,8 @@ impl Connection {
         })
     }
 
-    /// Runs a method of the class `basic`, like [`call`](Self::call).
+    /// Runs a synchronous method of the class `basic` on the channel `number`. Returns the response
+    /// to send, or `None` if the method has none or has sent it itself.
     async fn call_basic(
         &mut self,
         number: u16,
@@ -240,8 +241,9 @@ impl Connection {
     }
 }
 
-/// Returns the routing key of a queue binding. That is `key`, unless both it and `queue` are empty,
-/// in which case it is the queue's `resolved` name.
+/// Returns the routing key of a queue binding. That is `key`, unless the client has left both it
+/// and the `queue` name empty. Then it is `resolved`, the name of the queue that was declared last
+/// on the channel.
 fn binding_key<'a>(queue: &ShortString, key: &'a ShortString, resolved: &'a str) -> &'a str {
     if queue.is_empty() && key.is_empty() { resolved } else { key.as_str() }
 }

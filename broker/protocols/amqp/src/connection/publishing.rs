@@ -117,8 +117,9 @@ enum Outcome {
 }
 
 impl Outcome {
-    /// Merges in the result for one of a message's addresses, where it was record number `index` of
-    /// the commit that was `stored`. A failure for any address takes precedence.
+    /// Updates a message's outcome with the result for one of its addresses. `stored` is the result
+    /// of that address's commit, in which the message was record number `index`. A failure for any
+    /// address takes precedence.
     fn add(&mut self, stored: &Stored, index: usize) {
         match self {
             Self::Stored | Self::Unroutable if stored.has_overflowed(index) => {
@@ -135,7 +136,7 @@ struct Group {
     /// The index of the group's address in [`Batch::addresses`].
     address: usize,
     destination: Destination,
-    /// Whether the group's records reach only one topic, as in [`Address::sole_topic`].
+    /// Whether the group's address is direct, so that its records reach exactly one topic.
     is_direct: bool,
     records: Vec<Record>,
     /// For each record, the index of its message in [`Batch::messages`].
@@ -165,9 +166,9 @@ impl Batch {
             || self.groups.len() >= limits::BUFFERED_DESTINATIONS_MAX
     }
 
-    /// Adds the `record` of the message at `index` to the latest group for its `address` that it
-    /// may join, or else to a new group. Does nothing more than count its size if the address is
-    /// unroutable.
+    /// Adds the `record` of the batch's message number `index` to the latest group for its
+    /// `address`. Starts a new group instead if there is none, or if the message would overtake one
+    /// with which it may share a queue. For an unroutable address, only counts the record's size.
     fn push(&mut self, address: usize, record: Record, index: usize) {
         self.bytes += BatchBuilder::encoded_bytes(&record) + MESSAGE_OVERHEAD_BYTES;
         let Some(destination) = &self.addresses[address].destination else { return };
@@ -211,14 +212,14 @@ impl Group {
     }
 }
 
-/// What to do after a commit has failed.
+/// What to do after a commit of published messages has failed.
 #[derive(Debug, PartialEq, Eq)]
 enum Recovery {
     /// Treat the messages as unroutable, since their destination was deleted in the meantime.
     Unroutable,
     /// Send `connection.blocked`, and retry until the commit succeeds.
     Block,
-    /// Retry after a delay, until the deadline.
+    /// Retry after a delay, until the time limit for retries has passed.
     Retry,
     /// Commit each half separately, to find the messages that cause the error.
     Split,
@@ -515,8 +516,8 @@ impl Connection {
         }
     }
 
-    /// Fails the channels of rejected messages that a `basic.nack` cannot report: those without
-    /// confirms, those that are too large, and those with a fatal error.
+    /// Records a channel error for each rejected message that a `basic.nack` cannot report: if its
+    /// channel is not in confirm mode, if it is too large, or if its error closes the connection.
     fn fail_unconfirmed(&mut self, messages: &[Publication]) {
         for message in messages {
             if let Outcome::Rejected(error) = &message.outcome

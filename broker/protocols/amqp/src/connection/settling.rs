@@ -72,8 +72,9 @@ impl Connection {
         result
     }
 
-    /// Excludes the time since `busy_since` from consumer timeouts, if the connection has stalled.
-    /// It was not read in that time, so acknowledgments may be waiting in the socket.
+    /// Postpones the consumer timeouts of all deliveries by the time since `busy_since`, unless
+    /// that is very short. The broker has not read the connection in that time, so acknowledgments
+    /// may be waiting in the socket.
     pub(super) fn postpone_deadlines(&self, busy_since: Instant) {
         let now = Instant::now();
         let stall = now.duration_since(busy_since);
@@ -147,8 +148,9 @@ impl Connection {
         }
     }
 
-    /// Tells each session which of its leases are about to be settled. Their prefetch capacity is
-    /// then already free for the buffered messages, which are submitted before the settlements.
+    /// Tells each session which of its leases are about to be settled. The buffered messages are
+    /// submitted before the settlements, and this keeps them from expiring merely because the
+    /// consumers still seem to be at their prefetch limit.
     pub(super) fn announce_settlements(&self) {
         for run in self.settlements.chunk_by(|a, b| Arc::ptr_eq(&a.lease.session, &b.lease.session))
         {

@@ -62,8 +62,9 @@ impl Route<'_> {
 }
 
 impl VirtualHost {
-    /// Finds the source and the target of `route`. Returns its binding, and what must still hold
-    /// for those two when the binding is created.
+    /// Finds the source and the target of `route`. Returns its binding, and the state in which it
+    /// has found those two. The binding's commit checks that state again, since another client may
+    /// have replaced either.
     async fn binding(&self, route: &Route<'_>) -> Result<(Binding, BindingEnds)> {
         let source = self.exchange(route.source, Some(Right::Consume)).await?;
         let (destination, queue) = match route.target {
@@ -85,8 +86,8 @@ impl VirtualHost {
         Ok((route.binding(&self.namespace, source.topic, source.kind, destination)?, ends))
     }
 
-    /// Returns the binding for `route` although its `queue` is missing. Such a binding can remain,
-    /// such as if a project owns it.
+    /// Returns the binding for `route` although its `queue` is missing. A binding can outlast its
+    /// queue, for example if a project file defines it.
     async fn leftover_binding(&self, route: &Route<'_>, queue: &str) -> Result<Binding> {
         let source = self.exchange(route.source, Some(Right::Consume)).await?;
         let destination = ForeignName::Queue(queue).topic(&self.namespace);
@@ -116,8 +117,9 @@ impl VirtualHost {
         Ok(())
     }
 
-    /// Gives an existing binding the conditions of the `declared` one again, if another interface
-    /// has changed them. Keeps the headers that it sets.
+    /// Resets the conditions of an existing binding to those of the `declared` one, if they were
+    /// changed outside AMQP, such as with the CLI. Any headers that the binding adds to its copies
+    /// are kept.
     async fn restore_conditions(
         &self,
         caller: Caller,

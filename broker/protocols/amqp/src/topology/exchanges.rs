@@ -74,9 +74,9 @@ impl VirtualHost {
     /// Returns a reference to the exchange `name`, which need not exist, for an alternate or
     /// dead-letter exchange.
     ///
-    /// Several topics can be that exchange over time. Unless the caller has these `rights` on all
-    /// of them, the reference is restricted to one: the current exchange, or else a topic on which
-    /// the caller has them.
+    /// Over time, the name can stand for either the topic of a declared exchange or a native
+    /// exchange. Unless the caller has these `rights` on both topics, the reference is restricted
+    /// to one: the current exchange, or else a topic on which the caller has them.
     pub(super) fn exchange_ref(&self, name: &str, rights: &[Right]) -> Result<ExchangeRef> {
         let exchange = ExchangeRef::new(&self.namespace, name);
         let is_allowed = |topic: &TopicName| {
@@ -109,8 +109,8 @@ impl VirtualHost {
         Ok(())
     }
 
-    /// Finds an exchange. A caller without any right on its name does not learn whether it exists:
-    /// the denial names the `needed` right.
+    /// Finds the exchange `name`. A caller without any right on that name does not learn whether it
+    /// exists, but gets a denial that names the `needed` right.
     pub(super) async fn exchange(
         &self,
         name: &str,

@@ -26,7 +26,7 @@ use crate::record::read_one;
 use crate::topics::earlier_of_key;
 use crate::{text, value};
 
-/// The maximum number of a key's earlier records that are traced to find a good one.
+/// The maximum number of a key's earlier records whose attempts are looked up to find a good one.
 const TRACED_MAX: usize = 5;
 /// The maximum number of later dead letters that are searched for the edited one that replaces a
 /// purged one.
@@ -166,7 +166,8 @@ fn earlier_failures(cause: &DeadLetter) -> Vec<String> {
 }
 
 /// Returns the deployment's latest attempt at the record `source` after the time `after`. Returns
-/// `None` if the redrive is pending, or if the trace is unavailable.
+/// `None` if there is none yet, as while a redrive is pending, or if the record's attempts cannot
+/// be looked up.
 async fn outcome(
     broker: &dyn Broker,
     deployment: &DeploymentDescription,

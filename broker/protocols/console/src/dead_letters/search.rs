@@ -2,6 +2,9 @@
 //!
 //! A dead letter is *open* until it is redriven or purged. The search goes backward from the end of
 //! each partition, and is limited, so it may miss the oldest ones.
+//!
+//! A *cause* is a dead letter's reason together with its error text, without the variable parts of
+//! that text.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -31,21 +34,23 @@ pub(super) struct Entry {
     pub(super) cause: DeadLetter,
     pub(super) key: String,
     pub(super) value: String,
-    /// Whether the failed record's event time is behind the watermark. Only the search sets this.
+    /// Whether the failed record's event time is behind the watermark, so that it would be late if
+    /// it were redriven now. Always false unless the search has found this dead letter.
     pub(super) is_late: bool,
 }
 
 /// Dead letters with the same cause.
 pub(super) struct Group {
     pub(super) reason: String,
-    /// The [`failure::pattern`] that the error texts of the dead letters share.
+    /// The error text that the dead letters share once [`failure::pattern`] has replaced its
+    /// variable parts.
     pub(super) detail: String,
     /// The error text of the newest dead letter.
     pub(super) example: String,
-    /// Whether any error text differs from `example`.
+    /// Whether the error text of any dead letter in the group differs from that of the newest one.
     pub(super) has_variants: bool,
     pub(super) count: u64,
-    /// The version that failed first with this cause.
+    /// The version of the deployment that failed first with this cause.
     pub(super) version: u32,
     /// When the first failure with this cause happened.
     pub(super) since: Timestamp,

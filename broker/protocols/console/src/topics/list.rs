@@ -48,7 +48,8 @@ pub(super) struct RecordQuery {
     before: String,
     /// Any non-empty text selects the corrected view.
     pub(super) corrected: String,
-    /// The offset or ID of the record after which the corrected view continues, to page forward.
+    /// The record after which the corrected view continues, to page forward: its offset, or its ID
+    /// if a repair has added it.
     after: String,
 }
 
@@ -169,7 +170,7 @@ async fn from_position(
 }
 
 /// Lists the first records of the corrected view of each partition. They are not sorted, since the
-/// view's order is not that of offsets or times: a moved record keeps its offset.
+/// view's order is not that of offsets or times: a record that a repair has moved keeps its offset.
 async fn find_corrected(
     broker: &dyn Broker,
     topic: &TopicName,
@@ -324,9 +325,9 @@ impl ScanProgress {
         self.offsets >= SEARCHED_MAX || self.bytes >= bytes_max
     }
 
-    /// Returns the number of offsets in the next range, which is about one response's worth. The
-    /// first range is small, because the stored size of compressed records says little about their
-    /// real size.
+    /// Returns the number of offsets in the next range, so that its records have about
+    /// [`SEARCHED_BYTES_AT_ONCE`] bytes. The first range is small, because the stored size of
+    /// compressed records says little about their real size.
     fn next(&self) -> u64 {
         let (average, max) = match self.offsets {
             0 => (self.stored, SEARCHED_FIRST),

@@ -13,10 +13,12 @@ use tokio_util::sync::CancellationToken;
 use super::{Connection, Slot, serve_requests};
 use crate::limits;
 
-/// The header that names the client's account in a `102 Processing` response. With that response,
-/// the broker that serves a forwarded request reports that it has authenticated the client. The
-/// forwarding broker then admits the client's connection, so that it is not evicted during a long
-/// poll.
+/// The header that names the client's account in a `102 Processing` response. The account is the
+/// credential, such as a token, to which its connections are charged.
+///
+/// With that response, the broker that serves a forwarded request reports that it has authenticated
+/// the client. The forwarding broker then counts the client's connection as authenticated, so that
+/// it is not closed to make room for new ones during a long poll.
 pub(crate) const ACCOUNT: &str = "logmill-account";
 
 /// Serves the request in a tunnel from another broker.

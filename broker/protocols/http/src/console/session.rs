@@ -1,8 +1,9 @@
-//! Console sessions. A session is an `HttpOnly` cookie that holds the token, encrypted with a
-//! broker key. It survives restarts, expires with the token, and is useless on brokers with another key.
+//! Console sessions. A session is an `HttpOnly` cookie that holds the user's token, encrypted with
+//! a key of the broker. It survives restarts, expires after a day or with the token, and is useless
+//! on brokers with another key.
 //!
-//! In a cluster, the cookie starts with the ID of its broker. If the brokers share no key, they forward the
-//! session's requests to that one.
+//! In a cluster, the cookie starts with the ID of the broker that issued it. A broker that cannot
+//! decrypt the cookie forwards the session's requests to that one.
 
 use std::sync::Arc;
 

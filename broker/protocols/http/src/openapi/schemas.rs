@@ -98,7 +98,8 @@ fn duration() -> ObjectBuilder {
         .examples(["30s"])
 }
 
-/// The schema of `logmill_wire::BytesJson`.
+/// The schema of a byte string in JSON, as `logmill_wire::BytesJson` encodes it: text, or an object
+/// with Base64.
 fn bytes() -> OneOfBuilder {
     let encoded = object("Bytes that need not be UTF-8.", &["base64"])
         .property("base64", string().description(Some("The bytes in padded standard Base64.")));
@@ -109,7 +110,7 @@ fn bytes() -> OneOfBuilder {
         .examples([json!("hello"), json!({"base64": "/wA="})])
 }
 
-/// The schema of `logmill_wire::StateJson`.
+/// The schema of one value of a module's state, as `logmill_wire::StateJson` encodes it.
 fn state_value() -> ObjectBuilder {
     let topic = "The lane's source topic. Absent for a stream module.";
     let partition = "The lane's partition. Absent for a stream module.";
@@ -163,7 +164,7 @@ fn with_content(object: ObjectBuilder) -> ObjectBuilder {
         .property("data_headers", array(integer()).description(Some(data)))
 }
 
-/// The schema of `logmill_wire::RecordJson`.
+/// The schema of a stored record with its position, as `logmill_wire::RecordJson` encodes it.
 fn record() -> ObjectBuilder {
     let required =
         ["topic", "partition", "offset", "key", "value", "headers", "create_ts", "append_ts"];
@@ -177,7 +178,7 @@ fn record() -> ObjectBuilder {
         .property("append_ts", long().description(Some(appended)))
 }
 
-/// An example of [`RECORD`].
+/// An example of a stored record in JSON, which matches the schema [`RECORD`].
 pub(crate) fn record_example() -> serde_json::Value {
     json!({
         "topic": "orders",
@@ -211,7 +212,7 @@ fn leased_record() -> AllOfBuilder {
     AllOfBuilder::new().item(named(RECORD)).item(lease).description(Some(text))
 }
 
-/// The schema of `logmill_wire::ScheduleDescription`.
+/// The schema of the response for a delayed record, which is a `logmill_wire::ScheduleDescription`.
 fn scheduled() -> ObjectBuilder {
     let due = "When the record is due, in milliseconds since 1970.";
     let duplicate = "Present and true if an earlier request had the same idempotency key.";

@@ -5,6 +5,9 @@
 //! | `application/x-ndjson` | one for each line, as JSON |
 //! | `application/cloudevents+json`, `application/cloudevents-batch+json`, or headers `ce-…` | events (`cloud_events.rs`) |
 //! | any other | one, whose value is the body |
+//!
+//! A *control header* is a record header that the broker acts on: `ttl`, `deliver-at` or
+//! `idempotency-key`. A request can set one as an HTTP header, or in its query.
 
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap};
 use bytes::Bytes;

@@ -289,8 +289,9 @@ impl Decoded {
     }
 }
 
-/// Rejects the parts of a webhook delivery that its signature does not cover, if they would hide
-/// the record, replace its value, or pass for the provider's metadata. `id` is the delivery's ID.
+/// Rejects the parts of a webhook delivery that its signature does not cover, if they could expire,
+/// delay or deduplicate the record, replace its value, or pass for the provider's metadata. `id` is
+/// the delivery's ID.
 ///
 /// Otherwise, an attacker could replay a delivery with such changes, and the provider's own retry
 /// would be dropped as a duplicate.

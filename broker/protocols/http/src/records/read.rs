@@ -23,7 +23,8 @@ use crate::path::Path;
 
 /// The response header with the offset at which the next read should start.
 pub(super) const NEXT: &str = "logmill-next-offset";
-/// The response header with the end offset of the partition.
+/// The response header with the offset at which reads stop: the one after the partition's last
+/// durable record, or the first offset of its oldest open transaction.
 pub(super) const END: &str = "logmill-end-offset";
 
 /// The query parameters of a read.

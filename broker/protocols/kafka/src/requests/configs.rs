@@ -411,8 +411,8 @@ async fn alter(
 }
 
 /// Returns the change from the policy `before` to `after`, with only the settings that the request
-/// names or affects. Others are left out, because setting a topic's retention makes the topic
-/// independent of its queue.
+/// names or affects. Others are left out, because a topic that was created with a queue becomes
+/// independent of that queue once its retention is set.
 fn policy_change(
     before: TopicPolicy,
     after: TopicPolicy,

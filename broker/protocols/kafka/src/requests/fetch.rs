@@ -38,8 +38,8 @@ const ZSTD_VERSION: i16 = 10;
 /// The version of Fetch that identifies the kafka-go client, which delivers control records to the
 /// application.
 const KAFKA_GO_VERSION: i16 = 10;
-/// The size of each further read with which a fetch skips a run of empty batches. Each such read
-/// counts toward [`TRANSLATED_BYTES_MAX`].
+/// The size in bytes of each further read with which a fetch skips consecutive empty batches. Each
+/// such read counts toward [`TRANSLATED_BYTES_MAX`].
 const SKIP_BYTES: usize = 1024 * 1024;
 /// The maximum time that a ListOffsets request scans for timestamps. The client's retry continues
 /// the scan.
@@ -83,7 +83,8 @@ impl Format {
         Encoding { codec, uses_append_time: self.uses_append_time, allows_empty: false }
     }
 
-    /// The offset up to which the client may read.
+    /// The offset up to which the client may read: the partition's stable end if it reads only
+    /// committed records, and otherwise the partition's end.
     fn end(self, chunk: &PartitionChunk) -> Offset {
         if self.isolation == Isolation::Committed { chunk.stable_end } else { chunk.end }
     }
@@ -124,7 +125,8 @@ impl Wanted<'_> {
 /// The running totals of a fetch response: what it holds, and what it has room for.
 #[derive(Clone, Copy, Default)]
 struct Tally {
-    /// Whether the token's quota allows reading.
+    /// Whether the throughput quota of the client's token allows reading. If not, the response gets
+    /// no records.
     is_ready: bool,
     /// How many more encoded bytes the response has room for.
     left: usize,
@@ -132,8 +134,8 @@ struct Tally {
     sent: usize,
     /// The uncompressed size of the records that were translated for the response, in bytes.
     translated: usize,
-    /// The bytes that count toward `min_bytes`. As in Kafka, a partition with more records than fit
-    /// counts with its limit.
+    /// The bytes that count toward the request's `min_bytes`. As in Kafka, a partition with more
+    /// records than fit counts as if it had filled its size limit.
     available: usize,
     records: usize,
 }

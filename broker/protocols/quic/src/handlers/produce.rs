@@ -37,8 +37,8 @@ struct Receiver<'a> {
     responses: mpsc::Sender<PendingResponse>,
 }
 
-/// The memory and the pipeline slots of frames that were read together. They are held until all of
-/// those frames are durable.
+/// The memory of frames that were read together, and their share of the stream's limit on
+/// unacknowledged frames. Both are held until all of those frames are durable.
 struct Permits {
     _memory: MemoryPermit,
     _frames: OwnedSemaphorePermit,
@@ -138,8 +138,8 @@ impl Receiver<'_> {
         Ok(Some((append, memory)))
     }
 
-    /// Validates frames, rejects the invalid ones, and appends each run of valid frames between
-    /// those.
+    /// Validates frames, rejects the invalid ones, and appends each sequence of valid frames
+    /// between those to the log.
     async fn submit(&self, frames: Vec<Append>, permits: &Arc<Permits>) -> Result<(), StreamError> {
         let mut valid = Checked::default();
         valid.batches.reserve(frames.len());

@@ -167,8 +167,9 @@ async fn feed(
     }
 }
 
-/// Returns the frames of a chunk, each after its cost in credit. The report of a batch's
-/// unevaluated records precedes that batch, because a client may stop reading after any batch.
+/// Returns the frames of a chunk in sending order, as pairs of the credit that a frame costs and
+/// the frame. The report of a batch's unevaluated records precedes that batch, because a client may
+/// stop reading after any batch.
 fn interleave(batches: Vec<Data>, unevaluated: Vec<Unevaluated>) -> Vec<(u64, Frame)> {
     let report = |records: Unevaluated| (records.body_bytes() as u64, Frame::Unevaluated(records));
     let mut frames = Vec::with_capacity(batches.len() + unevaluated.len());

@@ -2,6 +2,9 @@
 //!
 //! An entry is *pending* from its delivery to a consumer of a group until it is acknowledged. Its
 //! *idle time* is the time since that delivery.
+//!
+//! These are the groups and consumers of Redis Streams. To *claim* a pending entry is to transfer
+//! it to another consumer.
 
 use std::ops::Bound;
 

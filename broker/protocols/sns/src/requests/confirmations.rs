@@ -124,7 +124,8 @@ pub(crate) struct LinkRequest<'a> {
 }
 
 impl LinkRequest<'_> {
-    /// Authenticates a `SubscribeURL` by its token.
+    /// Authenticates a `SubscribeURL` by the secret in its parameter `Token`. Returns a client that
+    /// may act only on that subscription.
     pub(crate) fn authenticate_confirmation(&self, form: &Form) -> Result<Client, Error> {
         if form
             .get("AuthenticateOnUnsubscribe")

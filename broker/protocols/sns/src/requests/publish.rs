@@ -19,7 +19,7 @@ use crate::{Error, Kind};
 /// The smallest sequence number of a FIFO topic's message. It makes all of them have 20 digits, as
 /// in AWS.
 const SEQUENCE_START: u64 = 10_000_000_000_000_000_000;
-/// How many sequence numbers each millisecond of the clock is worth.
+/// The amount by which the sequence numbers advance for each millisecond of the clock.
 const SEQUENCES_PER_MS: u64 = 1_000_000;
 
 /// Issues the sequence numbers of the messages of FIFO topics.

@@ -143,7 +143,7 @@ async fn refresh(
 ///
 /// A lost password matches any password, since a second subscription would duplicate every message.
 /// But if an operator has replaced the lost password, a different one is rejected, so that it does
-/// not overwrite a working header.
+/// not overwrite the working `Authorization` header of the webhook.
 async fn find_existing(
     cx: &Context<'_>,
     topic: &Topic,

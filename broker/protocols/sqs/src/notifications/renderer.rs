@@ -10,6 +10,9 @@
 //! message is rendered for must come from a source that clients cannot forge: the record's
 //! *subscriber header*, which only the binding of a subscription can set, or the settings of the
 //! subscription's webhook.
+//!
+//! The signing key is derived from the broker's *secrets key*, with which it encrypts the secrets
+//! in its log.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

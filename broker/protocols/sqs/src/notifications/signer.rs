@@ -6,6 +6,8 @@
 //!
 //! Two libraries hold the key. `ring` signs five times as fast as `rsa`, but can neither derive a
 //! key nor sign with SHA-1, which SNS's default signature version 1 uses.
+//!
+//! The *secrets key* is the one with which a broker encrypts the secrets in its log.
 
 use std::convert::Infallible;
 

@@ -54,8 +54,8 @@ struct Task {
     handle: String,
     /// The queue that the task takes messages from.
     source: DeploymentName,
-    /// The topics of the source queue. They distinguish it from a queue of the same name that
-    /// another tenant creates later.
+    /// The topics of the source queue. They distinguish it from a later queue of the same name on
+    /// other topics, whose clients must not see this task.
     topics: Vec<TopicName>,
     source_arn: String,
     /// The ARN of the queue to move messages to. With `None`, each goes back to the deployment in
@@ -68,7 +68,7 @@ struct Task {
     total: u64,
     moved: AtomicU64,
     /// The number of messages that were deleted without a move, such as those that were already
-    /// redriven. The status deducts them from `total`.
+    /// redriven. The task's status deducts them from the number of messages to move.
     discarded: AtomicU64,
     is_canceled: AtomicBool,
     /// The task's result, or `None` while it runs.
@@ -466,8 +466,9 @@ async fn settle(
 }
 
 /// Sends the dead letters in `polled` back to the deployments that they came from, updates the
-/// counters of `task`, and returns the failures. Dead letters that were already redriven or purged,
-/// or are superseded, count as discarded.
+/// counters of `task`, and returns the failures. A dead letter counts as deleted without a move if
+/// it was already redriven or purged, or if a reset has made its deployment process the record
+/// again.
 async fn redrive(source: &Handle, polled: &Polled, task: &Task) -> Failures {
     let mut failures = Failures::new();
     let mut by_deployment = BTreeMap::<DeploymentName, Vec<Offset>>::new();

@@ -119,9 +119,9 @@ pub(crate) async fn create(client: Client, request: Named) -> Result<Address, Er
     Ok(address)
 }
 
-/// Updates the attributes of `queue` to the values in effect, since other interfaces may have
-/// changed the queue or its topics. The two that need lookups are updated only if `is_wanted`
-/// returns true for their names.
+/// Updates the attributes of `queue` to the values in effect, since the CLI or another protocol may
+/// have changed the queue or its topics. `RedrivePolicy` and `MessageRetentionPeriod` need lookups,
+/// so each is updated only if `is_wanted` returns true for its name.
 fn resolve(
     client: &Client,
     handle: &Handle,
@@ -252,8 +252,9 @@ pub fn without_prompt(
     ops::ModuleDeploy(DeployRequest { mode, ..request }.into())
 }
 
-/// Applies the `commands` of a request in one commit. If a deploy from [`without_prompt`] would
-/// strand dead letters, the error explains that in terms of the `RedrivePolicy`.
+/// Applies the `commands` of a request in one commit. If a deploy from [`without_prompt`] is
+/// rejected because it would replace a dead-letter topic with open dead letters, the error explains
+/// that in terms of the `RedrivePolicy`.
 ///
 /// # Errors
 /// The error of the first command that is rejected.

@@ -16,8 +16,9 @@ pub(super) const RECORD_ERRORS_MAX: usize = 1024;
 pub(super) struct Rules {
     /// Whether records get the broker's append time as their timestamp.
     pub(super) uses_append_time: bool,
-    /// The maximum size of a batch as sent. `None` if the topic sets no limit, or the highest
-    /// possible one, which as a limit on batches would not admit the largest record.
+    /// The maximum size of a batch as sent, in bytes. `None` if the topic sets no size limit. Also
+    /// `None` if it sets the highest possible one, because a batch with a record of that size would
+    /// exceed it.
     bytes_max: Option<usize>,
     /// Whether each record must have a key, because the topic is compacted.
     needs_keys: bool,
