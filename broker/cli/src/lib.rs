@@ -83,12 +83,12 @@ fn run_command(args: &[OsString], hooks: Hooks) -> Result<()> {
     result
 }
 
-/// Starts a Tokio runtime with one worker fewer than there are cores, unless `TOKIO_WORKER_THREADS`
-/// sets the number.
+/// Starts a Tokio runtime with one worker thread fewer than there are cores, but at least one,
+/// unless `TOKIO_WORKER_THREADS` sets the number.
 ///
-/// The log's writer and the modules have threads of their own. A worker that shared their core
-/// would mostly wake up to find nothing to do: on two cores, that costs a fifth of the CPU time
-/// under live traffic.
+/// The log's writer and the modules have threads of their own. A worker thread that shared their
+/// core would mostly wake up to find nothing to do: on two cores, that costs a fifth of the CPU
+/// time under live traffic.
 fn async_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {

@@ -130,10 +130,11 @@ fn parse_input<T: FromStr<Err: Display>>(text: &str) -> Result<T> {
 /// The files and directories that builds have read, so that a change of one calls for a rebuild.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Inputs {
-    /// The paths that builds have reported as [`Progress::Input`].
+    /// The single paths that builds depend on ([`Progress::Input`]): files, which may be missing,
+    /// and directories of which only the names of the entries matter.
     pub(crate) paths: BTreeSet<PathBuf>,
-    /// The directories that builds have reported as [`Progress::InputTree`], with everything below
-    /// them.
+    /// The source directories that builds depend on with everything below them
+    /// ([`Progress::InputTree`]).
     pub(crate) trees: BTreeSet<PathBuf>,
 }
 

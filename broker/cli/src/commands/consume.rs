@@ -21,8 +21,9 @@ use crate::{Output, Result, Session, record_text, terminal, usage};
 
 /// How long output is buffered, so that many records are written at once.
 const BUFFER_TIME: Duration = Duration::from_millis(20);
-/// The timeout of a request that only serves a hint. It is also how long the command waits without
-/// a record before it looks for the cause, such as an open transaction.
+/// The timeout of a request whose result is only needed for a warning or hint on stderr. It is also
+/// how long the command waits without a record before it looks for the cause, such as an open
+/// transaction.
 const BLOCKED_TIME: Duration = Duration::from_secs(5);
 /// The minimum time between two warnings about records that `--where` could not evaluate, with
 /// `--follow`.

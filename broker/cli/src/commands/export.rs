@@ -185,9 +185,9 @@ fn remove_temporary(live: &mut Live) -> bool {
 /// The bindings that are removed together with a topic.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Bindings {
-    /// Those whose only destination is the topic.
+    /// The bindings whose only destination is the removed topic.
     To,
-    /// Also those whose only source is the topic.
+    /// The bindings whose only destination or only source is the removed topic.
     ToAndFrom,
 }
 

@@ -126,8 +126,8 @@ struct Directory {
     /// The names of the topics by their IDs, including deleted topics that the catalog still has
     /// records of.
     topics: BTreeMap<TopicId, String>,
-    /// What the directory's other files, such as snapshots, show that the log must contain. It
-    /// reveals missing files.
+    /// What the log must contain according to the directory's other files, such as the engine's
+    /// snapshots of its views. It reveals missing files.
     known: ExpectedState,
 }
 

@@ -244,8 +244,9 @@ fn format_outcome(verdict: TracedVerdict, reason: Option<FailureReason>) -> Stri
     }
 }
 
-/// Formats an attempt's number and outcome, to follow the deployment's version in a line. An expiry
-/// or a late ack is not an attempt, so it has no number.
+/// Formats an attempt's number and outcome, to follow the deployment's version in a line. A late
+/// ack has no number, and neither has a record that the broker gave up without delivering it, such
+/// as an expired one.
 fn format_attempt(
     attempt: u32,
     is_redriven: bool,
@@ -285,8 +286,9 @@ fn format_waiting(waiting: &Waiting) -> String {
     format!("{deployment}: waiting after {}, {when}", counted(*attempts, "attempt"))
 }
 
-/// Prints an attempt as text, followed by its HTTP calls and outputs. `record` precedes the
-/// deployment's name, and is empty for the traced record itself.
+/// Prints an attempt as text, followed by its HTTP calls and outputs. `record` is a label with the
+/// position of the attempt's record, which precedes the deployment's name. It is empty for the
+/// record that the user has asked to trace.
 fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Result<()> {
     let TracedAttempt {
         deployment, version, attempt, redriven, verdict, reason, ts, outputs, ..

@@ -281,7 +281,8 @@ fn outputs(json: &str) -> Option<String> {
     Some(Value::from_iter(names).to_string())
 }
 
-/// Returns the alternate topic in the JSON of an [`Unrouted`] policy, if it names one.
+/// Parses the JSON of an [`Unrouted`] policy, which says what happens to records that match no
+/// binding or route. Returns the alternate topic that receives them, if it names one.
 fn alternate(json: &str) -> Option<String> {
     serde_json::from_str::<Unrouted>(json).ok()?.alternate().map(ToString::to_string)
 }

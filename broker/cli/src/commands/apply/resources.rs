@@ -64,8 +64,9 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Gives a change the project's `shard_offset`, which places new topics in a cluster. A topic keeps
-/// an offset of its own, and gets none if it must be in shard 0.
+/// Gives a change the project's `shard_offset`, which selects the shard of a new topic's first
+/// partition in a cluster. A topic that declares its own shard offset keeps it, and one that must
+/// be in shard 0 inherits none.
 fn inherit_shard_offset(change: &mut Change, shard_offset: Option<u16>) {
     match change {
         Change::TopicDefine(topic) if !needs_controller(&topic.topic, &topic.policy) => {

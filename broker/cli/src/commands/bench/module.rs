@@ -111,7 +111,8 @@ struct Raw {
 
 #[derive(Debug, Serialize)]
 struct Ratio {
-    /// The throughput in the broker, as a fraction of [`Raw::calls_per_s`].
+    /// The throughput in the broker, as a fraction of the baseline that calls the module once per
+    /// record ([`Raw::calls_per_s`]).
     of_calls: f64,
 }
 

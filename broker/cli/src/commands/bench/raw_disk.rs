@@ -15,7 +15,7 @@ const TIME: Duration = Duration::from_millis(700);
 const BYTES_MAX: u64 = 1 << 30;
 /// The number of chunks that a measurement writes at least, however long that takes.
 const CHUNKS_MIN: u64 = 8;
-/// The number of bytes by which the file is preallocated at a time, as for the broker's log.
+/// The number of bytes by which the measured file is preallocated at a time.
 const STEP_BYTES: u64 = 16 << 20;
 
 /// The throughput and sync latency of the disk without a broker.

@@ -116,7 +116,8 @@ struct Raw {
     quic_echo_us: Option<Tail>,
     /// The average number of bytes that the broker wrote per sync.
     sync_bytes: Option<u64>,
-    /// The raw disk's throughput in chunks of `sync_bytes`, in MB/s.
+    /// The raw disk's throughput in MB/s, when it writes as many bytes per sync as the broker did
+    /// on average.
     disk_at_sync_bytes_mb_s: Option<f64>,
 }
 

@@ -17,12 +17,13 @@ use crate::{Result, embedded};
 
 /// The example's directory in the repository.
 const DIR: &str = "examples/github-triage";
-/// The files with unusual deliveries: malformed ones, and those that the consumer handles only with
-/// [`FIX`].
+/// The files with unusual deliveries: malformed ones, and ones without an author, which the
+/// consumer handles only with the configuration key [`FIX`].
 const EDGE_CASE_FILES: [&str; 2] = ["malformed.ndjson", "ghosts.ndjson"];
 /// The configuration key that fixes the consumer's bug.
 pub(super) const FIX: &str = "deleted_author";
-/// The team that the outputs name after the repair.
+/// The correct value of the consumer's setting `team`, which it writes into its outputs. The demo
+/// first runs with another value, and then repairs the outputs with this one.
 pub(super) const RIGHT_TEAM: &str = "platform";
 /// The header that identifies a delivery.
 const DELIVERY: &str = "delivery";

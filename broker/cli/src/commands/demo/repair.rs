@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Repaired {
     /// The number of records that were replayed.
     pub(super) records: u64,
-    /// The number of outputs that were replaced by ones with the right team.
+    /// The number of outputs that the repair has replaced, because their field `team` was wrong.
     pub(super) corrected_outputs: u64,
     /// The topics with the corrections.
     pub(super) corrections: Vec<TopicName>,

@@ -20,7 +20,8 @@ use crate::project::Inputs;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of watched files.
 const FILES_MAX: usize = 10_000;
-/// The names of build output and third-party directories, which are not watched.
+/// The names of generated files and directories, and of directories with third-party code, which
+/// are not watched.
 const IGNORED: [&str; 5] = ["target", "node_modules", "vendor", "__pycache__", "package-lock.json"];
 /// The endings of files that are not watched: build output, and logs, one of which may be this
 /// command's own.

@@ -24,8 +24,8 @@ struct Summary {
     open: u64,
     /// The number of open dead letters by the reason of their first failure.
     reasons: BTreeMap<String, u64>,
-    /// The number of open dead letters for the table, by the reason of their latest failure,
-    /// followed by the first reason if that differs.
+    /// The number of open dead letters by the label that the text output shows: the reason of their
+    /// latest failure, followed by the first reason if that differs.
     #[serde(skip)]
     labels: BTreeMap<String, u64>,
 }

@@ -9,11 +9,12 @@ use crate::commands::bench::Pace;
 /// A limit on the number of dead letters per second.
 #[derive(Debug)]
 pub(super) struct Rate {
-    /// The schedule, or `None` without a limit.
+    /// The times at which dead letters are due, evenly spaced at the rate; `None` without a limit.
     pace: Option<Pace>,
-    /// The start of the schedule, which the first wait sets.
+    /// The time from which the rate is measured. The first wait sets it, also after a restart of
+    /// the measurement.
     started: Option<Instant>,
-    /// The number of dead letters sent since `started`.
+    /// The number of dead letters sent since the measurement of the rate started.
     done: u64,
 }
 

@@ -90,11 +90,11 @@ struct Report {
     superseded: u64,
     /// The number of dead letters that cannot be redriven.
     skipped: u64,
-    /// The number of dead letters that are left for a later run, because the deployment is stopped
-    /// and its lanes are full.
+    /// The number of dead letters that are left for a repetition of the command, because the
+    /// deployment is paused or failed and its lanes are full.
     left: u64,
-    /// The number of skipped dead letters by reason. The reason why others are `left` appears with
-    /// the count 0.
+    /// The number of skipped dead letters by reason. If others could not be sent because the
+    /// deployment is paused or failed, that reason appears too, with the count 0.
     reasons: BTreeMap<String, u64>,
     dry_run: bool,
 }
@@ -366,8 +366,8 @@ impl Report {
         *self.reasons.entry(why).or_default() += offsets.len() as u64;
     }
 
-    /// Fails if dead letters are left. If the user has named them by offset (`is_named`), also
-    /// fails if any was skipped.
+    /// Fails if dead letters could not be sent because the deployment is paused or failed. If the
+    /// user has named them by offset (`is_named`), also fails if any was skipped.
     fn ensure_done(&self, is_named: bool) -> Result<()> {
         let why = || self.reasons.keys().join("; ");
         let Self { left, skipped, .. } = self;

@@ -36,7 +36,7 @@ struct Batch<'a> {
     end_offset: Offset,
     bytes: u32,
     compression: String,
-    /// `None` if the batch is corrupt.
+    /// The batch's records; `None` if it is corrupt.
     records: Option<Vec<PositionedRecord<'a>>>,
 }
 

@@ -69,8 +69,7 @@ pub(super) fn run(session: &mut Session, dir: &Path, directory: &Directory) -> R
 /// The number of findings, by kind.
 #[derive(Default)]
 struct Tally {
-    /// The number of findings that need attention, as the verification counted them. Accepted ones
-    /// are not included.
+    /// The number of findings that need attention: all except accepted ones and torn ends.
     findings: u64,
     /// The number of findings that have destroyed data whose loss is not accepted yet.
     losses: u64,

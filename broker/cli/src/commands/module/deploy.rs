@@ -134,7 +134,8 @@ async fn deploy_all(session: &mut Session, modules: Vec<Module>, flags: &Flags) 
 }
 
 /// If `error` reports a missing `--yes`, adds a warning that this flag would also confirm the
-/// losses of the modules that are `following`. Returns any other error unchanged.
+/// destructive effects of deploying the modules that are `following`. Returns any other error
+/// unchanged.
 fn with_following(error: anyhow::Error, following: &[String]) -> anyhow::Error {
     let is_declined = matches!(error.downcast_ref(), Some(Failure::Declined));
     if following.is_empty() || is_declined || exit_code(&error) != 2 {
@@ -166,7 +167,8 @@ pub(crate) async fn deploy_confirmed(
 }
 
 /// Deploys after `--check-last`, and fails if the broker requires a confirmation. With that flag,
-/// `--yes` accepts changed outcomes, so it cannot also confirm a loss that the user has not seen.
+/// `--yes` accepts changed outcomes, so it cannot also confirm a destructive effect that the user
+/// has not seen.
 async fn deploy_unconfirmed(admin: &Admin, request: DeployRequest) -> Result<Deployed> {
     match admin.deploy(request).await {
         Err(Error::Rejected { code: ErrorCode::ConfirmationRequired, impacts, .. }) => {

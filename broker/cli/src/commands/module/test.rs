@@ -32,7 +32,8 @@ use steps::Steps;
 const SHOWN_MAX: usize = 10;
 /// The number of initial lines that are always run again with fresh instances.
 const FRESH_LINES_MIN: u64 = 5;
-/// The number of initial lines that are run again with fresh instances if [`FRESH_TIME`] suffices.
+/// The most initial lines that are run again with fresh instances. Fewer are if that takes longer
+/// than [`FRESH_TIME`].
 const FRESH_LINES_MAX: u64 = 100;
 /// The time after which the run with fresh instances stops, once it has done [`FRESH_LINES_MIN`]
 /// lines. A fresh instance of an interpreter is slow, since it has to load its program.

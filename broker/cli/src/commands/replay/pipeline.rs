@@ -42,7 +42,7 @@ impl StageResult {
 named_enum! {
     /// The result of a stage in the final table.
     StageStatus as "status" {
-        /// The stage has the results that it would have without the bug.
+        /// The stage has the results that it would have if the fixed module had run all along.
         Correct = "correct",
         /// The stage was repaired, but something remains to be done in it or in an earlier stage.
         Incomplete = "incomplete",
@@ -238,7 +238,8 @@ impl Pipeline {
         }
     }
 
-    /// Whether every stage has the results that it would have without the bug.
+    /// Whether every stage has the results that it would have if the fixed module had run all
+    /// along.
     pub(super) fn is_correct(&self) -> bool {
         self.reports().iter().all(|report| report.status == StageStatus::Correct)
     }

@@ -219,9 +219,9 @@ impl Repairer<'_> {
         Ok(())
     }
 
-    /// Ends a repair that was not confirmed, so that it stops holding history. A failed repair is
-    /// canceled, since its parts in other shards may be ready. Errors are ignored, because an
-    /// unconfirmed repair expires anyway.
+    /// Ends a repair that was not confirmed, so that it stops protecting old records from retention
+    /// and compaction. A failed repair is canceled, since its parts in other shards may be ready.
+    /// Errors are ignored, because an unconfirmed repair expires anyway.
     async fn end_unconfirmed(&self, replay: &mut ReplayDescription) {
         let end = match replay.state {
             ReplayState::Ready => ReplayState::Previewed,

@@ -141,7 +141,7 @@ pub(super) struct Flags {
     /// Memory for tracking leased, parked and delayed records [default: 1/16 of the memory]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     delivery_memory: Option<u64>,
-    /// Memory for the members of consumer groups [default: 256MiB, but from 1/64 to 1/32 of the memory]
+    /// Memory for the members of consumer groups [default: 256MiB, clamped to between 1/64 and 1/32 of the memory]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     client_memory: Option<u64>,
     /// Minimum changes of a module's state between two checkpoints [default: 64MiB]

@@ -33,7 +33,8 @@ pub(super) struct Tested {
     pub(super) records: u64,
     /// The number of timers that have fired in the module.
     pub(super) timers: u64,
-    /// The total time of the module's calls, except for that of the first record.
+    /// The total time that the module took to handle records and timers. Timing begins after its
+    /// first record, which also waits for the module's `init`.
     pub(super) time: Duration,
     pub(super) slowest: Duration,
     /// Peak memory usage of the instance, in bytes.
