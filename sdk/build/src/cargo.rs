@@ -14,8 +14,8 @@ use crate::toolchain::{TARGET, Toolchain};
 use crate::{Error, Options, process};
 
 /// The environment variables that set Cargo's release profile for modules. They optimize for speed:
-/// parsing JSON then takes a third less time than in the smallest module. They override the
-/// project's own profile, so a project needs none.
+/// parsing JSON then takes a third less time than in a module that is optimized for size. They
+/// override the project's own profile, so a project needs none.
 const PROFILE: [(&str, &str); 7] = [
     ("CARGO_PROFILE_RELEASE_OPT_LEVEL", "3"),
     ("CARGO_PROFILE_RELEASE_LTO", "fat"),

@@ -1,7 +1,8 @@
-//! The entry points for building modules into WebAssembly components.
+//! The public functions that build modules into WebAssembly components.
 //!
 //! A module's *world* is its kind: consumer, router or filter. A module with an `entry` is written
-//! in Python, TypeScript or JavaScript.
+//! in Python, TypeScript or JavaScript, and its *package* is the enclosing directory that has its
+//! `pyproject.toml` or `package.json`.
 
 use std::fs::{self, File};
 use std::io::Write as _;

@@ -77,7 +77,8 @@ pub enum Error {
         /// The Python interpreter that lacks the modules.
         program: PathBuf,
     },
-    /// The toolchain of a package is missing, and installing it is forbidden.
+    /// The build tools of a Python or Node.js package are not installed in it, and the options
+    /// forbid installing them.
     #[error(
         "the toolchain is not installed in {}, and {}=1 forbids installing it; unset the variable, or install the project's dependencies yourself, including those for development",
         dir.display(),

@@ -46,8 +46,8 @@ pub struct Project {
     pub modules: Vec<Module>,
     /// The file of input records for testing the modules, if the project has one.
     pub input: Option<Input>,
-    /// The file with the steps of the modules' test, if any. It replaces the input in
-    /// `logmill module test`.
+    /// The file with the steps of the modules' test, if any. `logmill module test` runs these steps
+    /// instead of passing the project's file of input records to the modules.
     pub test: Option<PathBuf>,
     /// Whether the file also declares resources that are not modules.
     pub has_other_resources: bool,

@@ -35,7 +35,8 @@ pub enum Error {
     Rejected {
         /// The broker's code for the cause of the rejection.
         code: ErrorCode,
-        /// The index of the record or change in the request that caused the rejection, if any.
+        /// The index of the record or change in the request that caused the rejection, if any. For
+        /// [`ErrorCode::OtherShard`], it is instead the number of the shard to send the request to.
         index: Option<u32>,
         /// Whether the same request may succeed later, unchanged.
         retryable: bool,

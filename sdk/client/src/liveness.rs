@@ -9,11 +9,12 @@ use crate::transport::{KEEP_ALIVE, WINDOW_BYTES};
 
 /// How often the watcher checks whether packets have arrived from the broker.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The longest time without a packet from a nearby broker, which acknowledges a keep-alive
-/// immediately.
+/// The time without a packet after which the connection to a nearby broker is closed. A running
+/// broker acknowledges each keep-alive immediately.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// The longest time without a packet from a distant broker, in round trips. It allows for several
-/// lost packets in a row.
+/// The number of round-trip times without a packet after which the connection to a distant broker
+/// is closed, if that is longer than the fixed limit `SILENCE_MAX`. It allows for several lost
+/// packets in a row.
 const SILENCE_ROUND_TRIPS: u32 = 32;
 
 const _: () = assert!(KEEP_ALIVE.as_millis() * 2 <= SILENCE_MAX.as_millis());

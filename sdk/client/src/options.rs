@@ -33,8 +33,8 @@ pub enum Trust {
     /// Trusts only the certificate with this fingerprint. This suits the self-signed certificate
     /// that a broker creates by default.
     Fingerprint(Fingerprint),
-    /// Trusts certificates for the host of the address that these authorities have signed, and
-    /// these certificates themselves.
+    /// Trusts a certificate that is valid for the broker's host name, and that is either signed by
+    /// one of these authorities or is itself in this list.
     Roots(Vec<CertificateDer<'static>>),
     /// Trusts certificates for the host of the address that are signed by an authority that this
     /// machine trusts.
@@ -153,7 +153,8 @@ impl ConnectOptions {
     /// Sets how long a request retries after a lost connection. The default is 30 s.
     ///
     /// This also applies to opening a producer or subscription, which use their own options
-    /// afterward. The first connection is attempted only once.
+    /// afterward. The first connection is retried only while a cluster has no owner for the shard,
+    /// not if the broker is unreachable.
     #[must_use]
     pub fn retry_for(self, limit: Duration) -> Self {
         Self { retry_for: limit, ..self }

@@ -36,9 +36,9 @@ pub use options::ProducerOptions;
 /// If the broker rejects a single record, for example because of a router, the records before it
 /// are resent without it. Those after it in its batch fail with a retryable error.
 ///
-/// Records with a key go to the partition of Kafka's murmur2 rule, and others are distributed by
-/// batch; [`send_to`](Self::send_to) selects a partition. Records with the same key keep their
-/// order.
+/// Records with a key go to the partition of Kafka's murmur2 rule, and those without one are
+/// batched together, with each batch going to the next partition in turn;
+/// [`send_to`](Self::send_to) selects a partition. Records with the same key keep their order.
 ///
 /// If the topic is spread over the shards of a cluster, the producer has a stream to each of them.
 /// Records without a key alternate between the shards.

@@ -15,9 +15,11 @@ use crate::Error;
 
 /// The most bytes that one read takes from a stream.
 const READ_BYTES_MAX: usize = 1024 * 1024;
-/// How long opening a stream waits for the broker's limit on streams before it logs a warning.
+/// How long opening a stream waits for a free one, while the connection is at the broker's limit on
+/// streams, before it logs a warning.
 const STREAM_PATIENCE: Duration = Duration::from_secs(10);
-/// How long opening a stream continues to wait after that warning, before it fails.
+/// How long opening a stream continues to wait for a free one after it has logged a warning about
+/// the wait, before it fails.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Opens a stream of this kind, and sends its first message. If the connection has no free stream,

@@ -245,8 +245,8 @@ impl Subscriber {
         }
     }
 
-    /// Returns the credit of the current frame, and waits for the next batch. Returns `None` once all
-    /// readers have finished. An error stops the subscription.
+    /// Gives the credit of the current frame back to its reading task, and waits for the next
+    /// batch. Returns `None` once all readers have finished. An error stops the subscription.
     async fn receive(&mut self) -> Option<Result<ConsumedBatch, Error>> {
         let received = loop {
             if let Some((returned, bytes)) = self.current.take() {

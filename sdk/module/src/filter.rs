@@ -1,9 +1,9 @@
-//! Modules that select the records that a subscriber gets.
+//! Modules that select the records that a subscriber, queue or webhook gets.
 
 use crate::{Config, Message, Result};
 
-/// Selects the records that a subscriber gets, such as with `logmill consume TOPIC --filter NAME`.
-/// Export it with [`filter!`](crate::filter!).
+/// Selects the records that a subscriber, queue or webhook gets, such as with
+/// `logmill consume TOPIC --filter NAME`. Export it with [`filter!`](crate::filter!).
 ///
 /// ```
 /// use logmill_module::prelude::*;
@@ -30,10 +30,11 @@ pub trait Filter: Sized {
     /// An error fails the deployment, with the error's text.
     fn init(config: &Config) -> Result<Self>;
 
-    /// Returns whether the subscriber gets this record.
+    /// Returns whether the subscriber, queue or webhook gets this record.
     ///
     /// # Errors
-    /// An error ends the subscription, with the error's text.
+    /// An error ends a subscription, with the error's text. For a queue or webhook, it counts as a
+    /// failed attempt at the record.
     fn matches(&mut self, message: Message) -> Result<bool>;
 }
 

@@ -4,6 +4,8 @@
 //! uses. Its `pub(crate)` functions call the broker; `testing.rs` has the same ones for native
 //! builds. Its `pub` items are hidden from the documentation, because only the exporting macros use
 //! them.
+//!
+//! In a *batch call*, the module handles many attempts without returning to the broker.
 
 use std::cell::{Cell, RefCell};
 use std::panic;

@@ -151,7 +151,7 @@ impl Request {
     /// same request each time. State changes and outputs are committed once, by the last run.
     ///
     /// An unsafe call that may have had an effect is *pinned*: later attempts and versions get its
-    /// stored response. If they change or omit it, the record becomes the dead letter
+    /// stored response. If they change or omit it, the record becomes a dead letter with the reason
     /// `call-changed`, and nothing is sent.
     ///
     /// The attempt fails as `invalid-call` if the request is malformed, or if this run has already
@@ -249,7 +249,8 @@ pub enum FetchError {
 }
 
 /// The failure of an HTTP call that has no response to return: its tries ran out, the response was
-/// too large, or the call was rejected after a try that may have arrived.
+/// too large, or the receiver rejected a try with a 4xx status after an earlier try may have had an
+/// effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CallError {
     /// A human-readable description of the failure.

@@ -54,9 +54,9 @@ pub struct Position {
 /// All topics and partitions of the deployment share the keys. With `idempotency_scope = "key"`,
 /// only the records with the same record key share them.
 ///
-/// If another record in flight has claimed the same key, this function does not return. The broker
-/// aborts the handler without counting an attempt, and calls it again once the other record has its
-/// outcome.
+/// If another record that has no outcome yet has claimed the same key, this function does not
+/// return. The broker aborts the handler without counting an attempt, and calls it again once the
+/// other record has its outcome.
 #[must_use]
 pub fn claim_key(key: &str) -> Claim {
     crate::host::claim_key(key)

@@ -24,8 +24,8 @@ pub struct Output {
     pub value: Option<Vec<u8>>,
     /// The record's headers.
     pub headers: Vec<Header>,
-    /// The create time, in milliseconds since the Unix epoch. For the meaning of `None`, see
-    /// [`create_time`](Self::create_time).
+    /// The create time, in milliseconds since the Unix epoch. `None` uses the delivery time of a
+    /// delayed output, and otherwise the time of the input that the module is handling.
     pub create_time_ms: Option<u64>,
     /// The time until which delivery is delayed, in milliseconds since the Unix epoch. `None`
     /// delivers at once. See [`deliver_at`](Self::deliver_at).
@@ -64,8 +64,8 @@ impl Output {
         self
     }
 
-    /// Delays delivery until this Unix time in milliseconds, at most 365 days after the call. Past
-    /// times deliver immediately.
+    /// Delays delivery until this Unix time in milliseconds, at most 365 days from now. Past times
+    /// deliver immediately.
     ///
     /// ```
     /// use logmill_module::Output;
@@ -80,8 +80,9 @@ impl Output {
         self
     }
 
-    /// Sets the create time, in Unix milliseconds. By default, an output has the time of its input, or its
-    /// [delivery time](Self::deliver_at).
+    /// Sets the create time, in Unix milliseconds. By default, a delayed output has its [delivery
+    /// time](Self::deliver_at), and any other has the time of the input that the module is
+    /// handling.
     #[must_use]
     pub fn create_time(mut self, ms: u64) -> Self {
         self.create_time_ms = Some(ms);

@@ -40,11 +40,12 @@ pub trait Router: Sized {
     /// Returns the additional outputs for a record that is being produced, and so has no offset or
     /// append time yet.
     ///
-    /// If there are no outputs, the deployment's `--unrouted` decides whether the record just stays
-    /// in its topic, or its batch is rejected.
+    /// If there are no outputs, the record just stays in its topic. With `--unrouted refuse`, its
+    /// batch is rejected instead, and with `--alternate`, it is also copied to that topic.
     ///
     /// # Errors
     /// An error rejects the producer's whole batch, with the error's text and the record's index.
+    /// With `--alternate`, the record is copied to that topic instead.
     fn route(&mut self, message: Message) -> Result<Vec<Output>>;
 }
 

@@ -32,8 +32,8 @@
 
 use crate::{Context, Result};
 
-/// Returns the value of a state key, including the changes of the current call, or `None` if the
-/// key is not set.
+/// Returns the value of a state key, including the changes of the current handler call, or `None`
+/// if the key is not set.
 #[must_use]
 pub fn get(key: &str) -> Option<Vec<u8>> {
     crate::host::state_get(key)

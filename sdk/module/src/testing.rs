@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Without a [`TestHost`], the log and changes of the state are discarded, the time and the seed
-//! are 0, and every key is new. A host applies to the thread that created it; `cargo test` runs
-//! each test in its own thread.
+//! are 0, and every idempotency key is new. A host applies to the thread that created it;
+//! `cargo test` runs each test in its own thread.
 //!
 //! A [`TestHost`] serves direct calls of a handler. A [`TestDriver`] also makes the calls, as the
 //! broker does: it passes records of several topics, fires timers, applies verdicts, and runs the

@@ -2,6 +2,9 @@
 //!
 //! Each request arrives as JSON, with optional binary *data*. An option that is `None` has the
 //! default of [`logmill_client`].
+//!
+//! A *cursor* here is a sequence that the calling language iterates over, not the progress of a
+//! lane.
 
 mod dead_letters;
 mod replays;
@@ -44,7 +47,8 @@ pub(crate) struct Connect {
     name: String,
     /// The longest time for which calls are retried while the broker is unreachable.
     retry_for_ms: Option<u64>,
-    /// The part of the process that the client belongs to; see [`Owner::scope`].
+    /// The number of the Node.js worker thread that the client belongs to, so that its clients can
+    /// be flushed when that thread exits. Always 0 in Python.
     #[serde(default)]
     scope: u32,
 }
@@ -95,7 +99,7 @@ pub(crate) enum Request {
     Redrive(dead_letters::Selection),
     Purge(dead_letters::Selection),
     Replay(replays::Start),
-    /// Waits until a replay has ended or needs a decision.
+    /// Waits until a replay has ended, is paused, or is a repair that awaits confirmation.
     WaitForReplay {
         id: ReplayId,
     },
@@ -103,7 +107,8 @@ pub(crate) enum Request {
     CancelReplay {
         id: ReplayId,
     },
-    /// Flushes the client's producers, closes its group members, and then closes its connections.
+    /// Flushes the client's producers, closes its subscriptions that belong to a consumer group,
+    /// and then closes its connections.
     Close,
 }
 

@@ -22,8 +22,8 @@ use crate::{Failure, Result, Value};
 pub(crate) enum Request {
     /// Commits the offsets of a member.
     Commit,
-    /// Reports the records that a subscription has not returned: those that were removed, and those
-    /// that its filter could not evaluate.
+    /// Reports how many records a subscription has omitted: those that retention removed before a
+    /// member read them, and those on which its filter expression failed.
     Omitted,
     Close,
 }
@@ -149,8 +149,9 @@ impl Drop for Cursor {
 }
 
 impl Reading {
-    /// Closes the cursor. A member commits its offsets and leaves its group, and a concurrent call
-    /// of `close` waits for that too.
+    /// Closes the cursor. A member commits its offsets, unless it commits manually, and leaves its
+    /// group; the last record that it returned does not count as processed. A concurrent call of
+    /// `close` waits for that too.
     pub(crate) async fn close(&self) {
         // This fails if the cursor was closed before.
         let _ = self.is_closed.set(());

@@ -1,5 +1,9 @@
 //! [`Handle`], the reference to a Rust object that Python or JavaScript code holds, and the
 //! requests to such objects.
+//!
+//! A *cursor* here is a sequence that the calling language iterates over, such as a subscription. A
+//! *delivery* tracks one sent record until it is acknowledged, and a *job* is a leased record of a
+//! queue.
 
 use std::sync::Arc;
 
@@ -51,8 +55,8 @@ impl Handle {
     }
 
     /// Flushes the producers and closes the group members of all clients that have connected with
-    /// this `scope`. Call it before exiting. The operation is ready at once if there is nothing to
-    /// do.
+    /// this `scope`, which identifies a worker thread of Node.js, and is always 0 in Python. Call
+    /// it before exiting. The operation is ready at once if there is nothing to do.
     pub fn finish_all(scope: u32) -> Operation {
         Operation::new(
             async move { process()?.unfinished.finish(|owner| owner.scope == scope).await },

@@ -61,7 +61,8 @@ impl Origin {
     }
 }
 
-/// The runtime and the unfinished work that all clients of a process share.
+/// The state that all clients of a process share: the Tokio runtime, and the list of the producers
+/// to flush and the consumer group members to close before the process exits.
 pub(crate) struct Process {
     pub(crate) runtime: Runtime,
     pub(crate) unfinished: Unfinished,

@@ -122,7 +122,8 @@ impl Producer {
         self.sent.flush().await
     }
 
-    /// Hands a record to the open producer, and replaces that producer if it has given up.
+    /// Passes a record to `open`, the current producer of the Rust client. If that has failed
+    /// permanently during an outage, replaces it with a new one and passes the record to that.
     async fn push(
         &self,
         open: &mut logmill_client::Producer,

@@ -24,9 +24,10 @@ pub(crate) struct Owner {
 /// language has dropped the object.
 #[derive(Clone)]
 pub(crate) enum Work {
-    /// A producer to flush, and its deliveries, which outlive it.
+    /// A producer to flush, and the list of its sent records, whose outcomes can be awaited even
+    /// after the producer was dropped.
     Sending(Weak<Producer>, Arc<Deliveries>),
-    /// The cursor of a group member, which must be closed to commit its offsets.
+    /// The subscription of a group member, which must be closed to commit its offsets.
     Reading(Arc<Reading>),
 }
 

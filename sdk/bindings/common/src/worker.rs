@@ -1,7 +1,7 @@
 //! A queue worker whose handler is in Python or JavaScript.
 //!
-//! Each leased record becomes a *job*. The language takes jobs from a cursor, runs its handler, and
-//! *settles* each job with the outcome.
+//! Each leased record becomes a *job*. The language takes jobs from a *cursor* (a sequence that it
+//! iterates over), runs its handler, and *settles* each job with the outcome.
 
 use std::sync::Arc;
 

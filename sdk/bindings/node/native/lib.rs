@@ -1,5 +1,7 @@
 //! The Node.js addon, which wraps the types of [`logmill_bindings`]. `src/native.ts` declares them
 //! for TypeScript.
+//!
+//! A *token* here is the number by which JavaScript identifies a pending operation.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -18,14 +20,14 @@ pub fn connect(options: String) -> Operation {
     Operation(bindings::Handle::connect(options))
 }
 
-/// Flushes the producers and closes the group members of all clients of a `scope`; see
-/// [`bindings::Handle::finish_all`].
+/// Flushes the producers and closes the group members of all clients that have connected with this
+/// `scope`, which identifies a worker thread; see [`bindings::Handle::finish_all`].
 #[napi]
 pub fn finish_all(scope: u32) -> Operation {
     Operation(bindings::Handle::finish_all(scope))
 }
 
-/// A reference to a client or one of its objects; see [`bindings::Handle`].
+/// A reference to a client or one of its objects, such as a producer; see [`bindings::Handle`].
 #[napi]
 pub struct Handle(bindings::Handle);
 

@@ -1,5 +1,7 @@
 //! The Python extension `logmill_client._native`, which wraps the types of [`logmill_bindings`].
 //! `_native.pyi` declares them for type checkers.
+//!
+//! A *token* here is the number by which the asyncio loop identifies a pending operation.
 
 use std::io::{Read as _, Write as _};
 use std::os::fd::AsRawFd as _;

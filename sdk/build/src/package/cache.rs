@@ -174,9 +174,9 @@ impl Drop for Outputs {
 }
 
 impl FileTime {
-    /// Returns the current time of the file system of `dir`. Files that are changed later do not
-    /// have an earlier time. Files that were changed before do, unless the clock is too coarse to
-    /// wait for its next tick.
+    /// Returns the current time of the file system of `dir`. A file that is changed afterward gets
+    /// this change time or a later one. A file that was changed before has an earlier one, unless
+    /// the file system's clock is too coarse to wait for its next tick.
     pub(super) fn now(dir: &Path) -> io::Result<Self> {
         let file = File::create(dir.join(CLOCK))?;
         let read = || -> io::Result<Self> {

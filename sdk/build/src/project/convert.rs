@@ -251,8 +251,9 @@ impl Cron {
 }
 
 impl Token {
-    /// Declares a token with these rights that never expires and has no access key. The rights in
-    /// `allow` become its first grants.
+    /// Declares a token with these rights that never expires and has no access key. Each right in
+    /// `rights.allow` becomes a grant on the topics that match `rights.topic`, ahead of those in
+    /// `rights.grants`.
     pub fn new(name: TokenName, rights: &Rights) -> Self {
         let allowed =
             rights.allow.iter().map(|right| Grant::on_topics(*right, rights.topic.clone()));
@@ -320,7 +321,8 @@ impl ModuleDeclaration {
 }
 
 impl Deploy {
-    /// Returns the settings that the table has, as a patch. Configuration and secrets are sorted by name.
+    /// Returns the settings in a module's `deploy` table, as a patch. Configuration and secrets are
+    /// sorted by name.
     pub fn patch(&self) -> DeploymentPatch {
         let deploy = self.clone();
         let mut patch = DeploymentPatch {
@@ -378,7 +380,8 @@ pub struct ExportedDeployment<'a> {
     pub paused: bool,
     /// The path to declare as the `component` of a module.
     pub component: &'a Path,
-    /// Returns the source to declare for the webhook's secret header with this name.
+    /// Given the name of a webhook's secret header, returns the variable or file to declare as the
+    /// location of its value.
     #[debug(skip)]
     pub secret: &'a dyn Fn(&str) -> SecretSource,
 }
@@ -394,7 +397,9 @@ impl ExportedDeployment<'_> {
         self.paused.then_some(true)
     }
 
-    /// Returns the value of the key `unrouted`. `keep` is the default, and an alternate topic has its own key.
+    /// Returns the value of the key `unrouted`, the policy for records that no binding or router
+    /// copies. It is `None` unless they are refused: `keep` is the default, and an alternate topic
+    /// is written as the key `alternate`.
     fn unrouted_key(&self) -> Option<Unrouted> {
         match self.spec.unrouted()? {
             Unrouted::Refuse => Some(Unrouted::Refuse),

@@ -123,7 +123,8 @@ impl<G: Keys> Group<G> {
 ///   default is required. The doc comment is also the key's description in the JSON Schema.
 /// - `..field: Type;` is a [`Group`].
 ///
-/// `Name: Default` derives `Default`. `checked by function` names the `conflict` of [`check_conflict`].
+/// `Name: Default` derives `Default`. `checked by function` names a function that returns an error
+/// message if the table's keys contradict each other; see [`check_conflict`].
 macro_rules! table {
     (
         $(#[doc = $doc:literal])+

@@ -99,8 +99,9 @@ setting_group! {
         )]
         "max_length" max_length: Option<Update<u64>> as Option<Set<u64>>;
 
-        /// At `max_length`, `"drop-head"` fails the first record, and `"reject-publish"` rejects new ones.
-        /// `"reject-publish-dlx"` also routes the rejected messages of AMQP clients. Default: `"drop-head"`.
+        /// The policy at `max_length`: `"drop-head"` fails the record that would be delivered next,
+        /// and `"reject-publish"` rejects new ones. `"reject-publish-dlx"` also sends the rejected
+        /// messages of AMQP clients to `route_to` or `route_exchange`. Default: `"drop-head"`.
         #[arg(
             long, value_name = "drop-head|reject-publish|reject-publish-dlx",
             help = "At --max-length, fail the first record or reject new ones [default: drop-head]",
@@ -115,7 +116,8 @@ setting_group! {
         )]
         "single_active_consumer" single_active_consumer: Option<bool>;
 
-        /// Whether a queue with a route drops expired records, and routes only those that fail. Default: `false`.
+        /// Whether a queue with `route_to` or `route_exchange` drops expired records, and routes
+        /// only those that fail. Default: `false`.
         #[arg(skip)]
         "drop_expired" drop_expired: Option<bool> as OmitDefault<bool>;
 
@@ -358,7 +360,7 @@ setting_group! {
         )]
         "memory" memory_bytes: Option<u64> as Option<Size>;
 
-        /// The time limit per call. Default: `"1s"`.
+        /// The time limit per call of the module. Default: `"1s"`.
         #[arg(
             long = "deadline", value_name = "D", value_parser = crate::parse_ms,
             help = "Time limit per call, e.g. 1s; it grows with inputs from 512 KiB",

@@ -148,12 +148,14 @@ table! {
         /// Routes rejected, expired and exhausted records through this topic, instead of a dead-letter topic. They
         /// are dropped while it does not exist. Default: none.
         "route_to" route_to: Option<TopicName> = None;
-        /// Routes them through this AMQP exchange instead, such as `{ name = "failed" }`. The name `""` stands for
-        /// the queue that their key names. Default: none.
+        /// Routes rejected, expired and exhausted records through this AMQP exchange, such as
+        /// `{ name = "failed" }`, instead of a dead-letter topic. With the name `""`, each goes to
+        /// the queue that its key names. Default: none.
         "route_exchange" route_exchange: Option<ExchangeName> = None;
         /// Replaces the key of the routed records. Default: they keep their key.
         "route_key" route_key: Option<String> = None;
-        /// The name of the queue in the history of the routed records. Default: `name`.
+        /// The name of the queue in the history of failures that is added to the records sent to
+        /// `route_to` or `route_exchange`. Default: `name`.
         "route_alias" route_alias: Option<String> = None;
         /// The general settings of the queue, such as expiry, priorities and its maximum length.
         ..settings: QueueSettings;
@@ -215,7 +217,8 @@ table! {
         "arn" subscriber: FanOutSubscriber as SubscriptionArn;
         /// The ARN of the queue.
         "endpoint" endpoint: String;
-        /// The queue of each topic in `to`: the subscribed one, and then any dead-letter queue.
+        /// The queue that reads each topic in the binding's `out`: the subscribed one, and then any
+        /// dead-letter queue.
         "queues" queues: Vec<DeploymentName>;
         /// Whether the queue gets messages without their JSON envelope. Default: `false`.
         "raw" is_raw: bool = false;
@@ -245,8 +248,8 @@ table! {
         "name" name: String;
         /// Its virtual host. Default: `"/"`.
         "virtual_host" virtual_host: String = "/".to_owned();
-        /// Restricts it to one of the topics `exchange..NAME` and `NAME`, so that the other needs no right.
-        /// Default: either.
+        /// The name of an exchange can stand for the topic `exchange..NAME` or `NAME`. This allows
+        /// only the given one, so that no right on the other is needed. Default: either.
         "only" only: Option<TopicName> = None;
     }
 }

@@ -27,7 +27,8 @@ impl Admin {
     ///
     /// # Errors
     /// [`Error::Rejected`] if the deployment, its dead-letter topic or the partition does not
-    /// exist, or if the deployment is not a consumer.
+    /// exist, or if the deployment cannot have dead letters, such as a router or a queue that drops
+    /// failed records.
     pub async fn dead_letters(
         &self,
         name: DeploymentName,

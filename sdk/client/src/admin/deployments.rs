@@ -219,8 +219,8 @@ impl Admin {
     ///
     /// # Errors
     /// [`Error::Rejected`] if the deployment does not exist or is not a webhook, if a setting is
-    /// invalid, if the request's mode does not accept a new selection, or if the broker has lost
-    /// its secrets key.
+    /// invalid, if the request's mode does not accept the impact of a new selection of records, or
+    /// if the broker has lost the key that encrypts its stored secrets.
     pub async fn alter_webhook(&self, change: AlterWebhook) -> Result<Deployed, Error> {
         self.call(ops::WebhookAlter(Box::new(change))).await
     }
@@ -235,8 +235,8 @@ impl Admin {
     }
 
     /// Replaces the signing secret of a webhook like [`rotate_webhook`](Self::rotate_webhook), and
-    /// also sets or removes `headers`. If the broker has lost its secrets key, they must include
-    /// each secret header.
+    /// also sets or removes `headers`. If the broker has lost the key that encrypts its stored
+    /// secrets, `headers` must include each header that has a secret value.
     ///
     /// # Errors
     /// [`Error::Rejected`] if the deployment does not exist or is not a webhook, or if a header is

@@ -116,7 +116,7 @@ impl Admin {
     /// [`Error::Rejected`] in these cases:
     ///
     /// - `timeout` has passed and the record is not processed yet. This error is retryable.
-    /// - The record was dead-lettered, or dropped without a call.
+    /// - The record was dead-lettered, dropped without being passed to the module, lost or skipped.
     /// - The deployment, the partition or the offset does not exist, or the topic is not a source.
     /// - `timeout` is too long.
     pub async fn wait_until_processed(

@@ -124,7 +124,7 @@ pub struct Ack {
     pub partition: u32,
     /// The record's offset.
     pub offset: Offset,
-    /// Whether the record was discarded as a duplicate, because the topic already has its
+    /// Whether the record is a duplicate that was not stored, because the topic already has its
     /// idempotency key. The partition and offset are then those of the existing record.
     pub duplicate: bool,
     /// The time at which the broker appended the record.

@@ -98,7 +98,8 @@ pub(super) struct Queue {
     last_request: u64,
     /// The partition for the next batch of records without a key.
     next_partition: u32,
-    /// The number of the topic's shards, which is the distance between the partitions of this one.
+    /// The number of shards that the topic is spread over. This queue's shard has every `stride`-th
+    /// partition.
     stride: u32,
     /// Whether the producer has been dropped, so that no more records will be pushed.
     closed: bool,
@@ -263,8 +264,8 @@ impl Queue {
         }
     }
 
-    /// Adds a partition to the ready list, if it has a batch that may be sent and is not listed
-    /// yet.
+    /// Adds a partition to `ready`, the list of partitions to send from, if it has a batch that may
+    /// be sent and is not listed yet.
     fn mark_ready(&mut self, partition: u32) {
         let queue = &mut self.queues[partition as usize];
         if queue.may_send(self.idempotent) && !queue.is_ready {
@@ -340,7 +341,8 @@ impl Queue {
         self.closed && self.is_idle()
     }
 
-    /// Returns the response cells of all batches that have no outcome yet, in no particular order.
+    /// Returns, for each batch that has no outcome yet, the cell in which that outcome can be
+    /// awaited, in no particular order.
     pub(super) fn outstanding(&self) -> Vec<AckCell> {
         let waiting = self.queues.iter().flat_map(|queue| &queue.waiting);
         let batches = self.sent.values().chain(waiting).chain(&self.atomic);

@@ -1,4 +1,5 @@
-//! The task that sends a producer's batches to one shard, and receives the responses.
+//! The task that sends a producer's batches to one shard, and receives the responses. It takes the
+//! batches from a *queue* that it shares with the producer.
 //!
 //! It uses one stream at a time, and opens a new one if that is lost. An idempotent producer
 //! *registers* with the shard to get an *identity*, under which the broker recognizes resent

@@ -70,13 +70,14 @@ struct Tracks {
 /// A member's progress in one partition.
 #[derive(Debug)]
 struct Track {
-    /// The identity of the only reader whose batches may be processed, as its handle for credit.
-    /// `None` before a reader has started, and once the partition is revoked.
+    /// Identifies the only reader of the partition whose batches may be processed. This is the
+    /// handle through which that reader gets its credit back, and is compared by pointer. `None`
+    /// before a reader has started, and once the partition is revoked.
     reader: Option<Arc<ReturnedCredit>>,
     /// The offset of the next record to process.
     next: Offset,
-    /// The group's committed offset, or `None` if it has no valid one. A commit is due whenever this
-    /// differs from `next`.
+    /// The group's committed offset, or `None` if it has no valid one. A commit is due whenever
+    /// this differs from the offset of the next record to process.
     committed: Option<Offset>,
 }
 

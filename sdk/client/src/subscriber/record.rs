@@ -51,8 +51,8 @@ impl ConsumedBatch {
     }
 }
 
-/// The records that a subscription has omitted because its expression failed on them, for example
-/// because a value is not JSON or lacks a field.
+/// The records that a subscription has omitted because its filter expression failed on them, for
+/// example because a value is not JSON or lacks a field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnevaluatedRecords {

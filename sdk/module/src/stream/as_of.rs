@@ -96,8 +96,9 @@ impl<L: Codec, R: Codec> AsOfJoin<L, R> {
     /// Sets the policy for late records; the default is [`Late::DeadLetter`].
     ///
     /// A left record is late if it is behind the watermark. A right record is late if the watermark
-    /// has reached a later right record. With [`Late::Emit`], a late left record is paired if its
-    /// partner is still stored, and a late record without an output becomes the dead letter `late`.
+    /// has reached a later right record. With [`Late::Emit`], a late left record is paired if the
+    /// right record of its time is still stored, and a late record without an output becomes a dead
+    /// letter with the reason `late`.
     #[must_use]
     pub const fn late(mut self, late: Late) -> Self {
         self.late = late;
@@ -175,8 +176,9 @@ impl<L: Codec, R: Codec> AsOfJoin<L, R> {
         self.owner.owns(timer)
     }
 
-    /// Pairs the left record that has waited in a timer, and returns done with its output. A timer
-    /// that is redriven after its partner has expired is late.
+    /// Pairs the left record that has waited in a timer, and returns done with its output. If the
+    /// timer is redriven after the matching right record has expired, the left record is treated as
+    /// late.
     ///
     /// # Errors
     /// If this join does not [own](Self::owns) the timer, a value cannot be decoded, or `emit`

@@ -10,9 +10,9 @@
 //!
 //! **Elements are deleted only when the timers of all their windows are done**, so a redriven timer
 //! still finds them. Meanwhile, other windows may get elements in the same range of time. An
-//! element's *arrival*, which is its time plus its delay, tells them apart. The arrival is before
-//! the end of each window that the element belongs to, and not before the end of any window that it
-//! was too late for.
+//! element's *arrival*, which is its time plus its delay, tells them apart. The *delay* is 0 unless
+//! the record was behind the window's clock. The arrival is before the end of each window that the
+//! element belongs to, and not before the end of any window that it was too late for.
 
 use std::marker::PhantomData;
 use std::ops::Range;
@@ -31,10 +31,12 @@ use crate::{Error, Result, Verdict};
 const VALUES: &str = "values/";
 const SWEEP: &str = "sweep/";
 const HOLDS: &str = "open/";
-/// The most hopping windows that may contain the same time. One call may have to open them all.
+/// The most hopping windows that may contain the same time. One handler call may have to open them
+/// all.
 const OVERLAP_MAX: u64 = 2000;
-/// A call stops deleting elements after this many bytes of entries. That leaves most of the
-/// broker's limit on the changes of a call to the module.
+/// A handler call stops deleting elements after this many bytes of entries. The broker limits the
+/// state changes of a handler call, and most of that limit stays available for the module's own
+/// changes.
 const STEP_BYTES_MAX: usize = 256 << 10;
 /// The bytes that the broker counts for a state change, besides its record key, name and value.
 const OVERHEAD_BYTES: usize = 128;
@@ -83,8 +85,8 @@ impl Selection {
         if (earliest_ms..=latest_ms).contains(&arrival_ms) { Ok(Some(value)) } else { Ok(None) }
     }
 
-    /// Deletes as many of the selected elements as one call may, and sets a timer for the rest.
-    /// `timer` is the timer that is being handled.
+    /// Deletes as many of the selected elements as one handler call may, and sets a timer for the
+    /// rest. `timer` is the timer that is being handled.
     #[track_caller]
     fn delete(mut self, timer: &Timer) -> Result<()> {
         let mut bytes = 0;
@@ -184,11 +186,12 @@ enum Shape {
 /// }
 /// ```
 ///
-/// One call reads a window, within its deadline. If it fails, the values stay until a retry or a redrive
-/// is done, and other windows are not affected.
+/// A window must be read within the deadline of a single call of `on_timer`. If that fails, the
+/// values stay until a retry or a redrive returns done, and other windows are not affected.
 #[derive(Debug)]
 pub struct Collecting<T> {
-    /// The shared settings. Only sessions use the aggregate, which is the range of their elements'
+    /// The settings that all kinds of windows have, such as the name and the policy for late
+    /// records. Only session windows keep an aggregate, which is the range of their elements'
     /// arrivals.
     common: Common<Arrivals>,
     shape: Shape,

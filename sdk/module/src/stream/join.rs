@@ -1,8 +1,8 @@
 //! Interval joins, which pair the *left* and *right* records of a key that are close in event time.
 //!
 //! Each record is stored as the entry `NAME/SIDE/TIME/TOPIC/PARTITION/OFFSET`, and *scans* the
-//! entries of the other side for its partners. If one call cannot finish the scan, the timer
-//! `NAME/resume/SIDE/…` continues it in further *steps*. Meanwhile, the stored record has a
+//! entries of the other side for its partners. If one handler call cannot finish the scan, the
+//! timer `NAME/resume/SIDE/…` continues it in further *steps*. Meanwhile, the stored record has a
 //! *cursor*: the last name that its scan has passed.
 //!
 //! **Of two records, the one whose scan passes the other second emits their pair.** So each pair is
@@ -26,7 +26,7 @@ use crate::{Context, Message, Output, Result, Verdict};
 /// The most stored records of the other side that one step of a scan reads.
 const STEP_RECORDS_MAX: usize = 1000;
 /// A step of a scan ends once it has read and produced this many bytes, to stay well within the
-/// broker's limits on a call.
+/// broker's limits on a handler call.
 const STEP_BYTES_MAX: usize = 1 << 20;
 /// The part of the name, after `NAME/`, of the timers that report late records without an output.
 const UNPAIRED: &str = "unpaired/";
@@ -97,10 +97,10 @@ pub(super) type EmitUnmatched<L> = fn(Unmatched<'_, L>) -> Result<Option<Output>
 /// }
 /// ```
 ///
-/// One call pairs at most 1,000 records or about 1 MiB. The rest follows in timers, before the next
-/// record, so **pass the join's timers to [`resume`](Self::resume)**. Their outputs have the watermark as
-/// their create time. If such a timer becomes a dead letter, its redrive pairs only the records that
-/// have not expired by then.
+/// One handler call pairs at most 1,000 records or about 1 MiB. The rest follows in timers, before
+/// the next record, so **pass the join's timers to [`resume`](Self::resume)**. Their outputs have
+/// the watermark as their create time. If such a timer becomes a dead letter, its redrive pairs
+/// only the records that have not expired by then.
 #[derive(Debug)]
 pub struct IntervalJoin<L, R> {
     owner: Owner,
@@ -314,8 +314,8 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     }
 
     /// Cancels the timer that would emit a left record as unmatched. `left` is the name of the
-    /// record's entry. Returns the bytes that this adds to the call's changes, or 0 if there is no
-    /// such timer.
+    /// record's entry. Returns the bytes that this adds to the state changes of the handler call,
+    /// or 0 if there is no such timer.
     #[track_caller]
     fn cancel_unmatched(&self, key: &[u8], left: &str) -> Result<usize> {
         let id: String = self.owner.require_key(self.left.records, left)?;
@@ -328,7 +328,8 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     }
 
     /// Runs one step of a scan: pairs a record of the `own` side with as many records of the
-    /// `other` side as one call may. Stores the record, and sets a timer if the scan is unfinished.
+    /// `other` side as one handler call may. Stores the record, and sets a timer if the scan is
+    /// unfinished.
     ///
     /// `emit` gets the record's value, a partner's value and the partner's event time.
     #[track_caller]

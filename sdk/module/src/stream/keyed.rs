@@ -20,8 +20,8 @@
 //! ```
 //!
 //! If the record has no key, accessing an entry fails the attempt as `missing-key`. It fails as
-//! `state-limit` if the key has more than 4 KiB, a name more than 1 KiB, a value more than 1 MiB, or
-//! the changes of one call more than 2 MiB. Times are milliseconds since the Unix epoch.
+//! `state-limit` if the key has more than 4 KiB, a name more than 1 KiB, a value more than 1 MiB,
+//! or the changes of one handler call more than 2 MiB. Times are milliseconds since the Unix epoch.
 
 use std::iter;
 
@@ -35,9 +35,9 @@ const FIRST_PAGE: u32 = 8;
 
 /// How far in the past the first timer of a task with several steps is set, in milliseconds.
 ///
-/// A task that is too large for one call continues in timers. While their due times are in the
-/// past, they fire before any record is handled or expires. Each further timer must be later than
-/// the previous one, and is so by 1 ms.
+/// A task that is too large for one handler call continues in timers. While their due times are in
+/// the past, they fire before any record is handled or expires. Each further timer must be later
+/// than the previous one, and is so by 1 ms.
 const STEP_LEAD_MS: u64 = 10_000;
 
 /// The clock that a due time refers to.
@@ -119,8 +119,8 @@ pub struct Entry {
     pub value: Vec<u8>,
 }
 
-/// Returns the value of an entry of the current key, including the changes of this call, or `None`
-/// if there is no such entry.
+/// Returns the value of an entry of the current key, including the changes of this handler call, or
+/// `None` if there is no such entry.
 #[must_use]
 pub fn get(name: &str) -> Option<Vec<u8>> {
     host::keyed_get(name)

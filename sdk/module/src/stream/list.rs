@@ -4,7 +4,7 @@
 //! which has the range of the numbers in use.
 //!
 //! *Removing* elements only moves the start of that range. Their entries are *deleted* afterwards,
-//! as many as one call may, and the rest by the timer `NAME/sweep`.
+//! as many as one handler call may, and the rest by the timer `NAME/sweep`.
 
 use std::marker::PhantomData;
 use std::panic::Location;
@@ -16,13 +16,13 @@ use super::typed::Ttl;
 use super::{Codec, Due, Entry, TimeDomain, Timer, as_ms, keyed};
 use crate::{Result, Verdict};
 
-/// The most entries that one call deletes. With the longest record key, that is about half of the
-/// broker's limit on the changes of a call.
+/// The most entries that one handler call deletes. With the longest record key, that is about half
+/// of the broker's limit on the state changes of a handler call.
 const STEP_ENTRIES_MAX: usize = 256;
-/// A call stops deleting entries once their values add up to this many bytes, since it has to read
-/// them.
+/// A handler call stops deleting entries once their values add up to this many bytes, since it has
+/// to read them.
 const STEP_BYTES_MAX: usize = 4 << 20;
-/// The name of the timer that continues to delete entries, after the name of the list.
+/// The part after `NAME/` in the name of the timer that continues to delete entries.
 const SWEEP: &str = "sweep";
 
 /// The bookkeeping of a list, in which `deleted <= removed <= last`.
@@ -60,8 +60,8 @@ struct Head {
 /// }
 /// ```
 ///
-/// Removed elements leave the list at once, but one call deletes at most 256 entries or 4 MiB. The rest
-/// follows in timers, so **pass the list's timers to [`resume`](Self::resume)**.
+/// Removed elements leave the list at once, but one handler call deletes at most 256 entries or 4
+/// MiB. The rest follows in timers, so **pass the list's timers to [`resume`](Self::resume)**.
 #[derive(Debug)]
 pub struct ListState<T> {
     owner: Owner,
@@ -79,7 +79,8 @@ impl<T: Codec> ListState<T> {
         Self { owner: Owner::new(name), ttl: Ttl(None), element: PhantomData }
     }
 
-    /// Gives each element a time to live, as [`ValueState::ttl`](super::ValueState::ttl) does.
+    /// Makes each element expire this long after it was added, counted as in
+    /// [`ValueState::ttl`](super::ValueState::ttl).
     ///
     /// An element never expires before the elements that precede it. So a list that an earlier
     /// version of the module began without a time to live keeps all its elements.
@@ -120,7 +121,8 @@ impl<T: Codec> ListState<T> {
         Ok(self.len()? == 0)
     }
 
-    /// Iterates over the elements, oldest first. It reads pages as it goes, within the limits of the call.
+    /// Iterates over the elements, oldest first. It reads pages as it goes, within the time and
+    /// memory limits of the handler call.
     #[track_caller]
     pub fn iter(&self) -> impl Iterator<Item = Result<T>> + use<T> {
         let caller = Location::caller();
@@ -172,8 +174,8 @@ impl<T: Codec> ListState<T> {
         Ok(Verdict::done([]))
     }
 
-    /// Deletes as many entries of removed elements as one call may, sets a timer for the rest, and
-    /// stores the head. `timer_ms` is the due time of the current such timer, if this call is one.
+    /// Deletes as many entries of removed elements as one handler call may, sets a timer for the
+    /// rest, and stores the head. If such a timer is being handled, `timer_ms` is its due time.
     #[track_caller]
     fn delete_removed(&self, mut head: Head, timer_ms: Option<u64>) -> Result<()> {
         let mut bytes = 0;

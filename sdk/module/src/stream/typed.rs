@@ -168,7 +168,8 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
         Self { owner: Owner::new(name), ttl: Ttl(None), entry: PhantomData }
     }
 
-    /// Makes each value expire, as [`ValueState::ttl`] does.
+    /// Makes each value expire this long after it was last written, counted as in
+    /// [`ValueState::ttl`].
     #[must_use]
     pub const fn ttl(mut self, domain: TimeDomain, ttl: Duration) -> Self {
         self.ttl = Ttl(Some((domain, as_ms(ttl))));
@@ -224,8 +225,8 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
         self.range(..)
     }
 
-    /// Iterates over a range of keys, in ascending order. It reads pages as it goes, within the limits
-    /// of the call.
+    /// Iterates over a range of keys, in ascending order. It reads pages as it goes, within the
+    /// time and memory limits of the handler call.
     #[track_caller]
     pub fn range<R: RangeBounds<K>>(
         &self,

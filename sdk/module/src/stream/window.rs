@@ -28,14 +28,16 @@ use super::name::Owner;
 use super::{Codec, Due, Late, TimeDomain, Timer, as_ms, decimal, keyed};
 use crate::{Context, Result, Verdict};
 
-/// The part of an open window's entry name between `NAME/` and its end, which is empty.
+/// The text between `NAME/` and the window's end time in the entry name of an open window: there is
+/// none.
 pub(super) const OPEN: &str = "";
-/// The part of a late result's entry name between `NAME/` and its end.
+/// The text between `NAME/` and the window's end time in the entry name of a late result.
 pub(super) const LATE: &str = "late/";
 /// The entry name of the latest session, after `NAME/`. It sorts after all slots, and before [`LATE`].
 const LAST: &str = "last";
-/// The size of the largest session that is stored under [`LAST`]. A larger one stays under its slot,
-/// because moving it there later would count toward the broker's limit on the changes of a call.
+/// The size of the largest session that is stored under [`LAST`]. A larger one stays under its
+/// slot, because moving it there later would count toward the broker's limit on the state changes
+/// of a handler call.
 const LAST_BYTES_MAX: usize = 4096;
 
 /// A window that has closed. Times are milliseconds since the Unix epoch.

@@ -275,7 +275,7 @@ impl<M> TestDriver<M> {
     }
 
     /// Sets the deployment's `idle`: a source without a record for this long no longer holds the
-    /// watermark. While all sources are idle, the watermark advances with the clock.
+    /// watermark back. While all sources are idle, the watermark advances with the clock.
     #[must_use]
     pub fn with_idle(mut self, idle: Duration) -> Self {
         self.idle_ms = Some(as_ms(idle)).filter(|ms| *ms > 0);

@@ -89,7 +89,8 @@ pub(super) struct Attempt {
     pub(super) undo: Vec<(EntryId, Option<Stored>)>,
     /// The size of the run's last change to each entry and to each key of the consumer state.
     pub(super) changes: BTreeMap<String, usize>,
-    /// The sum of the sizes in `changes`.
+    /// The total size of the run's state changes, counting only the last change to each entry or
+    /// key.
     pub(super) changed_bytes: usize,
     /// The number of idempotency keys in the host's list of claims when the run began.
     pub(super) claims_before: usize,
@@ -193,8 +194,8 @@ impl Lane {
         (key, name.to_owned())
     }
 
-    /// Returns the depth of a timer that the current call sets. Fails the attempt if the timer
-    /// would continue an endless loop.
+    /// Returns the depth of a timer that the current handler call sets. Fails the attempt if the
+    /// timer would continue an endless loop.
     fn depth(&mut self, name: &str, due: Due) -> u32 {
         let behind_ms = self.clock_ms(due.domain).saturating_sub(due.at_ms);
         let Some((timer, depth)) = &self.attempt().timer else { return 0 };
@@ -216,8 +217,8 @@ impl Lane {
         if has_passed { depth + 1 } else { 0 }
     }
 
-    /// Sets or removes an entry for the handler, within the limits of a call and so that it can be
-    /// undone.
+    /// Sets or removes an entry for the handler, within the limits of a handler call and so that it
+    /// can be undone.
     fn change(&mut self, name: &str, new: Option<Stored>) {
         let id = self.id(name);
         let value = new.as_ref().map_or(&[][..], |new| &new.value);
@@ -228,8 +229,8 @@ impl Lane {
 }
 
 impl Attempt {
-    /// Counts a state change toward the limits of a call, and fails the attempt if it exceeds one.
-    /// A later change with the same `id` replaces the earlier one in that count.
+    /// Counts a state change toward the limits of a handler call, and fails the attempt if it
+    /// exceeds one. A later change with the same `id` replaces the earlier one in that count.
     fn count(&mut self, id: String, key_bytes: usize, value: &[u8]) {
         check_size("a value", value.len(), VALUE_BYTES_MAX);
         let bytes = key_bytes + value.len() + OVERHEAD_BYTES;
@@ -286,7 +287,8 @@ pub(super) fn check_random(count: u32) {
     }
 }
 
-/// Applies the limits of a driver's call to a change of [`state`](crate::state).
+/// Counts a change of [`state`](crate::state) toward the limits of a handler call, if a test driver
+/// is making one.
 pub(super) fn count_change(key: &str, value: &[u8]) {
     check_state_key(key);
     with_lane(|lane| {

@@ -22,7 +22,8 @@ pub(crate) struct Selection {
     positions: BTreeSet<(u32, Offset)>,
 }
 
-/// Returns a cursor over the dead letters of a deployment.
+/// Returns a `Cursor`, with which the calling language iterates over the dead letters of a
+/// deployment.
 pub(super) async fn open(client: &Client, name: DeploymentName) -> Result {
     let deployment = client.admin().deployment(name).await?;
     let reader = client.dead_letters(&deployment).await?;
@@ -60,8 +61,9 @@ impl Selection {
         .await
     }
 
-    /// Calls `request` for all selected dead letters, in chunks of one partition that the broker
-    /// accepts. Returns how many have changed, were already closed, and are still open.
+    /// Calls `request` for all selected dead letters, in chunks that each belong to one partition
+    /// and are small enough for one request. Returns how many dead letters were redriven or purged,
+    /// how many were already closed, and how many are still open.
     async fn apply<F>(&self, request: impl Fn(u32, Vec<Offset>) -> F) -> Result
     where
         F: Future<Output = std::result::Result<DeadLettersMarked, Error>>,

@@ -72,7 +72,8 @@ impl Confirm {
     }
 }
 
-/// Waits until a replay has ended or needs a decision, and returns its description.
+/// Waits until a replay has ended, is paused, or is a repair that awaits confirmation. Returns its
+/// description.
 pub(super) async fn wait(admin: &Admin, id: ReplayId) -> Result {
     let admin = admin.clone().persistent();
     loop {

@@ -1,4 +1,7 @@
 //! Reads the state of modules for the language bindings.
+//!
+//! A *cursor* here is a sequence that the calling language iterates over, not the progress of a
+//! lane.
 
 use std::time::Duration;
 
@@ -16,7 +19,8 @@ use crate::{Failure, Result, Value};
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Read {
     name: DeploymentName,
-    /// Whether the result is a cursor over the keys with a prefix, rather than the list for one key.
+    /// Whether to return a cursor over the values of all keys with a given prefix, rather than a
+    /// list of the values of one key.
     #[serde(default)]
     scan: bool,
     entry: Option<String>,
@@ -25,7 +29,8 @@ pub(crate) struct Read {
     unkeyed: bool,
     /// A record that the deployment must have processed before the state is read.
     processed: Option<SourceOffset>,
-    /// The longest time to wait for the record in `processed`.
+    /// The longest time to wait for the deployment to process the record that the argument
+    /// `processed` names, before the state is read.
     wait_ms: Option<u64>,
 }
 

@@ -39,8 +39,9 @@ pub(crate) struct Subscribe {
 }
 
 impl Subscribe {
-    /// Subscribes, and returns a cursor over the records. A group member is also registered to be
-    /// closed with its client.
+    /// Subscribes, and returns a `Cursor`, with which the calling language iterates over the
+    /// records. A member of a consumer group is also registered, so that closing its client closes
+    /// it.
     pub(super) async fn open(self, client: &Client, owner: Owner) -> Result {
         if self.expression.is_some() && self.filter.is_some() {
             return Err(Failure::invalid("a subscription takes either `where` or `filter`"));

@@ -1,5 +1,5 @@
-//! A producer's batches from when they are closed until their outcome is known, and their order
-//! within a partition.
+//! A producer's batches from when they are *closed* (accept no more records) until their outcome is
+//! known, and their order within a partition.
 //!
 //! An idempotent producer numbers the records of each partition consecutively. A batch carries the
 //! *sequence* of its first record, by which the broker recognizes a resent batch, and rejects a
@@ -59,7 +59,8 @@ pub(super) struct PartitionQueue {
     /// Whether a batch was rejected, and so left a gap in the sequences. The broker rejects the later
     /// batches too, and they are renumbered once none of them is in flight.
     pub(super) rewinding: bool,
-    /// Whether the partition is in the queue's list of partitions that are ready to send.
+    /// Whether the partition is in `Queue::ready`, the producer's list of the partitions that may
+    /// have a batch to send.
     pub(super) is_ready: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Applies the broker's responses, and the end of a stream, to a producer's queue.
+//! Applies the broker's responses, and the end of a stream, to a producer's *queue*: its unsent and
+//! unacknowledged batches for one shard.
 //!
 //! An idempotent producer registers with the broker to get an *identity*, and numbers the records
 //! of each partition with *sequences*. This file relies on two guarantees of the broker:
@@ -6,6 +7,10 @@
 //! - It responds to the frames of a stream in order, and checks the batches of a partition in
 //!   order. So the batches after a rejected one have a sequence gap, and are never appended.
 //! - A batch that is resent with its sequence is appended only once.
+//!
+//! A batch is *open* while it accepts records, and then *closed*. An *order group* is a set of
+//! records that keep their order, such as those of one partition. A *permit* stands for one byte of
+//! the producer's buffer.
 
 use logmill_wire::{Ack, ErrorCode};
 
@@ -171,8 +176,8 @@ impl Queue {
         }
     }
 
-    /// Releases the buffer permits of a completed request. If it was the last outstanding one of its
-    /// order group, the group's open batch becomes due.
+    /// Releases the buffer permits of a completed request. If it was the last outstanding one of
+    /// its order group, the group's open batch may now be closed and sent.
     fn release(&mut self, batch: &InFlightBatch) {
         self.room.add_permits(batch.permits as usize);
         let Some(index) = batch.group else { return };
@@ -215,7 +220,8 @@ impl Queue {
         }
     }
 
-    /// Fails all open and waiting batches with this error. None of them may have been sent.
+    /// Fails all open and waiting batches with this error. Call this only if none of them has ever
+    /// been sent.
     pub(in super::super) fn fail_unsent(&mut self, error: &Error) {
         self.close_all_batches();
         for batch in self.take_waiting() {
