@@ -64,7 +64,7 @@ fn budget(kind: BudgetKind) -> [String; 4] {
             "SQS allows about 120,000 messages in flight per queue. RabbitMQ blocks all publishers at 60% of the memory",
         ],
         BudgetKind::Clients => [
-            "256 MiB, but from 1/64 to 1/32 of the memory",
+            "256 MiB, clamped to between 1/64 and 1/32 of the memory",
             "The members of consumer groups: 8 KiB each, and large metadata",
             "Kafka has no limit but its heap",
         ],
