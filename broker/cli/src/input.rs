@@ -210,14 +210,6 @@ impl<R: Read> Reader<R> {
                 Ok(Piece::Line(line, bytes)) => {
                     group.push(line);
                     group_bytes += bytes;
-                    // Unless the next line is already buffered, it may take long to arrive.
-                    if group_bytes < GROUP_BYTES && self.lines.buffer().contains(&b'\n') {
-                        continue;
-                    }
-                    group_bytes = 0;
-                    if !send(std::mem::take(&mut group)) {
-                        return Ok(self.misses);
-                    }
                 }
                 Ok(Piece::End) => {
                     send(group);
@@ -227,6 +219,15 @@ impl<R: Read> Reader<R> {
                     send(group);
                     return Err(stop);
                 }
+            }
+
+            // Unless the next line is already buffered, it may take long to arrive.
+            if group_bytes < GROUP_BYTES && self.lines.buffer().contains(&b'\n') {
+                continue;
+            }
+            group_bytes = 0;
+            if !send(std::mem::take(&mut group)) {
+                return Ok(self.misses);
             }
         }
     }
@@ -314,6 +315,13 @@ mod tests {
     async fn lines_are_forwarded_as_they_arrive_and_the_last_needs_no_newline() {
         let (groups, stop) = groups(&["a\nb\n", "c\nd", "e\n\nf"], LineFormat::Lines).await;
         assert_eq!(groups, [vec!["a", "b"], vec!["c"], vec!["de", ""], vec!["f"]]);
+        assert!(stop.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_record_before_a_blank_line_does_not_wait_for_the_next_record() {
+        let (groups, stop) = groups(&["1\n\n", "2\n"], LineFormat::Ndjson).await;
+        assert_eq!(groups, [["1"], ["2"]]);
         assert!(stop.is_none());
     }
 
