@@ -228,7 +228,10 @@ async fn follow(session: &mut Session, trace: &Trace) -> Result<()> {
         }
         next.extend(successors(&trace));
     }
-    session.output.text("there are more outputs; trace them by their positions")
+    if !next.is_empty() {
+        session.output.text("there are more outputs; trace them by their positions")?;
+    }
+    Ok(())
 }
 
 fn format_copy(copy: &TracedCopy) -> String {
