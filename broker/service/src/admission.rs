@@ -157,14 +157,14 @@ fn reserved_slots(connections_max: usize) -> usize {
     (connections_max / 100).max(limits::RESERVED_CONNECTIONS_MIN)
 }
 
-/// The process's limit on open files. It is divided up so that sockets never take the file
+/// The process's limit on open files. It is divided up so that sockets leave the file
 /// descriptors that the log needs.
 #[derive(Debug, Clone, Copy)]
 struct OpenFiles(usize);
 
 impl OpenFiles {
-    /// The number of TCP listeners for whose visitors file descriptors are set aside: HTTP, Kafka
-    /// and AMQP.
+    /// The number of TCP listeners for whose visitors file descriptors are set aside. The
+    /// visitors of a fourth and a fifth enabled listener can use up to half of those for the log.
     const LISTENERS: usize = 3;
 
     fn current() -> Self {

@@ -199,6 +199,9 @@ impl BatchLayout {
 }
 
 /// A produce request in the form in which it is sent to the owner of another shard.
+///
+/// Of the request's options, only `is_moved` is sent. The owner thus does not check that the
+/// addressed queue exists, and rejects the whole request if a queue is full.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct SentBatches {
     batches: Vec<SentBatch>,

@@ -493,13 +493,13 @@ impl LaneLeases {
     }
 }
 
-/// Returns the name of the worker that holds a lease, or `None` if the worker gave no name.
+/// Returns the name of the worker that holds a lease, or `None` if the lease is stored without one.
 fn worker_of(lease: &Lease) -> Option<&String> {
     lease.lessee.as_ref().map(|lessee| &lessee.worker)
 }
 
-/// Returns how long a worker has held a lease, in milliseconds, or `None` if the worker gave no
-/// name.
+/// Returns how long a worker has held a lease, in milliseconds, or `None` if the lease is stored
+/// without a worker.
 fn age_ms(lease: &Lease, now: Timestamp) -> Option<u64> {
     lease.lessee.as_ref().map(|_| lease.since.ms_until(now))
 }
