@@ -155,26 +155,16 @@ pub(super) fn changed_keys(step: &Step<'_>) -> Vec<SettingChange> {
 
 /// Converts a changed setting from the broker's name and values to the key and values of the
 /// project file.
+///
+/// A setting `NAME_ms` is a duration with the key `NAME`, and `NAME_bytes` is a size. Only the
+/// settings whose key or value differs in another way are listed.
 fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
     let SettingChange { setting, before, after } = change;
     let is_alternate = |value: &Option<String>| value.as_deref().and_then(alternate).is_some();
     // `format` converts a value. Where it returns `None`, the value is shown as it is.
     let (key, format): (&str, fn(&str) -> Option<String>) = match setting.as_str() {
-        "retention_time_ms" => ("retention_time", duration),
-        "dedupe_window_ms" => ("dedupe_window", duration),
-        "ttl_ms" => ("ttl", duration),
-        "delay_ms" => ("delay", duration),
-        "default_delay_ms" => ("default_delay", duration),
-        "expires_ms" => ("expires", duration),
         "max_message_bytes" => ("max_message_size", size),
         "max_record_bytes" => ("max_record_size", size),
-        "lease_ms" => ("lease", duration),
-        "deadline_ms" => ("deadline", duration),
-        "idempotency_window_ms" => ("idempotency_window", duration),
-        "state_history_ms" => ("state_history", duration),
-        "grace_ms" => ("grace", duration),
-        "idle_ms" => ("idle", duration),
-        "retention_bytes" => ("retention_bytes", size),
         "memory_bytes" => ("memory", size),
         "max_state_bytes" => ("max_state", size),
         "bytes_per_second" => ("max_bytes_per_second", size),
@@ -188,7 +178,13 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
         }),
         "topic" => ("out", |_| None),
         "expression" => ("schedule", |_| None),
-        other => (other, |_| None),
+        // A name with a dot, such as `config.wait_ms`, was chosen by the user and implies no unit.
+        name if name.contains('.') => (name, |_| None),
+        name => match name.strip_suffix("_ms") {
+            Some(key) => (key, duration),
+            None if name.ends_with("_bytes") => (name, size),
+            None => (name, |_| None),
+        },
     };
 
     // How the file writes a setting that the broker reports as absent.
@@ -297,6 +293,8 @@ mod tests {
         for (setting, before, after, expected) in [
             ("retention_time_ms", None, Some("604800000"), "retention_time unlimited 7d"),
             ("memory_bytes", Some("67108864"), Some("1000001"), "memory 64MiB 1000001"),
+            ("http_timeout_ms", Some("30000"), Some("60000"), "http_timeout 30s 1m"),
+            ("retention_bytes", None, Some("1024"), "retention_bytes unlimited 1KiB"),
             ("config.wait_ms", Some("1000"), None, "config.wait_ms 1000 -"),
             ("state", Some("running"), Some("paused"), "paused false true"),
             ("out", Some("[]"), Some(outputs), r#"out [] ["a","x=b"]"#),
