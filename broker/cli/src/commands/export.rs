@@ -182,12 +182,13 @@ fn remove_temporary(live: &mut Live) -> bool {
     count(live) < before
 }
 
-/// The bindings that are removed together with a topic.
+/// The bindings that are left out of the export together with a topic.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Bindings {
-    /// The bindings whose only destination is the removed topic.
+    /// Leaves out the bindings whose only destination is a topic that is not exported.
     To,
-    /// The bindings whose only destination or only source is the removed topic.
+    /// Leaves out the bindings whose only destination or only source is a topic that is not
+    /// exported.
     ToAndFrom,
 }
 

@@ -105,6 +105,8 @@ impl Executor {
             DeploymentMeasure::WithState => has_state.into(),
             DeploymentMeasure::WithClaims => has_records(PartitionId::claims_of(id)).into(),
             DeploymentMeasure::WithHistoryBeyond(ms) => {
+                // Superseded state is kept for replays. A setting of `ms` would shorten that history
+                // if it began later than under the current setting.
                 let since = match ms {
                     Some(ms) => db.clock.confirmed_now().minus_ms(*ms),
                     None => db.state_history.default_since(),

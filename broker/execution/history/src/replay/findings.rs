@@ -245,6 +245,7 @@ impl Findings {
             self.summary.counts.without_content += 1;
         }
 
+        // A delayed output is canceled by its schedule ID, so one without it will be delivered.
         let is_not_due = output.deliver_at.is_some_and(|due| due > self.replay.created_ts);
         if is_not_due && output.schedule_id.is_none() {
             self.summary.remaining.uncanceled_outputs += 1;
@@ -255,9 +256,12 @@ impl Findings {
         if output.schedule_id.is_some() {
             self.topics_with_delays.insert(topic.clone());
         }
+        // A delayed output that is delivered before it can be canceled needs a correction, which is
+        // written to `TOPIC.corrections`.
         if output.deliver_at.is_some() {
             self.summary.topics_with_corrections.insert(topic.clone());
         }
+        // The topic's contents change either way, so the preview lists its readers.
         if output.destination != HttpOutput::TOPIC {
             self.corrected_topics.insert(topic);
         }

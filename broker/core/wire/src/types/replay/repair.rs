@@ -152,7 +152,8 @@ pub struct RepairRemainder {
     pub probable_duplicates: u64,
     /// Records and timers that await a retry, a redrive or the response to a call, so the repair
     /// leaves them out. One counts only if a version other than the active one has failed on it, or
-    /// if the repair would change its content.
+    /// if the repair would change its content. Added, moved and late records that still wait behind
+    /// another record count too.
     pub awaiting_retry: u64,
     /// Records that a correction has added to an input topic, and that the module fails on or that
     /// cannot be handled at their place in the past.

@@ -14,7 +14,8 @@ pub(in crate::replay) enum Action {
     Call,
     /// The attempt fails without invoking the module, as it did in the lane.
     Fail(Box<Failure>),
-    /// The module is not called now, but in a later attempt at the same record.
+    /// The module is not called for this attempt. Either a later attempt at the same record calls
+    /// it, or the record is outside the replayed ranges.
     Defer,
     /// The module is not called, and the record is reported as skipped.
     Skip(SkipReason),
