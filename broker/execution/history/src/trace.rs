@@ -491,7 +491,7 @@ fn source_at(
             offset,
         },
         topic: catalog.topic_name(partition.topic).cloned(),
-        shard: remote.unwrap_or_else(|| db.directory.shard),
+        shard: remote.unwrap_or(db.directory.shard),
         partition: if remote.is_none() { Some(partition) } else { None },
     }
 }

@@ -164,7 +164,7 @@ fn commands(digest: ModuleDigest) -> impl Strategy<Value = Command> {
                     memory_bytes,
                     deadline_ms: None,
                     max_state_bytes: None,
-                    mode: mode.clone(),
+                    mode,
                 }
                 .into(),
                 ops::ModulePause { name: name() }.into(),

@@ -142,7 +142,7 @@ impl Directory {
         // Segments and indexes are made from journal files, of which at least one always remains.
         if directory.files.is_empty() && directory.headerless.is_empty() {
             let segment = directory.segments.first().map(|segment| &segment.path);
-            if let Some(found) = segment.or(directory.stray_indexes.first()) {
+            if let Some(found) = segment.or_else(|| directory.stray_indexes.first()) {
                 return Err(Error::JournalMissing { found: found.clone() });
             }
         }
