@@ -163,8 +163,9 @@ fn reserved_slots(connections_max: usize) -> usize {
 struct OpenFiles(usize);
 
 impl OpenFiles {
-    /// The number of TCP listeners for whose visitors file descriptors are set aside. The
-    /// visitors of a fourth and a fifth enabled listener can use up to half of those for the log.
+    /// The number of TCP listeners for whose visitors file descriptors are set aside. If all
+    /// five listeners are enabled and flooded, the visitors of the other two use up to half of the
+    /// file descriptors that are meant for the log.
     const LISTENERS: usize = 3;
 
     fn current() -> Self {

@@ -211,11 +211,6 @@ impl<'a> HeaderRef<'a> {
         self.role == HeaderRole::Native && is_reserved(self.name)
     }
 
-    /// Returns whether this is the control header `ttl` with a value that is not a duration.
-    pub fn is_invalid_ttl(&self) -> bool {
-        self.is_control(TTL_HEADER) && expiry::parse(self.value).is_none()
-    }
-
     /// Returns the length of the header's stored name, including the prefix of its role. The limit
     /// is 65,535 bytes.
     pub fn stored_name_bytes(&self) -> usize {

@@ -281,7 +281,10 @@ impl Run {
             return Ok(());
         }
 
-        let (Some((input, open)), false) = (&mut self.order.open, self.order.is_over) else {
+        if self.order.is_over {
+            return Ok(());
+        }
+        let Some((input, open)) = &mut self.order.open else {
             self.order.is_over = true;
             return Ok(());
         };
