@@ -250,6 +250,12 @@ fn show_settings(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     if let Some(exchange) = &topic.exchange {
         output.text(format_args!("  exchange         {exchange}"))?;
     }
+    if let Some(gateway) = &topic.gateway {
+        output.text(format_args!("  gateway-name     {}", gateway.name))?;
+        if let Some(settings) = &gateway.settings {
+            output.text(format_args!("  gateway-settings {settings}"))?;
+        }
+    }
     for (name, value) in &topic.labels.0 {
         output.text(format_args!("  label            {name}={value}"))?;
     }

@@ -85,8 +85,9 @@ pub enum Error {
         /// The limit, in bytes.
         max: usize,
     },
-    /// The settings that a gateway stores with a topic are not JSON. Has the parser's message.
-    #[error("the gateway settings of a topic must be JSON: {0}")]
+    /// The settings that a gateway stores with a topic are not JSON of the form that it expects.
+    /// Has the parser's message.
+    #[error("the JSON in the topic's `gateway.settings` is invalid: {0}")]
     GatewaySettings(String),
     /// A backoff has none of the supported forms.
     #[error("invalid backoff {0:?}; use fixed:1s, exp:100ms..30s or list:1s,10s,1m")]

@@ -43,11 +43,13 @@ impl GatewayTopic {
         topic
     }
 
-    /// Decodes the gateway's settings. Returns the defaults if there are none, or if they are not valid for `T`, which
-    /// only a native client can cause.
-    pub fn decode_settings<T: DeserializeOwned + Default>(&self) -> T {
-        let Some(json) = &self.settings else { return T::default() };
-        serde_json::from_str(json).unwrap_or_default()
+    /// Decodes the gateway's settings. Returns the defaults if there are none.
+    ///
+    /// # Errors
+    /// [`Error::GatewaySettings`] if they are not valid for `T`, as after a mistake in a project file.
+    pub fn decode_settings<T: DeserializeOwned + Default>(&self) -> Result<T, Error> {
+        let Some(json) = &self.settings else { return Ok(T::default()) };
+        serde_json::from_str(json).map_err(|error| Error::GatewaySettings(error.to_string()))
     }
 
     /// Checks the size limit, and that the settings are JSON.
@@ -60,11 +62,7 @@ impl GatewayTopic {
         if bytes > BYTES_MAX {
             return Err(Error::GatewayTopicSize { bytes, max: BYTES_MAX });
         }
-        if let Some(json) = &self.settings
-            && let Err(error) = serde_json::from_str::<IgnoredAny>(json)
-        {
-            return Err(Error::GatewaySettings(error.to_string()));
-        }
+        self.decode_settings::<IgnoredAny>()?;
         Ok(())
     }
 }
@@ -76,8 +74,13 @@ mod tests {
     #[test]
     fn only_settings_that_differ_from_their_defaults_are_stored() {
         assert_eq!(GatewayTopic::with_settings("t", &0_u32), GatewayTopic::new("t"));
-        assert_eq!(GatewayTopic::with_settings("t", &7_u32).decode_settings::<u32>(), 7);
-        assert_eq!(GatewayTopic::with_settings("t", &true).decode_settings::<u32>(), 0);
+        assert_eq!(GatewayTopic::with_settings("t", &7_u32).decode_settings::<u32>().unwrap(), 7);
+    }
+
+    #[test]
+    fn settings_of_another_type_are_an_error() {
+        let decoded = GatewayTopic::with_settings("t", &true).decode_settings::<u32>();
+        assert!(matches!(decoded, Err(Error::GatewaySettings(_))));
     }
 
     #[test]

@@ -76,7 +76,9 @@ impl Subscription {
 fn with_topic(mut settings: api::Subscription, topic: Option<&Topic>) -> api::Subscription {
     match topic.filter(|topic| !topic.is_hidden()) {
         Some(topic) => {
-            settings.topic_message_retention_duration = topic.describe().message_retention_duration
+            // If the topic's settings are invalid, `GetTopic` reports that. The subscription works.
+            let described = topic.describe().unwrap_or_default();
+            settings.topic_message_retention_duration = described.message_retention_duration;
         }
         None => "_deleted-topic_".clone_into(&mut settings.topic),
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_model::internal::TopicRecord;
-use logmill_model::{GatewayTopic, Right, TopicLifetime};
+use logmill_model::{Right, TopicLifetime};
 use logmill_service::{Topology, unless_missing};
 use serde::{Deserialize, Serialize};
 
@@ -18,9 +18,9 @@ use crate::message::to_duration;
 use crate::names::Name;
 
 /// The Pub/Sub settings of a topic that have no counterpart among Logmill's topic settings. They
-/// are stored with the topic's definition, in its [`GatewayTopic`].
+/// are stored with the topic's definition, in its [`GatewayTopic`](logmill_model::GatewayTopic).
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct TopicSettings {
     /// The `message_retention_duration` that the client has set, in milliseconds. The topic may
     /// keep messages longer.
@@ -84,7 +84,8 @@ impl Topic {
     /// Fails unless a Pub/Sub client has created the topic. Only such a topic can be changed or
     /// deleted through this API.
     pub(crate) fn require_own(&self) -> Result<()> {
-        if self.record.gateway.is_some() {
+        let stored_name = self.record.gateway.as_ref().map(|gateway| &gateway.name);
+        if stored_name == Some(&self.name.to_string()) {
             return Ok(());
         }
         let topic = self.name.to_topic();
@@ -93,15 +94,20 @@ impl Topic {
         )))
     }
 
-    /// Returns the topic as Pub/Sub clients see it.
-    pub(crate) fn describe(&self) -> api::Topic {
-        let settings: TopicSettings =
-            self.record.gateway.as_ref().map(GatewayTopic::decode_settings).unwrap_or_default();
-        api::Topic {
+    /// Returns the topic as Pub/Sub clients see it. Fails if its stored settings are invalid.
+    pub(crate) fn describe(&self) -> Result<api::Topic> {
+        let settings = match &self.record.gateway {
+            None => TopicSettings::default(),
+            Some(gateway) => gateway.decode_settings().map_err(|error| {
+                let topic = self.name.to_topic();
+                Error::precondition(format!("{error}; correct topic {topic} in its project file"))
+            })?,
+        };
+        Ok(api::Topic {
             name: self.name.to_string(),
             labels: settings.labels.into_iter().collect(),
             message_retention_duration: settings.requested_retention_ms.map(to_duration),
             ..api::Topic::default()
-        }
+        })
     }
 }

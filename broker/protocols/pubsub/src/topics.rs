@@ -66,7 +66,7 @@ pub(crate) async fn create(caller: &Caller, requested: api::Topic) -> Result<api
 /// Handles `GetTopic`.
 pub(crate) async fn get(caller: &Caller, request: api::GetTopicRequest) -> Result<api::Topic> {
     let name = Name::topic(&request.topic)?;
-    Ok(Topic::open(&caller.topology()?, &name, Right::Consume).await?.describe())
+    Topic::open(&caller.topology()?, &name, Right::Consume).await?.describe()
 }
 
 /// Handles `ListTopics`.
@@ -82,8 +82,9 @@ pub(crate) async fn list(
             && name.project == project
             && let Ok(topic) = Topic::new(name, record)
             && !topic.is_hidden()
+            && let Ok(described) = topic.describe()
         {
-            all.push(topic.describe());
+            all.push(described);
         }
     }
 
@@ -116,7 +117,7 @@ pub(crate) async fn update(
         let topic = Topic::open(&topology, name, Right::Admin).await?;
         topic.require_own()?;
 
-        let mut changed = topic.describe();
+        let mut changed = topic.describe()?;
         let mut change = PolicyChange::default();
         for path in paths {
             match path.as_str() {

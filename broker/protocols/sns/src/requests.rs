@@ -80,7 +80,8 @@ impl<'a> Context<'a> {
     async fn find_topic(&self, arn: &TopicArn, needed: Right) -> Result<Option<Topic>, Error> {
         let name = arn.topic();
         let record = unless_missing(self.topology.topic_for(&name, Some(needed)).await)?;
-        Ok(record.and_then(|record| Topic::from_record(&arn.region, &name, &record)))
+        let Some(record) = record else { return Ok(None) };
+        Topic::from_record(&arn.region, &name, &record)
     }
 
     /// Returns an SNS topic for a request that only reads. Fails if the topic does not exist.

@@ -39,7 +39,7 @@ pub(crate) struct Topic {
 /// The attributes and tags of an SNS topic. An attribute is `None` unless a client has set it.
 #[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 struct Settings {
     display_name: Option<String>,
     /// The JSON of the attribute `Policy`, as the client has written it.
@@ -87,24 +87,35 @@ impl Topic {
     }
 
     /// Reads the Logmill topic `name` for a client in `region`. Returns `None` if it is not an SNS
-    /// topic.
+    /// topic, and fails if its stored settings are invalid.
     pub(crate) fn from_record(
         region: &str,
         name: &TopicName,
         record: &TopicRecord,
-    ) -> Option<Self> {
-        Self::from_stored(region, name.as_str(), record.gateway.as_ref()?)
+    ) -> Result<Option<Self>, Error> {
+        let Some(stored) = &record.gateway else { return Ok(None) };
+        Self::from_stored(region, name.as_str(), stored)
     }
 
     /// Reads an SNS topic from the name, attributes and tags that [`to_stored`](Self::to_stored)
     /// has returned, for a client in `region`. Returns `None` unless the stored SNS name maps to
-    /// the Logmill topic `name`.
-    fn from_stored(region: &str, name: &str, stored: &GatewayTopic) -> Option<Self> {
+    /// the Logmill topic `name`, and fails if the stored settings are invalid.
+    fn from_stored(region: &str, name: &str, stored: &GatewayTopic) -> Result<Option<Self>, Error> {
+        let Some(arn) = Self::stored_arn(region, name, stored) else { return Ok(None) };
+        let settings = stored.decode_settings().map_err(|error| {
+            Error::parameter(
+                "TopicArn",
+                format!("{error}; correct topic {name} in its project file"),
+            )
+        })?;
+        Ok(Some(Self { arn, settings }))
+    }
+
+    /// Returns the ARN of the Logmill topic `name` in `region`, or `None` unless its stored SNS name
+    /// maps to that topic.
+    pub(crate) fn stored_arn(region: &str, name: &str, stored: &GatewayTopic) -> Option<TopicArn> {
         let arn = TopicArn::new(region, &stored.name).ok()?;
-        if arn.topic().as_str() != name {
-            return None;
-        }
-        Some(Self { arn, settings: stored.decode_settings() })
+        (arn.topic().as_str() == name).then_some(arn)
     }
 
     /// Returns the SNS name, attributes and tags in the form in which the Logmill topic stores
@@ -307,8 +318,16 @@ mod tests {
             serde_json::json!({"name": "t.fifo", "settings": settings})
         );
         assert_eq!(topic.effective_attributes().unwrap()[CONTENT_BASED], "true");
-        assert_eq!(Topic::from_stored("r", "topic..t.fifo", &stored).as_ref(), Some(&topic));
-        assert_eq!(Topic::from_stored("r", "topic..other", &stored), None);
+        assert_eq!(Topic::from_stored("r", "topic..t.fifo", &stored).unwrap(), Some(topic));
+        assert_eq!(Topic::from_stored("r", "topic..other", &stored).unwrap(), None);
+    }
+
+    #[test]
+    fn a_mistake_in_the_stored_settings_is_reported_instead_of_resetting_them() {
+        for json in [r#"{"content_based_deduplication":"true"}"#, r#"{"polcy":"{}"}"#] {
+            let stored = GatewayTopic { name: "t.fifo".into(), settings: Some(json.into()) };
+            assert!(Topic::from_stored("r", "topic..t.fifo", &stored).is_err(), "{json}");
+        }
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub(crate) async fn create(cx: &Context<'_>, mut form: Form) -> Result<Xml, Erro
     let response = Xml::default().text("TopicArn", &arn.to_string());
     let Some(declared) = declared else { return Ok(response) };
 
-    let found = Topic::from_record(&arn.region, &name, &declared).ok_or_else(|| {
+    let found = Topic::from_record(&arn.region, &name, &declared)?.ok_or_else(|| {
         Error::parameter(
             "Topic Name",
             format!("topic {name} exists, and was not created through SNS"),
@@ -84,7 +84,7 @@ pub(crate) async fn list(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error>
     form.finish()?;
     let records = cx.topology.topics(NAME_PREFIX).await?;
     let arns = records.iter().filter_map(|(name, record)| {
-        Topic::from_record(&cx.client.region, name, record).map(|topic| topic.arn)
+        Topic::stored_arn(&cx.client.region, name.as_str(), record.gateway.as_ref()?)
     });
     let (arns, next) = page.select(arns.collect(), |arn: &TopicArn| arn.topic().to_string());
     let members = arns.iter().map(|arn| Xml::default().text("TopicArn", &arn.to_string()));
