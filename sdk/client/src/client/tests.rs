@@ -33,7 +33,10 @@ async fn a_client_sends_a_hello_and_gets_the_limits() {
     let (client, (peer, hello)) =
         soon(async { tokio::join!(Client::connect(options), serve_hello(&broker)) }).await;
     let client = client.unwrap();
-    assert_eq!((hello.version, hello.client.as_str(), hello.token.as_str()), (9, "billing", TOKEN));
+    assert_eq!(
+        (hello.version, hello.client.as_str(), hello.token.as_str()),
+        (10, "billing", TOKEN)
+    );
     assert_eq!(client.welcome(), &welcome());
     soon(client.close()).await;
     let reason = soon(peer.connection.closed()).await;
