@@ -867,6 +867,23 @@ async fn check_outputs_with_bindings(broker: &Broker) {
 }
 
 #[tokio::test]
+async fn a_topic_of_corrections_is_pruned_only_with_the_topic_that_it_corrects() {
+    let broker = Broker::start(PROGRAM).await;
+    let orders = "[[topic]]\nname = 'orders'\n";
+    let declared = format!("{orders}[[topic]]\nname = 'orders.corrections'\n");
+    let project = Project::new(&declared).await;
+    project.run(&broker, "apply").await.ok();
+
+    project.declare(orders);
+    project.run(&broker, "apply --prune --yes").await.ok();
+    assert!(broker.has_topic("orders.corrections").await);
+
+    project.declare("[[topic]]\nname = 'other'\n");
+    project.run(&broker, "apply --prune --yes").await.ok();
+    assert!(!broker.has_topic("orders.corrections").await);
+}
+
+#[tokio::test]
 async fn pruning_a_binding_states_the_chain_of_auto_delete_topics() {
     let broker = Broker::start(PROGRAM).await;
     for topic in ["near", "far"] {

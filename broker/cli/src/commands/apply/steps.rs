@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use anyhow::bail;
 use logmill_client::{Error, ErrorCode};
-use logmill_model::{Owner, RouteTarget, Timestamp, Update};
+use logmill_model::{Owner, RouteTarget, Timestamp, TopicName, Update};
 use logmill_wire::{
     Change, ChangeReport, DeploymentDescription, DeploymentStatus, Impact, ReplayDescription, ops,
 };
@@ -202,9 +202,14 @@ pub(super) fn propose<'a>(
 
     let mut deletions = Vec::new();
     for (kind, name, owner) in live.resources() {
-        if project.is_some() && owner == project && !declared_keys.contains(&(kind, name)) {
-            deletions.push(deletion(kind, name, owner.cloned())?);
+        if project.is_none() || owner != project || declared_keys.contains(&(kind, name)) {
+            continue;
         }
+        // The broker deletes a topic of corrections only with the topic or module that it corrects.
+        if kind == Kind::Topic && name.parse::<TopicName>()?.corrected_topic().is_some() {
+            continue;
+        }
+        deletions.push(deletion(kind, name, owner.cloned())?);
     }
     Ok(Proposal { declared, deletions })
 }
