@@ -119,7 +119,8 @@ fn expand_short_form(root: &mut DeTable<'_>) -> Result<(), Invalid> {
     if root.contains_key("module") {
         let name = first_key.get_ref();
         let message = format!(
-            "`{name}` belongs to one module, but there are several; move it below a [[module]]"
+            "`{name}` belongs to one module; in a file with [[module]] tables, move it below its \
+             [[module]], and write a table such as [deploy] as [module.deploy]"
         );
         return Err(Invalid::at(first_key, message));
     }

@@ -196,6 +196,7 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
         "filter_policy_scope" => Some("MessageAttributes"),
         "event_time" => Some("none"),
         "grace" => Some("0s"),
+        "timeout" | "http_timeout" => Some("30s"),
         "idle" => Some("never"),
         "misplaced_keys" => Some("halt"),
         _ => None,
