@@ -37,7 +37,7 @@ pub struct TopicPolicy {
     /// processed. A topic without such readers keeps its records.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub remove_processed: bool,
-    /// Whether producers may mark records as discarded, as Redis clients do to delete entries. Only
+    /// Whether producers may mark records as discarded, for protocols that delete single records. Only
     /// readers that opt in skip such a record. It is removed once no earlier record is left and all
     /// readers have processed it.
     #[serde(skip_serializing_if = "crate::is_default")]

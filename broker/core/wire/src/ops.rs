@@ -12,7 +12,7 @@
 //! - An *impact* is a destructive effect, such as deleted records. A request's [`Mode`] lists the
 //!   impacts that the client accepts, and the request fails if it has any other.
 //! - An *owner* is the project and environment whose `logmill.toml` created a resource.
-//! - A *gateway* serves another system's protocol, such as SNS, Pub/Sub or Redis.
+//! - A *gateway* serves another system's protocol, such as SNS.
 //! - A *replay* runs a module again on past records and compares the outcomes. A *repair* is a
 //!   replay whose result is applied.
 //! - A *dead letter* is a record that a deployment gave up on. To *redrive* it is to send it back.

@@ -1,4 +1,4 @@
-//! Appends, discards and acknowledges records in a single commit, as a Redis transaction needs.
+//! Appends, discards and acknowledges records in a single commit, for a client's transaction.
 //!
 //! All changes must be in one *shard*, a log with one owning broker. *Discarding* a record marks it
 //! as deleted for the readers that opt in. An *unlimited lease* is a worker's hold on a record of a

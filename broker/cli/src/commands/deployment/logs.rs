@@ -11,7 +11,7 @@ use crate::commands::audit::parse_time;
 use crate::quantity::format_time;
 use crate::{Output, Result, Session, terminal};
 
-/// How long one request waits for a new log line, with `--follow`.
+/// How long one request waits for a new log line, while the command follows the log.
 const WAIT: Duration = Duration::from_secs(20);
 /// The maximum number of pages of the log to search for a record's lines. A limit is needed, since
 /// the log of a busy module never ends.

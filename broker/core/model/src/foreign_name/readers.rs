@@ -1,7 +1,7 @@
 //! Relates the name of a protocol's *reader* to the topics that it may read.
 //!
-//! A reader is a deployment that a gateway creates for a client, such as a Pub/Sub subscription or
-//! a Redis consumer group. Its name is `KIND..NAMESPACE..ID`, in which each part is escaped. A name
+//! A reader is a deployment that a gateway creates for a client, such as a subscription or a
+//! consumer group of its protocol. Its name is `KIND..NAMESPACE..ID`, in which each part is escaped. A name
 //! that would be too long is truncated, and ends with a hash.
 
 use super::{BYTES_MAX, HASH_BYTES, HASH_MARKER, SEPARATOR, escape};

@@ -49,7 +49,7 @@ pub struct TopicDescription {
     /// The topic's labels: names and values that the broker stores for clients.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub labels: logmill_model::TopicLabels,
-    /// The name and the settings that the gateway for SNS, Pub/Sub or Redis keeps for the topic;
+    /// The name and the settings that a gateway, such as the one for SNS, keeps for the topic;
     /// `None` unless a client of one has created it.
     pub gateway: Option<logmill_model::GatewayTopic>,
     /// The topic's settings as an AMQP exchange, if it was declared as one.

@@ -75,7 +75,7 @@ pub struct TopicSpec {
     /// The labels to set or remove, as in [`ops::TopicAlter`].
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub labels: LabelChange,
-    /// The name and the settings that the gateway for SNS, Pub/Sub or Redis keeps for the topic,
+    /// The name and the settings that a gateway, such as the one for SNS, keeps for the topic,
     /// which replace the stored ones. `None` keeps those.
     pub gateway: Option<logmill_model::GatewayTopic>,
     /// The topic's settings as an AMQP exchange. `None` keeps the current ones.

@@ -1,5 +1,5 @@
 //! Lets changes of topics be part of a [`JointCommit`]: one atomic commit that collects the writes
-//! of several writers, as a Redis transaction needs.
+//! of several writers, for a client's transaction.
 
 use logmill_model::{Offset, PartitionId, TopicName};
 use logmill_state::Outcome;

@@ -1,9 +1,8 @@
 //! Reads and trims single partitions, for protocols whose clients keep their own positions, such as
-//! Kafka and Redis.
+//! Kafka.
 //!
 //! The *stable end* of a partition is the first offset of its oldest open transaction, or else its
-//! durable end. A *discarded* record is flagged as deleted for the readers that opt in, such as
-//! Redis clients.
+//! durable end. A *discarded* record is flagged as deleted for the readers that opt in.
 
 use logmill_log::StoredBatch;
 use logmill_model::{LaneId, Offset, PartitionId, StartPosition, TopicName};

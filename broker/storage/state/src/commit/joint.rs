@@ -1,6 +1,6 @@
 //! Combines the commits of several writers into one atomic commit.
 //!
-//! A client's transaction, such as a Redis `MULTI`, may append to topics, acknowledge records of
+//! A client's transaction may append to topics, acknowledge records of
 //! queues and discard records. Each of those has its own writer, and a queue's cursor may be
 //! changed only by its lane. So each writer builds its commit as usual, but hands it over as a
 //! [`CommitPart`] instead of proposing it. It gets the outcome through an ordinary

@@ -1,5 +1,5 @@
-//! Discards records. A *discarded* record stays in the log, but readers that opt in, such as Redis
-//! clients, treat it as deleted. Other readers, such as modules, still get it.
+//! Discards records. A *discarded* record stays in the log, but readers that opt in
+//! treat it as deleted. Other readers, such as modules, still get it.
 //!
 //! The internal topic `_discards` has the discarded offsets of each partition as disjoint *ranges*,
 //! one record per range. A change merges ranges, and so depends on the previous change. Requests

@@ -1,5 +1,5 @@
-//! The internal topic `_discards`: the offsets of *discarded* records, which some readers, such as
-//! Redis clients, treat as deleted. Each of its records is one range of offsets.
+//! The internal topic `_discards`: the offsets of *discarded* records, which the readers that
+//! opt in treat as deleted. Each of its records is one range of offsets.
 
 use bytes::{Buf as _, BufMut as _};
 use logmill_model::{Error, Offset, PartitionId, Record};

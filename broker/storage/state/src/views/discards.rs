@@ -1,5 +1,5 @@
-//! The view of the internal topic `_discards`: the offsets of *discarded* records, which some
-//! readers, such as Redis clients, treat as deleted.
+//! The view of the internal topic `_discards`: the offsets of *discarded* records, which the
+//! readers that opt in treat as deleted.
 //!
 //! Each record of the topic is one range of offsets. The discarded set of a partition only grows,
 //! so the order in which its ranges are applied does not matter.

@@ -2,8 +2,7 @@
 //! that reads one partition.
 //!
 //! Such a lease has no timeout: a worker holds the record until it is acknowledged or transferred
-//! to another worker, like a pending entry of a Redis consumer group. Leases are addressed by their
-//! records' offsets.
+//! to another worker. Leases are addressed by their records' offsets.
 
 use std::ops::RangeBounds;
 
