@@ -362,7 +362,7 @@ fn single_shard_note(
         deployed.is_some()
             || (*kind == Kind::Topic && live.topics.iter().any(|topic| topic.name.as_str() == name))
     };
-    let is_unspread = |source: &logmill_model::TopicName| {
+    let is_unspread = |source: &TopicName| {
         let mut named = desired.resources.iter().filter(|other| other.name == source.as_str());
         named.any(|other| match other.change(None) {
             Change::TopicDefine(spec) => spec.placement.spread == Some(false),
