@@ -7,7 +7,7 @@
 //! These requests are not part of the public protocol, whose table is [`ops`](crate::ops). Their encoding is private to
 //! one release, and no client can send them.
 
-/// The enum of all requests in a [`request_table!`].
+/// The enum of all requests in a `request_table!`.
 pub trait RequestTable {
     /// The enum of their responses.
     type Response;
