@@ -6,12 +6,12 @@
 //! most one batch, however many are in flight. Most topics have no such limit, and cost one map
 //! lookup.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use logmill_catalog::Catalog;
-use logmill_log::{Log, NewEntry};
-use logmill_model::{CommitClass, PartitionId};
+use logmill_log::{Log, NewEntry, StoredBatch};
+use logmill_model::{CommitClass, Offset, PartitionId};
 use parking_lot::Mutex;
 
 use crate::limits::{FORWARDING_BYTES_MAX, FORWARDING_RECORDS_MAX};
@@ -21,29 +21,50 @@ use crate::{Commit, Rejection};
 /// limits.
 pub(super) struct Capacity {
     log: Arc<dyn Log>,
-    in_flight: Arc<InFlightBytes>,
+    in_flight: Arc<InFlight>,
 }
 
-/// The bytes of the batches in flight, for each partition that has a size limit.
-type InFlightBytes = Mutex<HashMap<PartitionId, u64>>;
+/// The batches in flight, for each partition that has a size limit.
+type InFlight = Mutex<HashMap<PartitionId, InFlightBatches>>;
 
-/// A guard that counts the batches of one log entry as in flight until it is dropped.
+/// The batches of one partition that are in flight.
+#[derive(Default)]
+struct InFlightBatches {
+    /// The end offset and the size in bytes of each batch, in the order of their offsets.
+    batches: VecDeque<(Offset, u64)>,
+    /// The sum of their sizes.
+    bytes: u64,
+}
+
+impl InFlightBatches {
+    /// Stops counting the batches that end at or before an offset.
+    fn remove_up_to(&mut self, end: Offset) {
+        while let Some(&(batch_end, bytes)) = self.batches.front()
+            && batch_end <= end
+        {
+            self.batches.pop_front();
+            self.bytes -= bytes;
+        }
+    }
+}
+
+/// A guard that stops counting the batches of one log entry as in flight when it is dropped.
 pub(super) struct InFlightGuard {
-    in_flight: Arc<InFlightBytes>,
-    /// The partition and size in bytes of each batch whose partition has a size limit.
-    batches: Vec<(PartitionId, u64)>,
+    in_flight: Arc<InFlight>,
+    /// The partition and end offset of each batch whose partition has a size limit.
+    ends: Vec<(PartitionId, Offset)>,
 }
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        if self.batches.is_empty() {
+        if self.ends.is_empty() {
             return;
         }
         let mut in_flight = self.in_flight.lock();
-        for (partition, bytes) in &self.batches {
-            if let Some(left) = in_flight.get_mut(partition) {
-                *left -= bytes;
-                if *left == 0 {
+        for (partition, end) in &self.ends {
+            if let Some(pending) = in_flight.get_mut(partition) {
+                pending.remove_up_to(*end);
+                if pending.batches.is_empty() {
                     in_flight.remove(partition);
                 }
             }
@@ -88,28 +109,42 @@ impl Capacity {
     /// Returns the size of a partition or forwarding queue, in bytes. If its topic has a size
     /// limit, the size includes the batches in flight.
     pub(super) fn bytes(&self, partition: PartitionId) -> u64 {
-        // The bytes in flight are read first, so that a batch which becomes durable in between
-        // counts twice, instead of not at all.
-        let pending = self.in_flight.lock().get(&partition).copied().unwrap_or(0);
-        self.log.partition_bytes(partition).saturating_add(pending)
-    }
+        let mut in_flight = self.in_flight.lock();
+        let Some(pending) = in_flight.get_mut(&partition) else {
+            return self.log.partition_bytes(partition);
+        };
 
-    /// Counts the batches of an entry as in flight, until the returned guard is dropped.
-    pub(super) fn track(&self, catalog: &Catalog, entry: &NewEntry) -> InFlightGuard {
-        let limited = |id: PartitionId| catalog.full_at_bytes(id.topic).is_some();
-        let batches: Vec<_> = entry
-            .appends
-            .iter()
-            .filter(|stored| limited(stored.partition))
-            .map(|stored| (stored.partition, stored.bytes() as u64))
-            .collect();
-        if !batches.is_empty() {
-            let mut in_flight = self.in_flight.lock();
-            for (partition, bytes) in &batches {
-                *in_flight.entry(*partition).or_default() += bytes;
+        // The log includes a batch in its size before that batch's guard is dropped. To count the
+        // batch only once, the size must be read together with the end offset that it belongs to.
+        // Each repetition removes a batch, so the loop ends.
+        loop {
+            let end = self.log.end_offset(partition);
+            pending.remove_up_to(end);
+            let durable_bytes = self.log.partition_bytes(partition);
+            if pending.batches.is_empty() || self.log.end_offset(partition) == end {
+                return durable_bytes.saturating_add(pending.bytes);
             }
         }
-        InFlightGuard { in_flight: Arc::clone(&self.in_flight), batches }
+    }
+
+    /// Counts the batches of an entry as in flight, if their partitions have size limits.
+    pub(super) fn track(&self, catalog: &Catalog, entry: &NewEntry) -> InFlightGuard {
+        let has_limit =
+            |stored: &&StoredBatch| catalog.full_at_bytes(stored.partition.topic).is_some();
+        self.track_batches(entry.appends.iter().filter(has_limit))
+    }
+
+    fn track_batches<'a>(&self, batches: impl Iterator<Item = &'a StoredBatch>) -> InFlightGuard {
+        let mut ends = Vec::new();
+        for stored in batches {
+            let (end, bytes) = (stored.envelope.end_offset(), stored.bytes() as u64);
+            let mut in_flight = self.in_flight.lock();
+            let pending = in_flight.entry(stored.partition).or_default();
+            pending.batches.push_back((end, bytes));
+            pending.bytes += bytes;
+            ends.push((stored.partition, end));
+        }
+        InFlightGuard { in_flight: Arc::clone(&self.in_flight), ends }
     }
 }
 
@@ -124,11 +159,31 @@ pub fn is_backlogged(log: &dyn Log, queue: PartitionId) -> bool {
 #[cfg(test)]
 mod tests {
     use logmill_log::memory::MemoryLog;
-    use logmill_model::{Csn, Offset, Record, RecordBatch, Timestamp};
+    use logmill_model::{Csn, Record, RecordBatch, Timestamp};
 
     use super::*;
     use crate::limits::FORWARDING_BYTES_MAX;
     use crate::testing::stored_batch;
+
+    #[test]
+    fn a_batch_counts_once_while_it_becomes_durable() {
+        let batch = RecordBatch::from_records([&Record::default()]).unwrap();
+        let stored = stored_batch(Offset::ZERO, batch);
+        let (partition, bytes) = (stored.partition, stored.bytes() as u64);
+        let log = MemoryLog::default();
+        let capacity = Capacity::new(Arc::new(log.clone()));
+
+        let guard = capacity.track_batches([&stored].into_iter());
+        assert_eq!(capacity.bytes(partition), bytes, "in flight");
+
+        let entry = NewEntry { csn: Csn(1), time: Timestamp(1), appends: vec![stored] };
+        log.writer().append(entry, Box::new(|_| {})).unwrap();
+        assert_eq!(capacity.bytes(partition), bytes, "durable, but not acknowledged yet");
+
+        drop(guard);
+        assert_eq!(capacity.bytes(partition), bytes, "acknowledged");
+        assert!(capacity.in_flight.lock().is_empty());
+    }
 
     #[test]
     fn few_large_records_fill_a_forwarding_queue() {
