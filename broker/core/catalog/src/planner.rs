@@ -12,6 +12,7 @@ pub mod crons;
 pub mod declarations;
 mod deletions;
 mod deployments;
+pub mod erasure;
 mod exchanges;
 pub mod expiry;
 mod impacts;

@@ -257,6 +257,9 @@ pub struct RequestCorrection {
 }
 
 impl RequestCorrection {
+    /// The name of the header with the key of the record or timer that made the request.
+    pub const SOURCE_KEY_HEADER: &'static str = SOURCE_KEY;
+
     /// Encodes the correction as a record of `NAME.requests.corrections`, in the same way as
     /// [`Correction::to_record`].
     pub fn to_record(&self) -> Record {

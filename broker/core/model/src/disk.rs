@@ -81,6 +81,10 @@ pub struct BackupReport {
     pub all_shards: bool,
     /// How long the backup took, in milliseconds.
     pub elapsed_ms: u64,
+    /// Why the backup may still contain records of deleted topics, if it may. It can be restored
+    /// nevertheless.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 #[cfg(test)]

@@ -50,6 +50,24 @@ pub enum HttpHeaderValue {
 }
 
 impl HttpOutput {
+    /// The name of the header that identifies the record which has caused a stored request. The
+    /// request's dead letter has it too. The request's own position cannot identify it, since that can
+    /// change in a restore.
+    pub const ORIGIN_HEADER: &'static str = "logmill-origin";
+
+    /// Builds the record key of a stored request from its `host` and the key of its `source`
+    /// record, so that requests for the same key are sent in order.
+    pub fn ordering_key(host: &[u8], source: &[u8]) -> Bytes {
+        [host, b" ", source].concat().into()
+    }
+
+    /// Returns the key of the source record from an [ordering key](Self::ordering_key), or `None`
+    /// if `key` is not one.
+    pub fn source_key(key: &[u8]) -> Option<&[u8]> {
+        let space = key.iter().position(|byte| *byte == b' ')?;
+        Some(&key[space + 1..])
+    }
+
     /// The name of the internal topic that stores the HTTP requests of modules.
     pub const TOPIC: &str = "_requests";
 

@@ -8,6 +8,7 @@
 
 mod catalog;
 mod contents;
+mod erasure_scope;
 mod layout;
 mod segments;
 mod tokens;
@@ -22,10 +23,11 @@ pub use catalog::{
     WebhookRecord,
 };
 pub use contents::ShardContents;
+pub use erasure_scope::ErasureScope;
 pub use layout::{TopicLayout, needs_controller, shard_of_partition};
 pub use segments::{
-    AcceptedRange, AcceptedRecord, CsnRange, RemovedRecord, SegmentRecord, SegmentsRecord,
-    SplitRecord, StartRecord, TimeRecord,
+    AcceptedRange, AcceptedRecord, CsnRange, FinishedPass, PassRecord, RemovedRecord,
+    SegmentRecord, SegmentsRecord, SplitRecord, StartRecord, TimeRecord, UnfinishedPass,
 };
 pub use tokens::{AccessKeyRecord, ScramVerifier, ScramVerifiers, TokenRecord, TokensRecord};
 

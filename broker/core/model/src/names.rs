@@ -188,6 +188,23 @@ impl TopicName {
         format!("{}{}", self.0, Self::CORRECTIONS_SUFFIX).parse().ok()
     }
 
+    /// Returns the name of the *shadow topic* to which the replay with this ID writes the outputs
+    /// that are meant for this topic.
+    ///
+    /// # Errors
+    /// If that name is too long.
+    pub fn shadow_topic(&self, replay: u64) -> Result<Self, Error> {
+        format!("{self}.replay-{replay}").parse()
+    }
+
+    /// Returns the topic that this one is a [shadow topic](Self::shadow_topic) of, judging by its
+    /// name.
+    pub fn shadowed_topic(&self) -> Option<Self> {
+        let (original, replay) = self.as_str().rsplit_once(".replay-")?;
+        replay.parse::<u64>().ok()?;
+        original.parse().ok()
+    }
+
     /// Returns `TOPIC` if this name is `TOPIC.corrections`.
     pub fn corrected_topic(&self) -> Option<Self> {
         self.0.strip_suffix(Self::CORRECTIONS_SUFFIX)?.parse().ok()

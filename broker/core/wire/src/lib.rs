@@ -50,4 +50,4 @@ pub use types::*;
 /// The ALPN protocol ID for the TLS handshake.
 pub const ALPN: &[u8] = b"logmill/1";
 /// The protocol version that this crate implements, sent in the [`Hello`].
-pub const VERSION: u32 = 10;
+pub const VERSION: u32 = 11;

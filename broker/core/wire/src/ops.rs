@@ -22,19 +22,20 @@ use crate::{Change, ChangeReport, Mode};
 use logmill_model::{
     BackupReport, CronName, DeploymentName, Exchange, GroupName, Idempotency, KafkaChange,
     LabelChange, ModuleDescription, ModuleDigest, Offset, Owner, PlacementRequest, PolicyChange,
-    ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, Timestamp, TokenDescription,
-    TokenName, TopicLabels, TopicName, TopicPolicy, WebhookScheme,
+    ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, ShardId, Timestamp,
+    TokenDescription, TokenName, TopicLabels, TopicName, TopicPolicy, WebhookScheme,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::operation::{Effect, Operation, Sharded, operations, parameters, responses};
 use crate::{
-    AlterWebhook, AuditEntry, AuditQuery, BrokerStatus, ClusterDescription, ComponentChunk,
-    CreateWebhook, CronDescription, CronEntry, DeadLettersMarked, DeadLettersPage, DecisionQuery,
-    DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription, GroupAssignment,
-    GroupDescription, ModuleLogLine, MovedLane, MovedOffset, OpenTransaction, QueueReply,
-    RepairChoices, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
-    ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane,
+    AlterWebhook, AuditEntry, AuditQuery, BrokerStatus, CleanProgress, ClusterDescription,
+    ComponentChunk, CreateWebhook, CronDescription, CronEntry, DeadLettersMarked, DeadLettersPage,
+    DecisionQuery, DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription,
+    ErasureId, ErasureReport, ErasureRequest, ErasureStatus, GroupAssignment, GroupDescription,
+    ModuleLogLine, MovedLane, MovedOffset, OpenTransaction, QueueReply, RepairChoices,
+    ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ResetRequest,
+    ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane,
     TopicDescription, TopicPartition, VersionDescription, WebhookHeader, WebhookSecret,
 };
 
@@ -157,6 +158,21 @@ operations! {
         /// The absolute path of the directory.
         pub to: String,
     } -> BackupReport, Admin;
+    /// Starts a full pass in each shard, which removes all deleted, expired and superseded data from
+    /// its storage. Returns at once; repeat the request with `passes` to follow the progress.
+    "clean" Clean {
+        /// The shards and pass numbers of the first response. If empty, new passes are requested.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub passes: Vec<(ShardId, u64)>,
+    } -> Vec<CleanProgress>, Admin, unless |op| !op.passes.is_empty() => Read;
+    /// Erases record keys. The response comes once the keys are hidden, or after 20 seconds with
+    /// the phase `hiding`; the broker then continues by itself.
+    "erasure.start" ErasureStart(pub ErasureRequest) -> ErasureReport, Admin, unless |op| op.0.mode == Mode::DryRun => Read;
+    /// Describes one erasure, or the newest 1,000 that the client may see.
+    "erasure.ls" ErasureLs {
+        /// The erasure to describe. An unknown ID is an error.
+        pub id: Option<ErasureId>,
+    } -> Vec<ErasureStatus>, Read;
     /// Creates a deployment, or a new version of one.
     "module.deploy" ModuleDeploy(pub Box<DeployRequest>) -> Deployed, Admin;
     /// Reads a part of the WebAssembly component of a deployment's active version.
@@ -590,6 +606,12 @@ responses! {
     Status(BrokerStatus) in Box,
     /// The report of a finished backup.
     Backup(BackupReport),
+    /// The progress of a requested full pass, in each shard.
+    Clean(Vec<CleanProgress>),
+    /// What an erasure removes and leaves.
+    Erasure(ErasureReport) in Box,
+    /// The progress of erasures, oldest first.
+    Erasures(Vec<ErasureStatus>),
     /// The version that a deploy, a rollback or a change of a webhook has activated.
     Deployed(Deployed),
     /// The description of one deployment.
@@ -876,6 +898,7 @@ impl Sharded for Status {
         all.history_holds.dedup_by_key(|hold| hold.replay);
 
         all.panics.extend(more.panics);
+        all.deletion.extend(more.deletion);
         all.forwarding.extend(more.forwarding);
         all.open_transactions.extend(more.open_transactions);
         OpenTransaction::keep_oldest(&mut all.open_transactions);

@@ -6,6 +6,7 @@ mod cluster;
 mod dead_letter_status;
 mod deploy;
 mod describe;
+mod erasure;
 mod group;
 mod merge;
 mod module_state;
@@ -34,6 +35,10 @@ pub use describe::{
     LostOffsets, ModuleLogLine, OpenTransaction, PartitionDescription, RequestsDescription,
     SkippedLane, StreamLaneDescription, TaskPanics, TopicDescription, UnconfirmedClock,
     WaitingCall, WaitingReplay,
+};
+pub use erasure::{
+    CleanProgress, CompletedPass, DeletionStatus, ErasedModule, ErasedTopic, ErasureId,
+    ErasurePhase, ErasureReport, ErasureRequest, ErasureStatus, FailedPass, RunningPass,
 };
 pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,

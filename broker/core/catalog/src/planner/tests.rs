@@ -6,6 +6,7 @@
 //! the planner.
 
 mod deletions;
+mod erasures;
 mod fixture;
 mod impacts;
 mod ownership;

@@ -7,7 +7,7 @@
 //! Journal files are found by listing their directory. This topic records everything else: segments
 //! that replaced older files, files that were removed because none of their entries were needed,
 //! partition starts that retention moved, losses in corrupt files that an operator accepted,
-//! corrections of the time, and the split that created a shard.
+//! corrections of the time, the split that created a shard, and the progress of full passes.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,7 @@ const REMOVED: Kind = Kind(7, "removed");
 const ACCEPTED: Kind = Kind(8, "accepted");
 const TIME: Kind = Kind(13, "time");
 const SPLIT: Kind = Kind(14, "split");
+const PASS: Kind = Kind(17, "full pass");
 
 /// The start of a partition after retention has removed records. It also proves that the
 /// partition's end is not lower, so offsets are not reused after all records have expired.
@@ -109,6 +110,46 @@ pub struct SplitRecord {
     pub parents: u16,
 }
 
+/// The progress of a shard's *full passes*, each of which removes all deleted data from its
+/// storage.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PassRecord {
+    /// The latest pass that was completed, if any.
+    pub finished: Option<FinishedPass>,
+    /// The latest pass that was begun, unless it was completed. A restart resumes it.
+    pub unfinished: Option<UnfinishedPass>,
+}
+
+/// A full pass that has removed everything that was deleted before it began.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FinishedPass {
+    /// The number of the pass, from 1.
+    pub number: u64,
+    /// When the pass began.
+    pub began_ts: Timestamp,
+    /// When the pass ended.
+    pub ended_ts: Timestamp,
+}
+
+/// A full pass that is running, has failed, or was interrupted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnfinishedPass {
+    /// The number of the pass, from 1.
+    pub number: u64,
+    /// When the pass began.
+    pub began_ts: Timestamp,
+    /// The position from which the log resumes its part of the pass; 0 at the beginning.
+    pub position: u64,
+}
+
+impl PassRecord {
+    /// Returns the number of the latest pass that was begun; 0 if there was none.
+    pub fn last_number(&self) -> u64 {
+        let unfinished = self.unfinished.map(|pass| pass.number);
+        unfinished.or_else(|| self.finished.map(|pass| pass.number)).unwrap_or(0)
+    }
+}
+
 /// A range of consecutive log entries, including both ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CsnRange {
@@ -186,6 +227,8 @@ pub enum SegmentsRecord {
     Time(Csn, Option<TimeRecord>),
     /// The split that created the shard.
     Split(Option<SplitRecord>),
+    /// The progress of the full passes.
+    Pass(Option<PassRecord>),
 }
 
 impl SegmentsRecord {
@@ -200,6 +243,7 @@ impl SegmentsRecord {
             Self::Accepted(path, position, _) => format!("accepted/{position}/{path}"),
             Self::Time(Csn(csn), _) => format!("time/{csn}"),
             Self::Split(_) => "split".to_owned(),
+            Self::Pass(_) => "pass".to_owned(),
         }
     }
 
@@ -213,6 +257,7 @@ impl SegmentsRecord {
             Self::Accepted(_, _, accepted) => ACCEPTED.record(key, accepted.as_ref()),
             Self::Time(_, time) => TIME.record(key, time.as_ref()),
             Self::Split(split) => SPLIT.record(key, split.as_ref()),
+            Self::Pass(pass) => PASS.record(key, pass.as_ref()),
         }
     }
 
@@ -250,6 +295,7 @@ impl SegmentsRecord {
             }
             ["time", csn] => Ok(Self::Time(Csn(number(csn)?), TIME.decode(value)?)),
             ["split"] => Ok(Self::Split(SPLIT.decode(value)?)),
+            ["pass"] => Ok(Self::Pass(PASS.decode(value)?)),
             _ => Err(bad_key()),
         }
     }

@@ -38,6 +38,8 @@ macro_rules! internal_topics {
                 15 TRANSACTIONS "__transaction_state" transactions: Transactions,
                 /// `_discards`: the records that clients have discarded.
                 18 DISCARDS "_discards" discards: Discards,
+                /// `_erasures`: the record keys that users have erased.
+                19 ERASURES "_erasures" erasures: Erasures,
             }
             consumer {
                 /// `_claims`: the idempotency keys that a consumer has claimed.

@@ -363,6 +363,7 @@ fn every_response_round_trips() {
         unreadable_access_keys: Vec::new(),
         waiting_replays: Vec::new(),
         history_holds: Vec::new(),
+        deletion: Vec::new(),
         stalled_shards: Vec::new(),
         open_transactions: Vec::new(),
         budgets: Vec::new(),

@@ -792,6 +792,9 @@ pub struct BrokerStatus {
     pub panics: Vec<TaskPanics>,
     /// The progress of a running backup.
     pub backup: Option<BackupProgress>,
+    /// Whether each shard meets its deadline for removing deleted data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deletion: Vec<crate::DeletionStatus>,
     /// The backlogs of records that wait to be forwarded to another shard.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forwarding: Vec<ForwardingQueue>,

@@ -12,8 +12,8 @@ use logmill_model::{
 };
 
 use crate::{
-    BrokerStatus, BudgetUsage, DeploymentDescription, DeploymentStatus, ForwardingQueue,
-    LaneDescription, LaneState, OpenTransaction, TaskPanics, WaitingReplay,
+    BrokerStatus, BudgetUsage, DeletionStatus, DeploymentDescription, DeploymentStatus,
+    ForwardingQueue, LaneDescription, LaneState, OpenTransaction, TaskPanics, WaitingReplay,
 };
 
 /// The number of failed tries of a deployment's oldest HTTP call at which that is reported as a
@@ -54,6 +54,8 @@ named_enum! {
         Clock = "clock",
         /// Time-based retention is suspended until the clock is confirmed.
         Retention = "retention",
+        /// Deleted data may stay in storage beyond the deletion deadline.
+        Deletion = "deletion",
         /// A topic, deployment or token is near its limit in a memory budget, or has reached it.
         Memory = "memory",
         /// No worker is polling a queue.
@@ -121,6 +123,10 @@ impl BrokerStatus {
         if !self.corrupt.is_empty() {
             let text = corruption_text(&self.corrupt);
             problems.push(Problem::for_broker(ProblemKind::Corrupt, text));
+        }
+        for shard in self.deletion.iter().filter(|shard| shard.is_at_risk) {
+            let text = deletion_text(shard, self.deletion.len() > 1);
+            problems.push(Problem::for_broker(ProblemKind::Deletion, text));
         }
         problems.extend(self.deployments.iter().flat_map(DeploymentDescription::problems));
 
@@ -405,6 +411,27 @@ impl DeploymentDescription {
             counts.dropped
         ))
     }
+}
+
+/// Describes why a shard's deletion deadline is at risk.
+fn deletion_text(status: &DeletionStatus, names_shard: bool) -> String {
+    let shard = if names_shard { format!(" of shard {}", status.shard) } else { String::new() };
+    let waiting = status.running.as_ref().map(|pass| pass.waiting.as_deref());
+    let cause = match (&status.failed, waiting) {
+        (_, Some(Some(what))) => format!("it is waiting for {what}"),
+        (Some(failed), _) => format!(
+            "the last one has failed: {}; remove the cause, and run `logmill clean`",
+            failed.reason
+        ),
+        (None, Some(None)) => {
+            "it is still running; if it is too slow, raise `cleaner_bytes_per_second`".to_owned()
+        }
+        (None, None) => "none is running; run `logmill clean`".to_owned(),
+    };
+    format!(
+        "a full pass must remove the deleted data{shard} by {}, but {cause}",
+        status.due_ts.to_rfc3339()
+    )
 }
 
 /// Returns the text of a [`ProblemKind::Corrupt`]: each damaged file with its lost offsets, and

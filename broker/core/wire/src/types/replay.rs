@@ -283,6 +283,10 @@ pub struct ReplayDescription {
     /// Records whose outcome differs, if they were requested: the first 1000, and a few of each further kind.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub examples: Vec<ReplayDifference>,
+    /// Whether earlier examples were removed, because they had expired with the state history or
+    /// record keys were erased. The counts still include them.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub examples_removed: bool,
 }
 
 impl ReplayDescription {

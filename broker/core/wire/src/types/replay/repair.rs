@@ -181,6 +181,11 @@ pub struct RepairRemainder {
     /// Corrected records that are skipped, because they had failed and their dead letters are no longer retained.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub forgotten_failures: u64,
+    /// The number of records and timers whose outputs would change, but are not corrected because
+    /// that would write about an erased key. Counts only those that may affect other keys, in this
+    /// stage or a later one.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub erased_records: u64,
     /// Late records that would be admitted, but whose place precedes the repair's start.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub late_before_start: u64,
@@ -351,6 +356,7 @@ impl RepairRemainder {
         self.blocked_by_obsolete_claims += more.blocked_by_obsolete_claims;
         self.behind_wrong_watermark += more.behind_wrong_watermark;
         self.forgotten_failures += more.forgotten_failures;
+        self.erased_records += more.erased_records;
         self.late_before_start += more.late_before_start;
         self.withheld_requests += more.withheld_requests;
         self.conflicting_requests += more.conflicting_requests;
@@ -413,6 +419,15 @@ impl RepairSummary {
             room -= records.offsets.len();
             !records.offsets.is_empty()
         });
+    }
+
+    /// Removes everything that may quote records or state. The counts stay.
+    pub fn remove_examples(&mut self) {
+        self.first_failure = None;
+        self.still_failing.clear();
+        self.not_inserted.clear();
+        self.changed_calls.clear();
+        self.state_examples.clear();
     }
 
     /// Counts an unsafe call that the active version makes differently, and keeps its description

@@ -383,7 +383,7 @@ impl RepairSummary {
 
     /// Returns the problems that remain with corrected and late input records. Each row has a
     /// count, what it counts, and the user's next step.
-    fn input_problems(&self, name: &str) -> [(u64, &'static str, String); 6] {
+    fn input_problems(&self, name: &str) -> [(u64, &'static str, String); 7] {
         let remaining = self.remaining;
         [
             (
@@ -405,6 +405,11 @@ impl RepairSummary {
                 remaining.behind_wrong_watermark,
                 "records that were late behind a watermark which a corrected record may have raised",
                 format!("`logmill replay {name} --from POSITION --apply --admit-late` admits them; the watermark itself never moves back"),
+            ),
+            (
+                remaining.erased_records,
+                "records whose wrong outputs cannot be corrected, because their keys are erased",
+                "results under other keys, such as the totals of a later stage, may still include those outputs; check and correct them yourself".to_owned(),
             ),
             (
                 remaining.forgotten_failures,
