@@ -15,6 +15,9 @@
 
 mod self_test;
 
+use std::collections::HashSet;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,6 +56,8 @@ pub struct Bucket {
     /// The object store, read through the broker's disk cache. If there is no such cache, this is
     /// the plain store.
     cached_store: Arc<dyn ObjectStore>,
+    /// The directory in which `cached_store` keeps its files; `None` if it has no disk cache.
+    cache_dir: Option<PathBuf>,
     caches: Arc<Caches>,
     /// Tracks the store requests that are slow or fail.
     stalls: Arc<Stalls>,
@@ -167,6 +172,7 @@ impl Bucket {
         Ok(Self {
             store,
             cached_store,
+            cache_dir: None,
             caches,
             stalls,
             prefix,
@@ -190,11 +196,33 @@ impl Bucket {
     ///
     /// # Errors
     /// If `dir` cannot be created.
-    pub async fn with_disk_cache(self, dir: &std::path::Path) -> std::io::Result<Self> {
+    pub async fn with_disk_cache(self, dir: &std::path::Path) -> io::Result<Self> {
         if self.is_local {
             return Ok(self);
         }
-        Ok(Self { cached_store: cache_on_disk(self.store(), dir).await?, ..self })
+        let cached_store = cache_on_disk(self.store(), dir).await?;
+        Ok(Self { cached_store, cache_dir: Some(dir.to_owned()), ..self })
+    }
+
+    /// Removes a shard's tables from the disk cache, except those with the file names in `kept`.
+    /// The cache notices only the deletions that this broker has made itself.
+    pub(crate) async fn clear_cached_tables(
+        &self,
+        shard: ShardId,
+        kept: HashSet<String>,
+    ) -> io::Result<()> {
+        let Some(dir) = &self.cache_dir else { return Ok(()) };
+        let dir = dir.join(self.shard_path(shard).as_ref()).join("compacted");
+        let clear = move || {
+            for table in std::fs::read_dir(dir)? {
+                let table = table?;
+                if !kept.contains(&*table.file_name().to_string_lossy()) {
+                    ignore_missing(std::fs::remove_dir_all(table.path()))?;
+                }
+            }
+            Ok(())
+        };
+        ignore_missing(tokio::task::spawn_blocking(clear).await?)
     }
 
     /// The cluster ID.
@@ -376,6 +404,14 @@ async fn create_cluster(
             let what = format!("{CLUSTER_FILE} was created but cannot be read");
             Err(Error::Unreliable { url: url.to_owned(), what })
         }
+    }
+}
+
+/// Treats the removal of files that do not exist as a success.
+fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
     }
 }
 

@@ -33,12 +33,15 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use logmill_log::{Error, LogHost, Objects, Stats, StoredBatch, TimeCorrections};
-use logmill_model::{Csn, PartitionId};
+use logmill_model::{Csn, PartitionId, ShardId};
+use logmill_platform::MemoryUse;
 use parking_lot::Mutex;
 use slatedb::config::{FlushOptions, FlushType};
 use slatedb::{CloseReason, Db, ErrorKind};
 
+use crate::bucket::Bucket;
 use crate::ownership::Ownership;
+use maintenance::Compactions;
 use partitions::Partitions;
 use rows::Slice;
 
@@ -65,11 +68,16 @@ pub struct Sizes {
     /// The size in bytes at which a new slice begins. Slices are the unit in which the store
     /// deletes data.
     pub slice_bytes: u64,
+    /// The memory in bytes for the keys of one round of key compaction.
+    pub keys_bytes: usize,
 }
 
 impl Default for Sizes {
     fn default() -> Self {
-        Self { tail_bytes: 64 << 20, chunk_bytes: 4 << 20, slice_bytes: 2 << 30 }
+        // A broker may own several shards, so each uses only a part of the budget for keys.
+        let all_shards = MemoryUse::Compaction.default_bytes() as usize;
+        let keys_bytes = (all_shards / 4).max(64 << 20).min(all_shards);
+        Self { tail_bytes: 64 << 20, chunk_bytes: 4 << 20, slice_bytes: 2 << 30, keys_bytes }
     }
 }
 
@@ -85,6 +93,9 @@ struct Written {
 /// State shared by a log's reader, writer and maintenance task.
 struct Shared {
     db: Db,
+    bucket: Arc<Bucket>,
+    shard: ShardId,
+    compactions: Arc<Compactions>,
     /// Location of the database, for error messages.
     place: String,
     sizes: Sizes,
@@ -174,13 +185,17 @@ impl Shared {
         self.slice.store(slice.0, Ordering::Release);
     }
 
+    /// Returns the engine that uses the log; `None` before it is attached, or once it has stopped.
+    fn host(&self) -> Option<Arc<dyn LogHost>> {
+        self.host.get()?.upgrade()
+    }
+
     /// Whether the partition retains only the latest value of each key.
     fn is_compacted(&self, partition: PartitionId) -> bool {
         if partition.topic.is_internal() {
             return partition.topic.is_compacted();
         }
-        let host = self.host.get().and_then(Weak::upgrade);
-        host.is_some_and(|host| host.compacted()(partition))
+        self.host().is_some_and(|host| host.compacted()(partition))
     }
 }
 

@@ -9,3 +9,4 @@ mod harness;
 mod log;
 mod members;
 mod owners;
+mod purge;

@@ -16,7 +16,12 @@ fn in_a_bucket(seed: u64) -> Subject {
     let bucket = Bucket::in_store(Arc::clone(&store) as _, Path::default(), "memory:", false);
     let bucket = Arc::new(wait(bucket).unwrap().with_write_interval(Duration::ZERO));
     let shard = SlateStore::new(bucket, ShardId(0), Arc::new(Ownership::alone("memory:")));
-    let small = Sizes { tail_bytes: 4 << 10, chunk_bytes: 2 << 10, slice_bytes: 16 << 10 };
+    let small = Sizes {
+        tail_bytes: 4 << 10,
+        chunk_bytes: 2 << 10,
+        slice_bytes: 16 << 10,
+        keys_bytes: 1 << 20,
+    };
     let opened = wait(shard.with_sizes(small).open(ExpectedState::default(), Arc::new(|_| {})));
     let OpenLog { log, writer, .. } = opened.unwrap();
     Subject::new(log, writer, Box::new(move |hold| store.hold(hold)))

@@ -154,6 +154,7 @@ async fn an_idle_topic_is_compacted_by_its_own_times() {
         min_lag_ms: 10_000,
         max_lag_ms: Some(20_000),
         tombstones_kept_ms: Some(60_000),
+        held_since: None,
     };
     for value in [Some(vec![7].into()), None] {
         let record = Record { key: Some(vec![1].into()), value, ..Record::default() };

@@ -33,7 +33,12 @@ impl Owner {
         let bucket = Arc::new(wait(bucket).unwrap().with_write_interval(Duration::ZERO));
         store.set(Faults { lost: 50, unanswered: 50 });
         let alone = Arc::new(Ownership::alone("memory:"));
-        let small = Sizes { tail_bytes: 4 << 10, chunk_bytes: 2 << 10, slice_bytes: 16 << 10 };
+        let small = Sizes {
+            tail_bytes: 4 << 10,
+            chunk_bytes: 2 << 10,
+            slice_bytes: 16 << 10,
+            keys_bytes: 1 << 20,
+        };
         let store = SlateStore::new(bucket, ShardId(0), alone).with_sizes(small);
         let opened = wait(store.open(ExpectedState::default(), Arc::new(|_| {})))?;
         let OpenLog { log, writer, recovered, .. } = opened;

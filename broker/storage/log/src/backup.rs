@@ -96,6 +96,7 @@ impl JournalLog {
             copied_bytes: copied.copied_bytes,
             all_shards: false,
             elapsed_ms: as_ms(started.elapsed()),
+            warning: None,
         })
     }
 

@@ -10,8 +10,8 @@
 //! - It *scans* compacted partitions to collect their keys and find the superseded records
 //!   (`dirty_scan.rs`).
 //!
-//! `plan.rs` selects the next job. `lag_pass.rs` adds a *lag pass*: the jobs that a topic's maximum
-//! compaction lag requires.
+//! `plan.rs` selects the job that frees the most space for its cost. `pass.rs` and `deleted.rs` add
+//! the jobs that a deadline or a [purge](crate::Purge) requires, whatever they free.
 //!
 //! **Running a job has no visible effect.** It leaves existing files unchanged, and adds at most
 //! one segment. Its result takes effect once the records that it returns are durable in the
@@ -20,22 +20,27 @@
 //! records.
 
 mod compact;
+mod deleted;
 mod dirty_scan;
 mod job;
 mod key_compaction;
 mod keys;
 mod lag;
-mod lag_pass;
 mod maintenance;
+mod obsolete;
 mod part;
+mod pass;
 mod plan;
+mod requests;
 mod rewrite;
+mod search;
 mod segment;
 mod stats;
 mod throttle;
 mod walk;
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,25 +53,34 @@ use crate::journal::Queue;
 use crate::read::{Span, VisibleLog};
 use crate::{CompactionRules, Error, OnFatal, Settings};
 use compact::Horizon;
+use deleted::DeletedPurge;
 use dirty_scan::{DirtyScan, DirtyScanResult};
 use job::{Done, Dropping, Rewriting, Task};
 use keys::KeyMap;
-use lag_pass::LagPass;
+use obsolete::ObsoleteFiles;
+use pass::Pass;
 use plan::{Bounds, Planned, backlog_bytes, plan};
+use requests::PurgeRequest;
 use rewrite::{Rewrite, Rewritten};
 use segment::Origin;
 use stats::CleanerView;
 
 pub use job::{Cleaned, Job, Report};
 pub use key_compaction::KeyCompaction;
+pub use keys::KeyRange;
 pub use lag::LagTracker;
 pub(crate) use maintenance::JournalMaintenance;
+pub(crate) use requests::PurgeRequests;
 pub use throttle::Throttle;
 
 /// The maximum number of files in one job, whose record in `_segments` lists them all.
 const FILES_MAX: usize = 1024;
 /// A rewrite must reclaim at least the size of a journal file divided by this.
 const GAIN_PART: u64 = 128;
+/// The most rolls of the journal in one pass or purge. One seals the batches, and another lets their
+/// file be cleaned, since the newest sealed file never is. The others are for an active file that
+/// had no commit yet, or that was sealed after the producers' last checkpoint.
+const ROLLS_MAX: u8 = 4;
 
 /// The state of the engine that determines which records the cleaner must retain.
 pub struct CleanerInputs<'a> {
@@ -121,10 +135,15 @@ pub struct Cleaner {
     /// Whether any topic had a maximum compaction lag when the last job was planned.
     has_max_lags: bool,
     lags: LagTracker,
-    /// The running pass over the partitions that have reached their maximum compaction lag.
-    lag_pass: Option<LagPass>,
-    /// The time of the latest step of a lag pass.
-    lag_pass_time: Option<Timestamp>,
+    /// The running lag pass or full pass.
+    pass: Option<Pass>,
+    /// The time of the latest step of a pass.
+    pass_time: Option<Timestamp>,
+    deleted_purge: Option<DeletedPurge>,
+    obsolete: ObsoleteFiles,
+    /// The request of a full pass that has finished its jobs, and the files that must be gone
+    /// before it is complete.
+    awaiting_removal: Option<(PurgeRequest, ObsoleteFiles)>,
     backlog_bytes: u64,
     /// The log's count of changes that may create work (trims, deleted partitions and sealed files)
     /// when the last job was planned.
@@ -166,8 +185,11 @@ impl Cleaner {
             has_rewritten: false,
             has_max_lags: false,
             lags: LagTracker::default(),
-            lag_pass: None,
-            lag_pass_time: None,
+            pass: None,
+            pass_time: None,
+            deleted_purge: None,
+            obsolete: ObsoleteFiles::default(),
+            awaiting_removal: None,
             backlog_bytes: 0,
             planned_at: 0,
         }
@@ -185,24 +207,36 @@ impl Cleaner {
             self.keys = None;
             self.keyed.clear();
         }
+        self.check_removals();
         task.map(Job)
     }
 
-    /// Chooses the next task, in this order of priority: dropping files, a step of a lag pass, and
-    /// then a scan or a rewrite.
+    /// Chooses the next task, in this order of priority: dropping files, purging deleted
+    /// partitions, a step of a pass, and then a scan or a rewrite.
     fn next_task(&mut self, inputs: &CleanerInputs<'_>) -> Option<Task> {
         let view = self.view(inputs);
         self.backlog_bytes = backlog_bytes(&view.stats);
         let bounds = Bounds { segment_bytes: self.segment_bytes, ..self.bounds };
-        let planned = plan(&view.stats, bounds);
-
-        // A lag pass must not interrupt the rewrites that use the keys of the last scan.
-        let may_compact_overdue = match planned {
-            Some(Planned::Drop(_)) => false,
-            Some(Planned::Rewrite(_)) => self.lag_pass.is_some() || self.keys.is_none(),
-            None => true,
+        let planned = match plan(&view.stats, bounds) {
+            Some(Planned::Drop(files)) => return Some(Task::Drop(self.dropping(&view, &files))),
+            Some(Planned::Rewrite(run)) => Some(run),
+            None => None,
         };
-        if may_compact_overdue && let Some(task) = self.lag_task(&view, inputs, bounds) {
+        if let Some(task) = self.deleted_task(&view, inputs, bounds) {
+            return Some(task);
+        }
+
+        // A pass may take hours, in which the files that are written meanwhile must not pile up.
+        if let (Some(pass), Some(run)) = (&self.pass, &planned)
+            && view.files[run.start].file.header.first > pass.last_commit
+        {
+            return Some(self.rewrite_or_drop(&view, run.clone(), inputs));
+        }
+        // A new lag pass must not interrupt the rewrites that use the keys of the last scan.
+        let uses_last_keys = planned.is_some() && self.keys.is_some();
+        if (self.pass.is_some() || !self.visible.purges.is_empty() || !uses_last_keys)
+            && let Some(task) = self.pass_task(&view, inputs, bounds)
+        {
             return Some(task);
         }
 
@@ -214,17 +248,51 @@ impl Cleaner {
         } else {
             is_scan_due
         };
-        match planned {
-            Some(Planned::Drop(files)) => Some(Task::Drop(self.dropping(&view, &files))),
-            _ if scans_first => {
-                let ids = [&view.due[..], &view.wasteful].concat();
-                Some(Task::Scan(self.scan(&view, &ids, inputs)))
-            }
-            Some(Planned::Rewrite(run)) => {
-                let files = view.files[run].iter().map(|sealed| Arc::clone(&sealed.file)).collect();
-                self.rewriting(files, inputs).map(Task::Rewrite)
-            }
-            None => None,
+        if scans_first {
+            let ids = [&view.due[..], &view.wasteful].concat();
+            return Some(Task::Scan(self.scan(&view, &ids, KeyRange::all(), inputs)));
+        }
+        planned.map(|run| self.rewrite_or_drop(&view, run, inputs))
+    }
+
+    /// Prepares the rewrite of the files at these positions in `view`'s list, or drops them if all
+    /// their data has died since the view was taken.
+    fn rewrite_or_drop(
+        &mut self,
+        view: &CleanerView,
+        run: Range<usize>,
+        inputs: &CleanerInputs<'_>,
+    ) -> Task {
+        let files = view.files[run.clone()].iter().map(|sealed| Arc::clone(&sealed.file));
+        match self.rewriting(files.collect(), inputs) {
+            Some(rewriting) => Task::Rewrite(rewriting),
+            None => Task::Drop(self.dropping(view, &Vec::from_iter(run))),
+        }
+    }
+
+    /// Prepares a task that seals the active file, and counts it in `rolls`. The task's record
+    /// changes nothing, but gives the next file a commit, so that it can be sealed too.
+    ///
+    /// # Errors
+    /// [`Error::PurgeBlocked`] after [`ROLLS_MAX`] rolls.
+    fn roll(&self, rolls: &mut u8) -> Result<Task, Error> {
+        if *rolls == ROLLS_MAX {
+            let why = "the journal cannot begin a new file, because the disk is full";
+            return Err(Error::PurgeBlocked(why.to_owned()));
+        }
+        *rolls += 1;
+        let records = vec![SegmentsRecord::Removed(Some(self.removed.clone()))];
+        Ok(Task::Roll(Arc::clone(&self.queue), records))
+    }
+
+    /// Ends the running pass and purge after one of the cleaner's jobs has failed, since each of
+    /// their steps relies on the earlier ones.
+    fn abandon_passes(&mut self, error: &Error) {
+        if let Some(pass) = self.pass.take() {
+            pass.abandon(error);
+        }
+        if let Some(purge) = self.deleted_purge.take() {
+            purge.abandon(error);
         }
     }
 
@@ -249,10 +317,12 @@ impl Cleaner {
     }
 
     /// Whether the log has changed since the last [`plan`](Self::plan): a file was sealed, a start
-    /// offset moved, or a topic was deleted. Elapsed time does not count as a change.
+    /// offset moved, a topic was deleted, or a purge can begin or complete. Elapsed time does not
+    /// count as a change.
     #[must_use]
     pub fn has_changes(&self) -> bool {
-        self.visible.changes() != self.planned_at
+        let can_complete = self.awaiting_removal.as_ref().is_some_and(|(_, old)| !old.are_in_use());
+        self.visible.changes() != self.planned_at || !self.visible.purges.is_empty() || can_complete
     }
 
     /// The bytes that cleaning would reclaim, as of the last [`plan`](Self::plan).
@@ -274,11 +344,13 @@ impl Cleaner {
         Dropping { files, removed, records }
     }
 
-    /// Prepares a scan of the `due` partitions, in all sealed files without corruption.
+    /// Prepares a scan for a `range` of the keys of the `due` partitions, in all sealed files without
+    /// corruption.
     fn scan(
         &self,
         view: &CleanerView,
         due: &[PartitionId],
+        range: KeyRange,
         inputs: &CleanerInputs<'_>,
     ) -> DirtyScan {
         let files = view.files.iter().map(|sealed| Arc::clone(&sealed.file));
@@ -296,6 +368,7 @@ impl Cleaner {
             avoided: parts_in(&avoided),
             files,
             horizon: self.horizon(inputs),
+            range,
             keys_bytes_max: self.keys_bytes_max,
         }
     }
@@ -312,7 +385,6 @@ impl Cleaner {
         let first = files.first()?;
         let last = files.last()?.seal()?;
         if parts.is_empty() {
-            // The files have died since the plan, so the next job drops them.
             return None;
         }
 
@@ -333,6 +405,7 @@ impl Cleaner {
             horizon: self.horizon(inputs),
             keys_bytes_max: self.keys_bytes_max,
             scanned: self.keys.clone(),
+            erased: None,
         };
         Some(Rewriting { rewrite, removed, records })
     }
@@ -357,6 +430,11 @@ impl Cleaner {
         match cleaned.result {
             Done::Rolled => {}
             Done::Scanned(scanned) => self.apply_scan(scanned),
+            Done::Searched { file, is_found } => {
+                if let Some(pass) = &mut self.pass {
+                    pass.apply_search(file, is_found);
+                }
+            }
             Done::Dropped(files, removed) => {
                 self.removed = removed;
                 self.visible.sealed.remove(&files);
@@ -374,7 +452,8 @@ impl Cleaner {
     /// If the outcome of the commit is unknown, call neither this nor [`install`](Self::install):
     /// recovery resolves it.
     pub fn discard(&mut self, cleaned: Cleaned) {
-        self.lag_pass = None;
+        let why = "the result of a job could not be committed; the broker's log has the reason";
+        self.abandon_passes(&Error::PurgeBlocked(why.to_owned()));
         if let Done::Rewritten(rewritten, _) = cleaned.result {
             self.visible.sealed.remove_pending(&rewritten.new);
             rewritten.new.mark_obsolete(self.visible.files.shared_storage());
@@ -384,7 +463,7 @@ impl Cleaner {
     /// Handles a failed job. A corrupt file is skipped from now on, a full disk makes the next job
     /// smaller, and a failed sync stops the broker.
     pub fn failed(&mut self, error: &Error) {
-        self.lag_pass = None;
+        self.abandon_passes(error);
         match error {
             Error::Corrupt { path, .. } => {
                 let all = self.visible.sealed.all();
@@ -399,8 +478,9 @@ impl Cleaner {
 
     /// Replaces what is known about the scanned partitions with the result of a new scan.
     fn apply_scan(&mut self, scanned: DirtyScanResult) {
-        if let Some(pass) = &mut self.lag_pass {
-            pass.apply_scan(&scanned);
+        if let Some(pass) = &mut self.pass {
+            let files = self.visible.sealed.all();
+            pass.apply_scan(&scanned, files.iter().map(|sealed| &*sealed.file));
         }
         let DirtyScanResult { ends, superseded, keys, .. } = scanned;
         let partitions: HashSet<PartitionId> =
@@ -409,7 +489,8 @@ impl Cleaner {
         self.superseded.extend(superseded);
         self.scanned.extend(ends);
         self.partial.retain(|partition| !partitions.contains(partition));
-        if keys.sample_interval() > 1 {
+        // A pass covers the other keys in its later rounds.
+        if keys.sample_interval() > 1 && self.pass.is_none() {
             self.partial.extend(&partitions);
         }
         self.keyed = partitions;
@@ -436,6 +517,7 @@ impl Cleaner {
     fn mark_obsolete(&mut self, files: &[Arc<LogFile>]) {
         for file in files {
             file.mark_obsolete(self.visible.files.shared_storage());
+            self.obsolete.add(file);
             self.superseded.retain(|(id, _), _| *id != file.id);
         }
     }

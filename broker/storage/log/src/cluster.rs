@@ -59,6 +59,12 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     /// The store of a shard's log.
     fn store(&self, shard: ShardId) -> Arc<dyn LogStore>;
 
+    /// Removes the records that this broker has cached on its disk for a shard that it no longer
+    /// owns. The shard's new owner cannot delete them.
+    fn clear_cache(&self, _shard: ShardId) -> TaskFuture<'_, std::io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Waits until no former owner of a shard can still serve reads from it. Call this after
     /// opening its log.
     fn settled(&self, shard: ShardId) -> TaskFuture<'_, ()>;

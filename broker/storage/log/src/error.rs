@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use logmill_model::{Csn, Offset, PartitionId};
 
+use crate::StoredBatch;
 use crate::format::FormatMismatch;
 use crate::storage::SyncSite;
 
@@ -125,6 +126,9 @@ pub enum Error {
     /// The content of an object, such as a module, is corrupt.
     #[error("{name} is damaged; upload it again")]
     ObjectDamaged { name: String },
+    /// A purge cannot complete, for the given reason. No data was lost.
+    #[error("{0}")]
+    PurgeBlocked(String),
     /// The operation ended early: it was canceled, the runtime is shutting down, or its blocking
     /// task panicked. The log's contents are unchanged, but a backup keeps the files that it has
     /// copied.
@@ -161,6 +165,21 @@ impl Error {
 
     pub(crate) fn foreign(path: &str, what: impl Into<String>) -> Self {
         Self::Foreign { path: path.to_owned(), what: what.into() }
+    }
+
+    /// The error of a purge that had to skip the corrupt file at `path`.
+    pub(crate) fn blocked_by_corruption(path: &str) -> Self {
+        Self::PurgeBlocked(format!("{path} has corruption, so it cannot be rewritten"))
+    }
+
+    /// The error of a purge that cannot tell whether a batch has data to remove.
+    #[must_use]
+    pub fn undecodable(stored: &StoredBatch, cause: &logmill_model::Error) -> Self {
+        let StoredBatch { partition, envelope, .. } = stored;
+        let offset = envelope.base_offset;
+        Self::PurgeBlocked(format!(
+            "the batch at offset {offset} of {partition} cannot be decoded ({cause})"
+        ))
     }
 
     /// Whether durable data has become unreadable.

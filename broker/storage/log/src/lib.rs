@@ -30,7 +30,7 @@
 //! - `files/`: open files and their indexes, for readers
 //! - `read/`: the read path, which finds batches by offset or time, in memory or in files
 //! - `recover/`: recovery, which opens a directory as a log
-//! - `clean/`: the cleaner, which reclaims space
+//! - `clean/`: the cleaner, which reclaims space, and carries out the requests of `purge.rs`
 //! - `damage/`: corruption, accepted losses, the scrubber, and `logmill inspect`
 //! - `backup/`: online backups
 //! - `objects/`: modules and snapshots, which are stored next to the log
@@ -51,6 +51,7 @@ pub mod memory;
 mod objects;
 mod offload;
 mod on_panic;
+mod purge;
 mod read;
 mod recover;
 mod settings;
@@ -61,7 +62,7 @@ mod stored;
 mod traits;
 
 pub use clean::{
-    Cleaned, Cleaner, CleanerInputs, Job, KeyCompaction, LagTracker, Report, Throttle,
+    Cleaned, Cleaner, CleanerInputs, Job, KeyCompaction, KeyRange, LagTracker, Report, Throttle,
 };
 pub use cluster::{
     BrokerAddress, BrokerView, Cluster, ClusterHealth, Contents, DeadBroker, Impairment,
@@ -82,6 +83,7 @@ pub use journal::preallocate::OnDiskLevel;
 pub use objects::{MemoryObjects, ObjectFiles, Objects};
 pub use offload::offload;
 pub use on_panic::{EssentialTasks, OnPanic, run_blocking, spawn_logged};
+pub use purge::{ErasedRecords, Purge, PurgeProgress, PurgeScope};
 pub use read::{ByteLimit, JournalLog, TimeCorrections};
 pub use recover::expected::{ExpectedEntry, ExpectedState};
 pub use recover::{Opened, Repairs, has_journal, open, open_expecting, require_journal};

@@ -15,7 +15,7 @@ use crate::read::{ByteLimit, TimeCorrections};
 use crate::traits::{BackupRequest, ready};
 use crate::{
     Completion, Corruption, Durability, EntryId, EnvelopePage, Error, Log, LogFuture, LogWriter,
-    Loss, NewEntry, OnDiskLevel, Stats, Stopped, StoredBatch,
+    Loss, NewEntry, OnDiskLevel, Purge, PurgeScope, Stats, Stopped, StoredBatch,
 };
 
 /// Handle to the log; clones share the same log.
@@ -334,6 +334,20 @@ impl Log for MemoryLog {
 
     /// Does nothing, since this log has no cache.
     fn invalidate_cached(&self, _: PartitionId, _: Offset) {}
+
+    /// Removes only the erased records, since nothing else of a purge shows in memory.
+    fn purge(&self, purge: Arc<Purge>) -> LogFuture<'_, ()> {
+        let PurgeScope::Everything(erased) = &purge.scope else { return ready(Ok(())) };
+        let mut state = self.0.state.lock();
+        for stored in state.partitions.values_mut().flat_map(|partition| &mut partition.batches) {
+            match erased.remove_from(stored) {
+                Ok(Some(rest)) => *stored = rest,
+                Ok(None) => {}
+                Err(error) => return ready(Err(Error::undecodable(stored, &error))),
+            }
+        }
+        ready(Ok(()))
+    }
 
     fn forget(&self, partition: PartitionId) {
         self.0.state.lock().partitions.remove(&partition);

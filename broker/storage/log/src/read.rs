@@ -26,7 +26,8 @@ use logmill_model::{BackupReport, Csn, Offset, PartitionId, Timestamp};
 use crate::damage::AcceptedLosses;
 use crate::traits::{BackupRequest, blocking};
 use crate::{
-    Corruption, EntryId, EnvelopePage, Error, Log, LogFuture, Loss, OffsetRange, Stats, StoredBatch,
+    Corruption, EntryId, EnvelopePage, Error, Log, LogFuture, Loss, OffsetRange, Purge, Stats,
+    StoredBatch,
 };
 use partition::{AtTime, Available, RetainedFrom};
 use reader::{CorruptRead, Read};
@@ -308,6 +309,11 @@ impl Log for JournalLog {
         if let Some(state) = self.visible.partition(partition) {
             state.bypass_tail_before(end);
         }
+    }
+
+    fn purge(&self, purge: Arc<Purge>) -> LogFuture<'_, ()> {
+        let result = self.visible.purges.add(purge);
+        Box::pin(async { result.await.unwrap_or(Err(Error::Interrupted)) })
     }
 
     fn forget(&self, partition: PartitionId) {

@@ -162,6 +162,13 @@ pub struct CompactionRules {
     pub transactions_csn: Csn,
 }
 
+impl CompactionRules {
+    /// Returns the compaction settings of a topic.
+    pub(crate) fn times_of(&self, topic: TopicId) -> CompactionTimes {
+        self.topics.get(&topic).copied().unwrap_or_default()
+    }
+}
+
 impl From<Timestamp> for CompactionRules {
     /// Creates the rules for a log without transactions or topic settings, which retains all
     /// records of `_state` from `state_since` on.
@@ -186,6 +193,9 @@ pub struct CompactionTimes {
     pub max_lag_ms: Option<u64>,
     /// How long tombstones are retained, in milliseconds; `None` for the log's default.
     pub tombstones_kept_ms: Option<u64>,
+    /// The time from which an unfinished repair needs all records, if one does. They are treated
+    /// like those that are younger than `min_lag_ms`.
+    pub held_since: Option<Timestamp>,
 }
 
 /// For each partition of the internal topic `_state`, the time after which compaction retains all

@@ -15,13 +15,15 @@ use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{BackupReport, Csn, DiskLevel, Envelope, Offset, PartitionId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Completion, Corruption, EntryId, Error, NewEntry, OnDiskLevel, Stats, Stopped, StoredBatch,
+    Completion, Corruption, EntryId, Error, NewEntry, OnDiskLevel, Purge, Stats, Stopped,
+    StoredBatch,
 };
 
 /// The future of an operation that may wait for a disk or a remote store.
@@ -117,9 +119,9 @@ pub trait Log: fmt::Debug + Send + Sync {
     /// [`Error::Interrupted`].
     fn retained_from(&self, partition: PartitionId, bytes: u64) -> LogFuture<'_, Offset>;
 
-    /// Returns the start offset for time-based retention: the highest offset, known without reading
-    /// batches, before which everything was appended earlier than `time`. Everything before that
-    /// offset can be trimmed.
+    /// Returns the start offset for time-based retention: an offset before which everything was
+    /// appended earlier than `time`, and can be trimmed. To save a read, it may precede up to a
+    /// minute of such batches.
     ///
     /// # Errors
     /// As [`read`](Self::read).
@@ -160,6 +162,15 @@ pub trait Log: fmt::Debug + Send + Sync {
     /// [`Error::Sync`], the directory either still holds its previous backup or is flagged as
     /// incomplete, and the next backup reuses the files that were copied.
     fn back_up(&self, request: BackupRequest) -> LogFuture<'_, BackupReport>;
+
+    /// Removes data from the log's storage, and waits until its bytes have left the disk or the
+    /// object store. The log's maintenance task must be running. Dropping the future cancels the
+    /// purge; what it has removed stays removed.
+    ///
+    /// # Errors
+    /// [`Error::PurgeBlocked`] with the reason, such as corruption; [`Error::Io`], as for a full
+    /// disk; [`Error::Interrupted`] at shutdown.
+    fn purge(&self, purge: Arc<Purge>) -> LogFuture<'_, ()>;
 
     /// Preserves the durable contents of a shared log as they are now, so that
     /// [`LogStore::export`](crate::LogStore::export) can copy them later.

@@ -21,6 +21,7 @@ mod lookup;
 mod missing;
 mod model;
 mod power;
+mod purge;
 mod recovery_steps;
 mod scrubber;
 mod space;

@@ -150,6 +150,7 @@ pub(super) async fn export(
         copied_bytes: bytes,
         all_shards: false,
         elapsed_ms: as_ms(begin.elapsed()),
+        warning: None,
     })
 }
 

@@ -8,26 +8,30 @@
 //! The maintenance task first reads their keys. It then asks the scheduler (`scheduler.rs`) to
 //! rewrite that slice, and the filter (`filter.rs`) drops the superseded records.
 //!
+//! A *purge* (`purge.rs`) has every slice with deleted data rewritten, however little that frees.
+//!
 //! A *producer checkpoint* saves the state of all producers, so that a failover need not rebuild it
 //! from earlier commits.
 
 mod filter;
+mod purge;
 mod scheduler;
 
 pub(super) use filter::RowFilterSupplier;
+pub(super) use purge::{checkpoint_producers, purge_everything};
 pub(super) use scheduler::SliceScheduler;
 
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use logmill_log::{
-    CleanerStats, Error, KeyCompaction, LagTracker, Log as _, LogHost, LogMaintenance,
-    MaintenanceTask, NotCommitted,
+    CleanerStats, ErasedRecords, Error, KeyCompaction, KeyRange, LagTracker, Log as _, LogHost,
+    LogMaintenance, MaintenanceTask, NotCommitted,
 };
 use logmill_model::{Csn, Offset, PartitionId};
-use logmill_platform::MemoryUse;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use slatedb::manifest::{Segment, SortedRun, SsTableView};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -36,6 +40,7 @@ use tokio_util::sync::CancellationToken;
 use super::reader::SlateLog;
 use super::rows::{self, Slice};
 use super::{Shared, failed};
+use filter::KeyRules;
 
 /// The time between two runs of the maintenance task.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -72,7 +77,13 @@ pub(super) struct Compactions {
     /// The log; unset until it is open.
     log: OnceLock<Weak<Shared>>,
     /// The keys that the latest key compaction has read; `None` before the first one.
-    keys: RwLock<Option<Arc<KeyCompaction>>>,
+    keys: RwLock<Option<Arc<KeyRules>>>,
+    /// Locked by a key compaction while it reads keys, and by a purge, which relies on its own.
+    reading_keys: tokio::sync::Mutex<()>,
+    /// The records that the running purge removes; `None` if there is none.
+    erased: RwLock<Option<Arc<dyn ErasedRecords>>>,
+    /// The slices that a purge wants rewritten, each with the names of the tables that must go.
+    wanted: Mutex<HashMap<Slice, HashSet<String>>>,
     /// Whether a key compaction has read the keys again since the last rewrite of the compacted
     /// partitions was scheduled.
     has_new_keys: AtomicBool,
@@ -92,10 +103,6 @@ impl Compactions {
 
     fn log(&self) -> Option<Arc<Shared>> {
         self.log.get()?.upgrade()
-    }
-
-    fn keys(&self) -> Option<Arc<KeyCompaction>> {
-        self.keys.read().clone()
     }
 }
 
@@ -205,7 +212,7 @@ impl SlateMaintenance {
         let shared = &self.log.0;
         let new_bytes = shared.partitions.appended_bytes(Slice::COMPACTED) - progress.keys_read_at;
         let manifest = shared.db.manifest();
-        let stored = manifest.segment(&Slice::COMPACTED.0.to_be_bytes()).map_or(0, stored_bytes);
+        let stored = manifest.segment(&Slice::COMPACTED.prefix()).map_or(0, stored_bytes);
 
         let overdue_interval =
             Duration::from_secs(stored / OVERDUE_BYTES_PER_SECOND).max(COMPACT_KEYS_EVERY);
@@ -238,22 +245,22 @@ impl SlateMaintenance {
     }
 
     /// Starts a key compaction: reads the keys of all compacted partitions, and requests a rewrite
-    /// of their slice. Is skipped while a backup is running.
+    /// of their slice. Is skipped while a backup or a purge is running.
     async fn compact_keys(&self, host: &dyn LogHost, progress: &mut Progress) -> Result<(), Error> {
         let shared = &self.log.0;
         let appended = shared.partitions.appended_bytes(Slice::COMPACTED);
-        // A broker may own several shards, so each uses only a part of the budget.
-        let all_shards = MemoryUse::Compaction.default_bytes();
-        let bytes_max = (all_shards / 4).max(64 << 20).min(all_shards);
-        let mut keys = KeyCompaction::new(host, &shared.times, bytes_max as usize, TOMBSTONES_KEPT);
-
+        let mut keys = new_key_compaction(shared, host, KeyRange::all());
+        let Ok(_no_purge) = self.compactions.reading_keys.try_lock() else {
+            progress.keys_read = Instant::now();
+            return Ok(());
+        };
         // A backup that starts after this check includes all entries that `keys` accepts.
         if shared.is_copying.load(Ordering::Acquire) {
             progress.keys_read = Instant::now();
             return Ok(());
         }
 
-        let ends = self.read_keys(&mut keys).await?;
+        let ends = read_keys(&self.log, &mut keys).await?;
         // A rewrite covers only tables, so the memtable must become one.
         shared.flush_memtable().await.map_err(|error| failed("write to", &shared.place, &error))?;
 
@@ -261,7 +268,9 @@ impl SlateMaintenance {
         progress.sample_interval = keys.sample_interval();
         progress.has_unread_keys =
             ends.iter().any(|(id, end)| !id.topic.is_internal() && *end < self.log.end_offset(*id));
-        *self.compactions.keys.write() = Some(Arc::new(keys));
+        let partitions = ends.iter().map(|(id, _)| *id).collect();
+        let rules = KeyRules { keys: Arc::new(keys), partitions, are_superseded_gone: false };
+        *self.compactions.keys.write() = Some(Arc::new(rules));
         self.compactions.has_new_keys.store(true, Ordering::Release);
         progress.keys_read = Instant::now();
         progress.keys_read_at = appended;
@@ -281,33 +290,45 @@ impl SlateMaintenance {
         }
         shared.flush_memtable().await
     }
+}
 
-    /// Adds the keys of all compacted partitions to `keys`. Returns the offset up to which each
-    /// partition was read, which is before its end if newer batches may not be compacted yet.
-    async fn read_keys(
-        &self,
-        keys: &mut KeyCompaction,
-    ) -> Result<Vec<(PartitionId, Offset)>, Error> {
-        let shared = &self.log.0;
-        let mut read = Vec::new();
-        for (partition, ends) in self.log.partitions() {
-            if !shared.is_compacted(partition) {
-                continue;
-            }
-            let mut next = ends.start;
-            let mut deferred = None;
-            while next < ends.end && deferred.is_none() {
-                let batches = self.log.read(partition, next, READ_BYTES).await?;
-                let Some(last) = batches.last() else { break };
-                next = last.envelope.end_offset();
-                let first = batches.iter().find(|stored| !keys.add(stored));
-                deferred = first.map(|stored| stored.envelope.base_offset);
-            }
-            shared.partitions.bypass_tail(partition, next.min(ends.end));
-            read.push((partition, deferred.unwrap_or(ends.end)));
+/// Starts a round of key compaction for the keys in `range`.
+fn new_key_compaction(shared: &Shared, host: &dyn LogHost, range: KeyRange) -> KeyCompaction {
+    KeyCompaction::new(host, &shared.times, range, shared.sizes.keys_bytes, TOMBSTONES_KEPT)
+}
+
+/// Adds the keys of all compacted partitions to `keys`. Returns the offset up to which each
+/// partition was read, which is before its end if newer batches may not be compacted yet.
+async fn read_keys(
+    log: &SlateLog,
+    keys: &mut KeyCompaction,
+) -> Result<Vec<(PartitionId, Offset)>, Error> {
+    let shared = &log.0;
+    let mut read = Vec::new();
+    for (partition, ends) in log.partitions() {
+        if !shared.is_compacted(partition) {
+            continue;
         }
-        Ok(read)
+        let mut next = ends.start;
+        let mut deferred = None;
+        while next < ends.end && deferred.is_none() {
+            let batches = log.read(partition, next, READ_BYTES).await?;
+            let Some(last) = batches.last() else { break };
+            next = last.envelope.end_offset();
+            let first = batches.iter().find(|stored| !keys.add(stored));
+            deferred = first.map(|stored| stored.envelope.base_offset);
+        }
+        shared.partitions.bypass_tail(partition, next.min(ends.end));
+        read.push((partition, deferred.unwrap_or(ends.end)));
     }
+    Ok(read)
+}
+
+/// Returns the file names of a slice's tables. SlateDB calls a slice a segment.
+fn table_names(segment: &Segment) -> HashSet<String> {
+    let compacted = segment.compacted().iter().flat_map(|run| run.sst_views());
+    let views = segment.l0().iter().chain(compacted);
+    views.map(|view| format!("{}.sst", view.sst.id.value())).collect()
 }
 
 /// The estimated size in bytes of a slice's tables. SlateDB calls a slice a segment.
@@ -319,6 +340,5 @@ fn stored_bytes(segment: &Segment) -> u64 {
 /// The sequence number of the newest commit that the producer checkpoint covers; 0 if no engine is
 /// attached to the log yet.
 fn checkpointed(shared: &Shared) -> Csn {
-    let host = shared.host.get().and_then(Weak::upgrade);
-    host.map_or(Csn::ZERO, |host| host.checkpointed_csn())
+    shared.host().map_or(Csn::ZERO, |host| host.checkpointed_csn())
 }

@@ -5,7 +5,7 @@
 //! describes a run of one partition's batches in one slice. A chunk is *live* until retention has
 //! trimmed all of it. Sizes of chunks are as of the append, and do not reflect compaction.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::Range;
 
 use logmill_log::{ByteLimit, StoredBatch};
@@ -185,16 +185,16 @@ impl Partitions {
         })?
     }
 
-    /// Returns the offsets of the partition's first chunk that matches `predicate`, without those
-    /// that are trimmed.
+    /// Returns the partition's first chunk that matches `predicate`. Its first offset is raised to
+    /// the partition's start.
     pub(crate) fn find_chunk(
         &self,
         id: PartitionId,
         predicate: impl Fn(&Chunk) -> bool,
-    ) -> Option<Range<Offset>> {
+    ) -> Option<Chunk> {
         self.with(id, |partition| {
             let chunk = partition.chunks.iter().find(|chunk| predicate(chunk))?;
-            Some(chunk.first.max(partition.start())..chunk.end)
+            Some(Chunk { first: chunk.first.max(partition.start()), ..*chunk })
         })?
     }
 
@@ -231,6 +231,19 @@ impl Partitions {
     pub(crate) fn is_only_in(&self, slice: Slice, id: PartitionId) -> bool {
         self.with(id, |partition| partition.chunks.iter().all(|chunk| chunk.slice == slice))
             .unwrap_or(false)
+    }
+
+    /// Returns the slices in which these partitions have live chunks.
+    pub(crate) fn slices_of(&self, ids: &HashSet<PartitionId>) -> BTreeSet<Slice> {
+        let state = self.state.read();
+        let partitions = ids.iter().filter_map(|id| state.partitions.get(id));
+        partitions.flat_map(|partition| &partition.chunks).map(|chunk| chunk.slice).collect()
+    }
+
+    /// Whether the database still has rows for chunks that are no longer live. The next write
+    /// deletes them.
+    pub(crate) fn has_unused(&self) -> bool {
+        !self.state.read().unused.is_empty()
     }
 
     /// The total size of the live chunks in a slice.

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use logmill_log::backup::{BackupRequest, Checkpoint};
 use logmill_log::{
-    ByteLimit, Corruption, EntryId, EnvelopePage, Error, Log, LogFuture, Loss, Stats, StoredBatch,
+    ByteLimit, Corruption, EntryId, EnvelopePage, Error, Log, LogFuture, Loss, Purge, PurgeScope,
+    Stats, StoredBatch,
 };
 use logmill_model::{BackupReport, Csn, Offset, PartitionId, Timestamp};
 use slatedb::config::{DurabilityLevel, ScanOptions};
@@ -20,6 +21,7 @@ use slatedb::{ErrorKind, KeyValue};
 
 use super::caches::PART_BYTES;
 use super::export::{Source, export};
+use super::maintenance::{checkpoint_producers, purge_everything};
 use super::read_ahead::{Extent, WINDOW_BYTES_MAX, Window};
 use super::rows::{self, Chunk, Slice};
 use super::{Shared, checkpoint, failed, io_error};
@@ -27,6 +29,9 @@ use super::{Shared, checkpoint, failed, io_error};
 /// The size in bytes at which one read of the envelopes of producers' batches ends. Recovery
 /// rebuilds the producers' state from them.
 const PAGE_BYTES_MAX: usize = 8 << 20;
+/// How long a record may stay readable after its retention time, in milliseconds, so that
+/// retention can remove whole chunks without reading them.
+const EXPIRED_MS_MAX: u64 = 60_000;
 
 /// The reader of a shard's [`Log`] in a cluster, which is stored in a SlateDB database. Clones are
 /// cheap and can read concurrently.
@@ -184,9 +189,9 @@ impl SlateLog {
         Ok(self.0.times.correct_all(batches))
     }
 
-    /// The offsets of the partition's first chunk with a batch that was appended at `time` or
+    /// The partition's first chunk with a batch that was appended at `time` or
     /// later.
-    fn first_chunk_since(&self, id: PartitionId, time: Timestamp) -> Option<Range<Offset>> {
+    fn first_chunk_since(&self, id: PartitionId, time: Timestamp) -> Option<Chunk> {
         let reaches_time =
             |chunk: &Chunk| self.0.times.time_of(chunk.last_csn, chunk.last_time) >= time;
         self.0.partitions.find_chunk(id, reaches_time)
@@ -195,7 +200,7 @@ impl SlateLog {
     /// Finds the first offset that was appended at `time` or later, or the partition's end offset
     /// if there is none.
     async fn find_time(&self, id: PartitionId, time: Timestamp) -> Result<Offset, Error> {
-        let Some(Range { start: mut from, end }) = self.first_chunk_since(id, time) else {
+        let Some(Chunk { first: mut from, end, .. }) = self.first_chunk_since(id, time) else {
             return Ok(self.end_offset(id));
         };
         while from < end {
@@ -291,8 +296,15 @@ impl Log for SlateLog {
     }
 
     fn retained_since(&self, partition: PartitionId, time: Timestamp) -> LogFuture<'_, Offset> {
-        let chunk = self.first_chunk_since(partition, time);
-        let from = chunk.map_or_else(|| self.end_offset(partition), |chunk| chunk.start);
+        let from = match self.first_chunk_since(partition, time) {
+            // A partition with little traffic has chunks that span a long time. Their expired
+            // records must not stay readable until the last one expires.
+            Some(chunk) if chunk.since.ms_until(time) > EXPIRED_MS_MAX => {
+                return Box::pin(self.find_time(partition, time));
+            }
+            Some(chunk) => chunk.first,
+            None => self.end_offset(partition),
+        };
         Box::pin(std::future::ready(Ok(from)))
     }
 
@@ -303,7 +315,9 @@ impl Log for SlateLog {
     fn entry_of(&self, partition: PartitionId, offset: Offset) -> LogFuture<'_, Option<EntryId>> {
         Box::pin(async move {
             let run = self.0.partitions.run_from(partition, offset, 1);
-            if run.is_none_or(|(slice, _)| slice == Slice::COMPACTED) {
+            if self.0.is_compacted(partition)
+                || run.is_none_or(|(slice, _)| slice == Slice::COMPACTED)
+            {
                 return Ok(None);
             }
             let batches = self.read(partition, offset, 1).await?;
@@ -329,7 +343,25 @@ impl Log for SlateLog {
     }
 
     fn checkpoint(&self) -> LogFuture<'_, Checkpoint> {
-        Box::pin(checkpoint::create(&self.0))
+        Box::pin(async {
+            // A backup copies the partitions that have chunks in the checkpoint.
+            if self.0.partitions.has_unused()
+                && let Some(host) = self.0.host()
+            {
+                checkpoint_producers(&*host).await?;
+            }
+            checkpoint::create(&self.0).await
+        })
+    }
+
+    fn purge(&self, purge: Arc<Purge>) -> LogFuture<'_, ()> {
+        Box::pin(async move {
+            match &purge.scope {
+                // A backup of this log copies batches, not objects, and so omits them anyway.
+                PurgeScope::DeletedPartitions => Ok(()),
+                PurgeScope::Everything(erased) => purge_everything(self, &purge, erased).await,
+            }
+        })
     }
 
     fn ensure_partition(&self, partition: PartitionId) {

@@ -41,6 +41,11 @@ impl Slice {
     /// The length of the slice prefix of a key.
     pub(crate) const BYTES: usize = 4;
 
+    /// The bytes with which all keys of the slice begin.
+    pub(crate) fn prefix(self) -> [u8; Self::BYTES] {
+        self.0.to_be_bytes()
+    }
+
     pub(crate) fn from_key(key: &[u8]) -> Option<Self> {
         key.first_chunk().map(|bytes| Self(u32::from_be_bytes(*bytes)))
     }

@@ -78,15 +78,6 @@ struct TakenOver {
     last_time: Timestamp,
 }
 
-/// The result of an attempt to increment a log's epoch.
-enum EpochIncrement {
-    /// The log now has this epoch.
-    Done(Epoch),
-    /// The write was rejected, because the database has writes with this timestamp, which is ahead
-    /// of the local clock.
-    ClockBehind(Timestamp),
-}
-
 /// The storage of one shard's log in a cluster, through which the log is opened and exported. It is
 /// a SlateDB database in the cluster's bucket.
 #[derive(Debug, Clone)]
@@ -173,6 +164,7 @@ impl SlateStore {
         &self,
         compactions: &Arc<Compactions>,
         cache_id: u64,
+        clock: Arc<DatabaseClock>,
     ) -> Result<Db, slatedb::Error> {
         let path = self.bucket.shard_path(self.shard);
         let store = self.bucket.cached_store();
@@ -182,7 +174,6 @@ impl SlateStore {
             ..CompactorOptions::default()
         };
 
-        let clock = Arc::new(DatabaseClock::starting(self.clock_from));
         let compactor = CompactorBuilder::new(path.clone(), Arc::clone(&store))
             .with_system_clock(Arc::clone(&clock) as _)
             .with_options(options)
@@ -203,6 +194,11 @@ impl SlateStore {
             .await
     }
 
+    /// Returns access to the database's metadata, which fences nobody.
+    fn admin(&self) -> Admin {
+        Admin::builder(self.bucket.shard_path(self.shard), self.bucket.store()).build()
+    }
+
     /// Opens the database, which fences the former owner, and loads the newest commit and the chunk
     /// index.
     async fn take_over(&self) -> Result<TakenOver, Error> {
@@ -210,8 +206,22 @@ impl SlateStore {
         let compactions = Arc::new(Compactions::default());
         let caches = self.bucket.caches();
         let cache_id = caches.next_id();
-        let db = self.open_database(&compactions, cache_id).await;
-        let db = db.map_err(|error| failed("open", &place, &error))?;
+        let mut clock_from = self.clock_from;
+        let db = loop {
+            let clock = Arc::new(DatabaseClock::starting(clock_from));
+            let db = self.open_database(&compactions, cache_id, Arc::clone(&clock)).await;
+            let db = db.map_err(|error| failed("open", &place, &error))?;
+            let behind = clock.behind(&db, &self.admin()).await;
+            let Some(newest) = behind.map_err(|error| failed("open", &place, &error))? else {
+                break db;
+            };
+
+            // The next flush or compaction would be rejected, and may have begun already.
+            tracing::warn!(%place, "the previous owner's clock was ahead of this broker's");
+            clock_from = newest;
+            // If closing fails, reopening fences this instance.
+            let _ = db.close().await;
+        };
 
         let read_failed = |error| failed("read", &place, &error);
         let invalid = |error: logmill_model::Error| io_error("read", &place, &error);
@@ -227,6 +237,9 @@ impl SlateStore {
         let slice = CurrentSlice::from_chunks(&chunks);
         let shared = Arc::new(Shared {
             db,
+            bucket: Arc::clone(&self.bucket),
+            shard: self.shard,
+            compactions: Arc::clone(&compactions),
             place,
             sizes: self.sizes,
             caches: Arc::clone(caches),
@@ -259,9 +272,23 @@ impl SlateStore {
         Ok(())
     }
 
+    /// Opens the log, also if the previous owner's clock was ahead of this broker's.
+    async fn open(mut self, on_fatal: OnFatal) -> Result<OpenLog, Error> {
+        loop {
+            let error = match Box::pin(self.try_open(Arc::clone(&on_fatal))).await {
+                Ok(opened) => return Ok(opened),
+                Err(error) => error,
+            };
+            self.clock_from =
+                last_write_time(&error).filter(|time| *time > self.clock_from).ok_or(error)?;
+            let place = self.bucket.shard_location(self.shard);
+            tracing::warn!(%place, "the previous owner's clock was ahead of this broker's");
+        }
+    }
+
     /// Takes over the log, checks that the store has not lost any commit that a heartbeat has
     /// published, and starts the log's background tasks.
-    async fn open(self, on_fatal: OnFatal) -> Result<OpenLog, Error> {
+    async fn try_open(&self, on_fatal: OnFatal) -> Result<OpenLog, Error> {
         self.require_whole().await?;
         let place = self.bucket.shard_location(self.shard);
         let published = last_published_csn(&self.bucket, self.shard);
@@ -273,13 +300,12 @@ impl SlateStore {
         }
 
         self.ownership.set_newest(last_csn);
-        let epoch = match self.increment_epoch(&shared).await? {
-            EpochIncrement::Done(epoch) => epoch,
-            EpochIncrement::ClockBehind(clock_from) => {
-                tracing::warn!(%place, "the previous owner's clock was ahead of this broker's");
+        let epoch = match self.increment_epoch(&shared).await {
+            Ok(epoch) => epoch,
+            Err(error) => {
                 // If closing fails, reopening fences this instance.
                 let _ = shared.db.close().await;
-                return Box::pin(self.with_clock_from(clock_from).open(on_fatal)).await;
+                return Err(error);
             }
         };
 
@@ -306,7 +332,7 @@ impl SlateStore {
 
     /// Durably increments the log's epoch. A successful write also proves that this broker owns the
     /// log.
-    async fn increment_epoch(&self, log: &Shared) -> Result<EpochIncrement, Error> {
+    async fn increment_epoch(&self, log: &Shared) -> Result<Epoch, Error> {
         let error = |error| failed("write to", &log.place, &error);
         let before = log.db.get(rows::OPENED).await.map_err(error)?;
         let before =
@@ -317,17 +343,9 @@ impl SlateStore {
             self.require_whole().await?;
         }
         let epoch = Epoch(before.unwrap_or_default() + 1);
-        let written = async {
-            log.db.put(rows::OPENED, epoch.0.to_be_bytes()).await?;
-            log.db.flush().await
-        };
-        match written.await {
-            Ok(_) => Ok(EpochIncrement::Done(epoch)),
-            Err(cause) => match last_write_time(&cause).filter(|time| *time > self.clock_from) {
-                Some(clock_from) => Ok(EpochIncrement::ClockBehind(clock_from)),
-                None => Err(error(cause)),
-            },
-        }
+        log.db.put(rows::OPENED, epoch.0.to_be_bytes()).await.map_err(error)?;
+        log.db.flush().await.map_err(error)?;
+        Ok(epoch)
     }
 
     /// Copies the log `source` and its modules into this shard. With a `split`, copies only this
@@ -442,8 +460,7 @@ impl LogStore for SlateStore {
             let Ok(id) = checkpoint.id.parse() else {
                 return Err(io_error("write to", &place, &"invalid checkpoint ID"));
             };
-            let admin =
-                Admin::builder(self.bucket.shard_path(self.shard), self.bucket.store()).build();
+            let admin = self.admin();
             admin.delete_checkpoint(id).await.map_err(|error| failed("write to", &place, &error))
         })
     }

@@ -37,8 +37,8 @@ const FLUSH_AFTER: u64 = 500;
 const BACKLOG_INTERVALS: u32 = 2;
 /// The duration of a write after which a warning is logged, and then repeated.
 const SLOW: Duration = Duration::from_secs(10);
-/// The longest time that a chunk may span, in milliseconds. It is limited because retention removes
-/// only whole chunks.
+/// The longest time that a chunk may span, in milliseconds. It is limited because retention by
+/// size removes only whole chunks.
 const CHUNK_MS: u64 = 3600 * 1000;
 /// The longest time that a slice may span, in milliseconds.
 const SLICE_MS: u64 = 24 * 3600 * 1000;

@@ -1,7 +1,7 @@
 //! Implements the [`Cluster`] trait, through which the server and the engines use this broker's
 //! membership.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -111,6 +111,10 @@ impl Cluster for Members {
 
     fn assigned(&self) -> watch::Receiver<BTreeSet<ShardId>> {
         self.assigned.subscribe()
+    }
+
+    fn clear_cache(&self, shard: ShardId) -> TaskFuture<'_, std::io::Result<()>> {
+        Box::pin(self.bucket.clear_cached_tables(shard, HashSet::new()))
     }
 
     fn store(&self, shard: ShardId) -> Arc<dyn LogStore> {

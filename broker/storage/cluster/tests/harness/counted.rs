@@ -14,10 +14,10 @@ use logmill_log::{
 use logmill_model::internal::SegmentsRecord;
 use logmill_model::{Csn, Offset, PartitionId, RecordBatch, ShardId, Timestamp, TopicId};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
-use object_store::ObjectStore;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};
+use object_store::{ObjectStore, ObjectStoreExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -82,6 +82,19 @@ impl CountedStore {
         let counters = self.counters.lock();
         let matching = counters.iter().filter(|(name, _)| name.starts_with(prefix));
         matching.map(|(_, counter)| counter.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Returns the contents of all objects.
+    pub(crate) async fn contents(&self) -> Vec<Vec<u8>> {
+        let objects: Vec<_> = self.objects.list(None).try_collect().await.unwrap();
+        let mut contents = Vec::new();
+        for object in objects {
+            // The log may have deleted the object since it was listed.
+            if let Ok(found) = self.objects.get(&object.location).await {
+                contents.push(found.bytes().await.unwrap().into());
+            }
+        }
+        contents
     }
 
     /// The size of all objects in a directory.

@@ -82,9 +82,15 @@ impl Horizon {
             let time = Timestamp(now.0.saturating_sub(age_ms));
             Cutoff { time, corrected: times.all_before(time) }
         };
-        let cutoffs = |topic: &CompactionTimes| TopicCutoffs {
-            compactable: (topic.min_lag_ms > 0).then(|| cutoff(topic.min_lag_ms)),
-            tombstones: cutoff(topic.tombstones_kept_ms.unwrap_or_else(|| as_ms(tombstones_kept))),
+        let cutoffs = |topic: &CompactionTimes| {
+            let held_ms = topic.held_since.map_or(0, |since| since.ms_until(now).saturating_add(1));
+            let min_age_ms = topic.min_lag_ms.max(held_ms);
+            TopicCutoffs {
+                compactable: (min_age_ms > 0).then(|| cutoff(min_age_ms)),
+                tombstones: cutoff(
+                    topic.tombstones_kept_ms.unwrap_or_else(|| as_ms(tombstones_kept)),
+                ),
+            }
         };
         let topics = rules.topics.iter().map(|(id, topic)| (*id, cutoffs(topic))).collect();
         let other_topics = cutoffs(&CompactionTimes::default());
@@ -207,8 +213,7 @@ impl LatestKeys<'_> {
             return Some(StoredBatch { partition, envelope, batch });
         }
         let kept = records.retain(keeps);
-        let batch = kept.compress_as(batch.codec());
-        Some(StoredBatch { partition, envelope: envelope.for_batch(&batch), batch })
+        Some(StoredBatch { partition, envelope, batch }.with_records(kept))
     }
 
     /// Estimates the bytes that compaction would remove from a batch. For a compressed batch, this

@@ -13,7 +13,7 @@ use logmill_model::{Envelope, Offset, PartitionId, RecordBatch, Timestamp};
 
 use super::Throttle;
 use super::compact::{Horizon, LatestKeys, collect_keys};
-use super::keys::KeyMap;
+use super::keys::{KeyMap, KeyRange};
 use super::part::{Part, byte_ranges};
 use super::walk::Walk;
 use crate::Error;
@@ -31,6 +31,8 @@ pub(super) struct DirtyScan {
     /// The batches of those partitions in files that are skipped because of corruption.
     pub(super) avoided: Vec<Part>,
     pub(super) horizon: Horizon,
+    /// The keys to collect, as far as they fit in `keys_bytes_max`.
+    pub(super) range: KeyRange,
     pub(super) keys_bytes_max: usize,
 }
 
@@ -48,7 +50,7 @@ pub(super) struct DirtyScanResult {
 
 impl DirtyScan {
     pub(super) fn run(self, throttle: &Throttle) -> Result<DirtyScanResult, Error> {
-        let mut keys = KeyMap::new(self.keys_bytes_max);
+        let mut keys = KeyMap::in_range(self.range.clone(), self.keys_bytes_max);
         for part in &self.avoided {
             keys.skip(part.partition, part.spans[0].base);
         }

@@ -10,6 +10,7 @@ use logmill_model::internal::{RemovedRecord, SegmentsRecord};
 use super::Throttle;
 use super::dirty_scan::{DirtyScan, DirtyScanResult};
 use super::rewrite::{Rewrite, Rewritten};
+use super::search::Search;
 use crate::Error;
 use crate::files::LogFile;
 use crate::journal::Queue;
@@ -25,6 +26,7 @@ pub struct Job(pub(super) Task);
 pub(super) enum Task {
     Drop(Dropping),
     Scan(DirtyScan),
+    Search(Search),
     Rewrite(Rewriting),
     /// Asks the journal's writer, through its queue, to seal the active file, so that it can be
     /// cleaned. Also holds the `_segments` records to commit afterward.
@@ -63,6 +65,11 @@ pub struct Cleaned {
 pub(super) enum Done {
     Dropped(Vec<Arc<LogFile>>, RemovedRecord),
     Scanned(DirtyScanResult),
+    /// The file with this ID was searched for erased records.
+    Searched {
+        file: u64,
+        is_found: bool,
+    },
     Rewritten(Rewritten, RemovedRecord),
     Rolled,
 }
@@ -85,6 +92,11 @@ impl Job {
             Task::Scan(scan) => {
                 Cleaned { records: Vec::new(), result: Done::Scanned(scan.run(throttle)?) }
             }
+            Task::Search(search) => {
+                let file = search.file.id;
+                let is_found = search.run(throttle)?;
+                Cleaned { records: Vec::new(), result: Done::Searched { file, is_found } }
+            }
             Task::Rewrite(Rewriting { rewrite, removed, records }) => {
                 let rewritten = rewrite.run(throttle)?;
                 Cleaned { records, result: Done::Rewritten(rewritten, removed) }
@@ -105,7 +117,7 @@ pub struct Report {
 }
 
 impl Cleaned {
-    /// The records to commit to `_segments`; none for a scan.
+    /// The records to commit to `_segments`; none for a scan or a search.
     #[must_use]
     pub fn records(&self) -> &[SegmentsRecord] {
         &self.records
@@ -119,7 +131,7 @@ impl Cleaned {
             Report { files: files.len() as u64, bytes, segment_bytes: 0 }
         };
         match &self.result {
-            Done::Scanned(_) | Done::Rolled => Report::default(),
+            Done::Scanned(_) | Done::Searched { .. } | Done::Rolled => Report::default(),
             Done::Dropped(files, _) => sizes(files),
             Done::Rewritten(rewritten, _) => {
                 Report { segment_bytes: rewritten.new.sealed_bytes(), ..sizes(&rewritten.old) }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use logmill_model::{Offset, PartitionId, Timestamp};
 
 use super::compact::{Horizon, LatestKeys, collect_keys};
-use super::keys::KeyMap;
+use super::keys::{KeyMap, KeyRange};
 use super::lag::{Checked, LagTracker};
 use crate::{LogHost, StoredBatch, TimeCorrections};
 
@@ -29,19 +29,26 @@ pub struct KeyCompaction {
 }
 
 impl KeyCompaction {
-    /// Starts a round with the current rules of `host`, and at most `keys_bytes_max` of memory for
-    /// keys. Keys that do not fit are not tracked, and their records are retained. Tombstones are
-    /// retained for `tombstones_kept`, unless their topic has its own setting.
+    /// Starts a round for the keys in `range`, with the current rules of `host`, and at most
+    /// `keys_bytes_max` of memory for keys. Keys that do not fit are not tracked, and their records
+    /// are retained. Tombstones are retained for `tombstones_kept`, unless their topic has its own
+    /// setting.
     pub fn new(
         host: &dyn LogHost,
         times: &TimeCorrections,
+        range: KeyRange,
         keys_bytes_max: usize,
         tombstones_kept: Duration,
     ) -> Self {
         let now = host.confirmed_now();
         let synced = host.checkpointed_csn();
         let horizon = Horizon::new(now, host.compaction_rules(), synced, tombstones_kept, times);
-        Self { keys: KeyMap::new(keys_bytes_max), horizon, now, tombstones: HashMap::new() }
+        Self {
+            keys: KeyMap::in_range(range, keys_bytes_max),
+            horizon,
+            now,
+            tombstones: HashMap::new(),
+        }
     }
 
     /// Adds the keys of a batch. A partition's batches must be added in order. Returns `false`, and
@@ -66,6 +73,12 @@ impl KeyCompaction {
     #[must_use]
     pub fn sample_interval(&self) -> u64 {
         self.keys.sample_interval()
+    }
+
+    /// Returns the keys for the next round, or `None` if this round has reached the last key.
+    #[must_use]
+    pub fn next_range(&self) -> Option<KeyRange> {
+        self.keys.next_range()
     }
 
     /// Returns a tracker that records this round as the last compaction of each partition, from

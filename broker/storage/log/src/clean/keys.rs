@@ -1,9 +1,10 @@
 //! The oldest and newest offset of each record key, for compaction, in bounded memory.
 //!
-//! A key is identified by a 128-bit keyed hash, so clients cannot provoke collisions. When the map
-//! is full, it drops half of the key space, selected by one more bit of the hash. Lookups then
-//! remain correct, but some keys are unknown. The next map uses a new hash key, and therefore drops
-//! different keys.
+//! A key is identified by a 128-bit keyed hash, so clients cannot provoke collisions. A map tracks
+//! the keys in a *range* of hashes, and halves that range when it is full. Lookups then remain
+//! correct, but some keys are unknown. Routine cleaning begins each map with a new hash key, and so
+//! gets another sample. A deadline needs all keys, and continues with the
+//! [next range](KeyMap::next_range) instead.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, Hasher, RandomState};
@@ -24,32 +25,62 @@ struct Offsets {
     newest: Offset,
 }
 
+/// A range of the hashes of record keys, together with the hash function.
+#[derive(Debug, Clone)]
+pub struct KeyRange {
+    hashers: [RandomState; 2],
+    /// The lowest second half of a [`KeyHash`] in the range.
+    first: u64,
+    /// The highest second half of a [`KeyHash`] in the range.
+    last: u64,
+}
+
+impl KeyRange {
+    /// Returns the range of all keys, under a new hash function.
+    #[must_use]
+    pub fn all() -> Self {
+        Self { hashers: [RandomState::new(), RandomState::new()], first: 0, last: u64::MAX }
+    }
+
+    fn contains(&self, hash: &KeyHash) -> bool {
+        (self.first..=self.last).contains(&u64::from_le_bytes(hash[1]))
+    }
+}
+
 /// The offsets of keys in any number of partitions.
 #[derive(Debug)]
 pub(crate) struct KeyMap {
     offsets: HashMap<KeyHash, Offsets, BuildHasherDefault<FirstHalf>>,
     /// For each partition that has records whose keys were skipped, the first such offset.
     gaps: HashMap<PartitionId, Offset>,
-    hashers: [RandomState; 2],
+    /// The keys that are tracked.
+    range: KeyRange,
     keys_max: usize,
-    /// The bit mask that selects the tracked keys: only hashes whose second half has zeros in these
-    /// bits are kept.
-    left_out: u64,
 }
 
 impl KeyMap {
+    /// Creates a map for all keys, or for as many as fit in `bytes_max`.
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self {
-            offsets: HashMap::default(),
-            gaps: HashMap::new(),
-            hashers: [RandomState::new(), RandomState::new()],
-            keys_max: (bytes_max / KEY_BYTES).max(1),
-            left_out: 0,
-        }
+        Self::in_range(KeyRange::all(), bytes_max)
+    }
+
+    /// Creates a map for the keys in `range`, or in as long a first part of it as fits in
+    /// `bytes_max`.
+    pub(crate) fn in_range(range: KeyRange, bytes_max: usize) -> Self {
+        let keys_max = (bytes_max / KEY_BYTES).max(1);
+        Self { offsets: HashMap::default(), gaps: HashMap::new(), range, keys_max }
+    }
+
+    /// Returns the range that follows the tracked one and is as wide, so that its keys will
+    /// probably fit too. Returns `None` if no keys follow.
+    pub(crate) fn next_range(&self) -> Option<KeyRange> {
+        let KeyRange { hashers, first, last } = self.range.clone();
+        let next = last.checked_add(1)?;
+        Some(KeyRange { hashers, first: next, last: next.saturating_add(last - first) })
     }
 
     fn hash(&self, partition: PartitionId, key: &[u8]) -> KeyHash {
-        self.hashers.each_ref().map(|hasher| hasher.hash_one((partition, key)).to_le_bytes())
+        self.range.hashers.each_ref().map(|hasher| hasher.hash_one((partition, key)).to_le_bytes())
     }
 
     /// Adds the record at `offset` with this key. `supersedes` is `false` for a record that does
@@ -57,7 +88,7 @@ impl KeyMap {
     /// the order of their offsets.
     pub(crate) fn insert(&mut self, id: PartitionId, key: &[u8], offset: Offset, supersedes: bool) {
         let hash = self.hash(id, key);
-        while self.keeps(&hash) {
+        while self.range.contains(&hash) {
             if self.offsets.len() < self.keys_max || self.offsets.contains_key(&hash) {
                 let first = Offsets { oldest: offset, newest: Offset::ZERO };
                 let offsets = self.offsets.entry(hash).or_insert(first);
@@ -66,10 +97,10 @@ impl KeyMap {
                 }
                 return;
             }
-            // The map is full, so halve the sample. This key may then no longer be in it.
-            self.left_out = self.left_out << 1 | 1;
-            let left_out = self.left_out;
-            self.offsets.retain(|hash, _| u64::from_le_bytes(hash[1]) & left_out == 0);
+            // The map is full, so halve the range. This key may then no longer be in it.
+            let range = &mut self.range;
+            range.last = range.first + (range.last - range.first) / 2;
+            self.offsets.retain(|hash, _| range.contains(hash));
         }
     }
 
@@ -78,11 +109,6 @@ impl KeyMap {
     pub(crate) fn skip(&mut self, partition: PartitionId, offset: Offset) {
         let gap = self.gaps.entry(partition).or_insert(offset);
         *gap = offset.min(*gap);
-    }
-
-    /// Whether the key with this hash is in the sample that is tracked.
-    fn keeps(&self, hash: &KeyHash) -> bool {
-        u64::from_le_bytes(hash[1]) & self.left_out == 0
     }
 
     /// The offset of the newest record with this key that supersedes earlier ones, or 0 if none
@@ -107,7 +133,8 @@ impl KeyMap {
 
     /// The sampling interval: one in this many keys is tracked.
     pub(crate) fn sample_interval(&self) -> u64 {
-        self.left_out.saturating_add(1)
+        let width = u128::from(self.range.last - self.range.first) + 1;
+        u64::try_from((1 << 64) / width).unwrap_or(u64::MAX)
     }
 }
 
@@ -155,6 +182,24 @@ mod tests {
         assert_eq!(keys.newest(partition(1), &7_u64.to_le_bytes()), Some(Offset(3)));
         assert_eq!(keys.newest(partition(1), &8_u64.to_le_bytes()), None);
         assert_eq!(keys.sample_interval(), 1);
+    }
+
+    #[test]
+    fn consecutive_ranges_cover_each_key_once() {
+        let mut rounds_of_key = [0; 1000];
+        let mut next = Some(KeyRange::all());
+        for _ in 0..1000 {
+            let Some(range) = next else { break };
+            let mut keys = KeyMap::in_range(range, 64 * KEY_BYTES);
+            for key in 0..1000_u64 {
+                keys.insert(partition(0), &key.to_le_bytes(), Offset(key), true);
+            }
+            for (key, rounds) in (0_u64..).zip(&mut rounds_of_key) {
+                *rounds += u32::from(keys.newest(partition(0), &key.to_le_bytes()).is_some());
+            }
+            next = keys.next_range();
+        }
+        assert_eq!(rounds_of_key, [1; 1000]);
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub(super) struct Part {
     /// The partition's end offset.
     pub(super) end: Offset,
     /// Whether the cleaner removes the partition's superseded records from all files, oldest first.
-    /// A [lag pass](super::lag_pass) does so, to meet the topic's maximum compaction lag.
+    /// A [pass](super::pass) does so, to meet a deadline.
     pub(super) is_cleaned_in_order: bool,
     /// Whether the partition is compacted by key.
     pub(super) compacted: bool,

@@ -15,11 +15,12 @@ use super::Throttle;
 use super::compact::{Horizon, LatestKeys, collect_keys};
 use super::keys::KeyMap;
 use super::part::{ContinuityCheck, Part, byte_ranges};
+use super::search::without_erased;
 use super::segment::{Origin, SegmentWriter, Written};
 use super::walk::Walk;
 use crate::files::{LogFile, Summary, index_file};
 use crate::read::VisibleLog;
-use crate::{Error, OnPanic, StoredBatch};
+use crate::{ErasedRecords, Error, OnPanic, StoredBatch};
 
 /// The largest total size of the batches in a group of several partitions, in bytes.
 const GROUP_BYTES: u64 = 16 * 1024 * 1024;
@@ -38,6 +39,8 @@ pub(super) struct Rewrite {
     /// The keys of whole compacted partitions, as the cleaner's last scan has collected them;
     /// `None` if it has none. They reveal the records that a later file supersedes.
     pub(super) scanned: Option<Arc<KeyMap>>,
+    /// The erased records to remove; `None` outside a full pass.
+    pub(super) erased: Option<Arc<dyn ErasedRecords>>,
 }
 
 /// The result of a rewrite: a durable segment that is not yet part of the log, and the files that
@@ -122,7 +125,7 @@ impl Group<'_> {
         let here = self.keys()?;
         let mut gathered: Vec<Vec<StoredBatch>> = vec![Vec::new(); self.parts.len()];
         self.visit(&|_| true, &mut |at, envelope, batch| {
-            let Some(kept) = self.kept(&here, at, envelope, batch) else { return Ok(()) };
+            let Some(kept) = self.kept(&here, at, envelope, batch)? else { return Ok(()) };
             if self.parts.len() == 1 {
                 return writer.push(&kept);
             }
@@ -140,13 +143,23 @@ impl Group<'_> {
         at: usize,
         envelope: &Envelope,
         batch: RecordBatch,
-    ) -> Option<StoredBatch> {
+    ) -> Result<Option<StoredBatch>, Error> {
         let part = &self.parts[at];
         let partition = part.partition;
-        let envelope = *envelope;
-        if !part.compacted {
-            return Some(StoredBatch { partition, envelope, batch });
+        let mut stored = StoredBatch { partition, envelope: *envelope, batch };
+        // A batch that cannot be decompressed stays whole, as it does in compaction.
+        if let Ok(Some(cut)) = stored.cut_before(part.start) {
+            stored = cut;
         }
+        if let Some(erased) = &self.rewrite.erased
+            && let Some(rest) = without_erased(&**erased, &stored)?
+        {
+            stored = rest;
+        }
+        if !part.compacted {
+            return Ok(Some(stored));
+        }
+
         let known = LatestKeys {
             partition,
             scanned: self.rewrite.scanned.as_deref(),
@@ -154,7 +167,7 @@ impl Group<'_> {
             cleaned_from: part.cleaned_from(&part.spans[0]),
             horizon: &self.rewrite.horizon,
         };
-        known.compact(envelope, batch, part.end)
+        Ok(known.compact(stored.envelope, stored.batch, part.end))
     }
 
     /// Collects the keys of the group's compacted partitions from the files that are being

@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use logmill_model::{Offset, PartitionId};
+use logmill_model::{Csn, Offset, PartitionId};
 
 use super::part::Part;
 use super::plan::FileStats;
@@ -28,6 +28,16 @@ pub(super) struct CleanerView {
     /// than a quarter of the partition's size consists of superseded records in files that are more
     /// than half dead.
     pub(super) wasteful: Vec<PartitionId>,
+    /// The IDs of the files that have trimmed records, or batches of deleted partitions.
+    pub(super) with_trimmed: HashSet<u64>,
+}
+
+impl CleanerView {
+    /// The newest commit in the sealed files; 0 if there is none.
+    pub(super) fn newest(&self) -> Csn {
+        let seal = self.files.last().and_then(|last| last.file.seal());
+        seal.map_or(Csn::ZERO, |seal| seal.newest.csn)
+    }
 }
 
 /// The live bytes of a file.
@@ -74,6 +84,7 @@ impl Cleaner {
         let mut due = Vec::new();
         let mut sizes = HashMap::new();
         let mut superseded = Vec::new();
+        let mut with_trimmed = HashSet::new();
         for (id, partition) in self.visible.all_partitions() {
             let compacted = (inputs.is_compacted)(id);
             let mut growth = Due::after(self.scanned.get(&id).copied());
@@ -82,6 +93,9 @@ impl Cleaner {
                 let file = live.entry(span.file.id).or_default();
                 file.needed += bytes;
                 file.most += span.bytes;
+                if span.base < start {
+                    with_trimmed.insert(span.file.id);
+                }
                 if compacted && let Some(found) = self.superseded.get(&(span.file.id, id)) {
                     let bytes = bytes.min(*found);
                     superseded.push(Superseded { file_id: span.file.id, partition: id, bytes });
@@ -95,6 +109,13 @@ impl Cleaner {
                 if growth.is_due() {
                     due.push(id);
                 }
+            }
+        }
+
+        // A span that is trimmed or deleted completely shows only in the size of its file.
+        for sealed in &files {
+            if live.get(&sealed.file.id).map_or(0, |live| live.most) < sealed.data_bytes {
+                with_trimmed.insert(sealed.file.id);
             }
         }
 
@@ -113,7 +134,7 @@ impl Cleaner {
             self.keyed.contains(&found.partition) || waste.contains_key(&found.partition)
         });
         let stats = self.stats(&files, live, removable, inputs);
-        CleanerView { files, stats, due, wasteful: waste.into_keys().collect() }
+        CleanerView { files, stats, due, wasteful: waste.into_keys().collect(), with_trimmed }
     }
 
     /// Computes the statistics of `files` from their `live` bytes, with the `superseded` records

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logmill_model::Csn;
+use logmill_model::{Csn, PartitionId};
 use parking_lot::Mutex;
 
 use super::index::Summary;
@@ -20,6 +20,8 @@ pub(crate) struct SealedFile {
     /// The total size of the file's batches in bytes, needed or not, with a fixed size for the
     /// envelope of each, as [`StoredBatch::bytes`](crate::StoredBatch::bytes) counts it.
     pub(crate) data_bytes: u64,
+    /// The partitions that have batches in the file, including deleted ones.
+    pub(crate) partitions: Arc<[PartitionId]>,
 }
 
 /// The files of a log. The lock is held only for a lookup or an update, never for I/O.
@@ -123,7 +125,9 @@ impl SealedFiles {
 impl All {
     fn add(&mut self, file: &Arc<LogFile>, summary: &Summary) {
         let data_bytes = summary.partitions.iter().map(|row| row.bytes).sum();
-        let sealed = SealedFile { file: Arc::clone(file), data_bytes };
+        let with_batches = summary.partitions.iter().filter(|row| row.bytes > 0);
+        let partitions = with_batches.map(|row| row.partition).collect();
+        let sealed = SealedFile { file: Arc::clone(file), data_bytes, partitions };
         self.sealed.insert(file.header.first, sealed);
     }
 

@@ -186,12 +186,12 @@ mod tests {
     fn the_layout_is_the_documented_one() {
         let mut golden = Vec::new();
         golden.extend(b"LOGMILLJ");
-        golden.extend([29, 0, 0x21, 0, 0, 0, 0, 0]);
+        golden.extend([30, 0, 0x21, 0, 0, 0, 0, 0]);
         golden.extend([0x11; 16]);
         golden.extend([0x22; 16]);
         golden.extend([0x33, 0, 0, 0, 0, 0, 0, 0, 0x44, 0, 0, 0, 0, 0, 0, 0]);
         golden.extend([0x33, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-        golden.extend(0xd6b2_1aac_u32.to_le_bytes());
+        golden.extend(0xf299_76e1_u32.to_le_bytes());
         let bytes = example().encode();
         assert_eq!(bytes[..80], golden);
         assert_eq!(bytes[2048..2128], golden);

@@ -7,7 +7,7 @@ use serde::Deserialize;
 ///
 /// It is in the header of every log file, and in the field `format` of `cluster.json` and
 /// `shards.json`. Those places never change, so that any broker can report the number.
-pub const FORMAT_VERSION: u8 = 29;
+pub const FORMAT_VERSION: u8 = 30;
 
 /// Stored data has another format than [`FORMAT_VERSION`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

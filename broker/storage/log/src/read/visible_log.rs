@@ -19,6 +19,7 @@ use parking_lot::{Mutex, RwLock};
 use super::partition::{CorruptRange, Partition};
 use super::span::Span;
 use super::time_corrections::TimeCorrections;
+use crate::clean::PurgeRequests;
 use crate::damage::{AcceptedLosses, Corruptions};
 use crate::files::{Files, LogFile, SealedFiles, Summary};
 use crate::{Corruption, Error, OffsetRange, Stats};
@@ -43,6 +44,11 @@ pub(crate) struct VisibleLog {
     /// A counter of the changes that may create work for the log cleaner: trims, deleted partitions
     /// and sealed files.
     changes: AtomicU64,
+    /// The newest commit that can have a batch of a partition that was deleted while the active
+    /// file had batches of it.
+    last_deleted_commit: AtomicU64,
+    /// The purges that wait for the log cleaner.
+    pub(crate) purges: PurgeRequests,
     stats: Mutex<Stats>,
 }
 
@@ -58,6 +64,8 @@ impl VisibleLog {
             hiding: Mutex::default(),
             starts: OnceLock::new(),
             changes: AtomicU64::new(0),
+            last_deleted_commit: AtomicU64::new(0),
+            purges: PurgeRequests::default(),
             stats: Mutex::default(),
         }
     }
@@ -194,10 +202,19 @@ impl VisibleLog {
     pub(crate) fn forget(&self, id: PartitionId) {
         let partition = self.partitions.write().remove(&id);
         if let Some(partition) = partition {
+            if partition.has_active_batches() {
+                self.last_deleted_commit.fetch_max(self.durable_csn().0, Ordering::Relaxed);
+            }
             partition.clear();
         }
         self.corruptions.forget(id);
         self.count_change();
+    }
+
+    /// Returns the commit up to which the journal must be sealed, so that the active file has no
+    /// batch of a deleted partition.
+    pub(crate) fn last_deleted_commit(&self) -> Csn {
+        Csn(self.last_deleted_commit.load(Ordering::Relaxed))
     }
 
     /// Changes the log's statistics with `update`, under their lock.

@@ -197,6 +197,12 @@ impl Broker {
         self.history.starts.insert(partition, start);
     }
 
+    /// Deletes a partition, as the engine does again after each restart.
+    pub(crate) fn delete(&mut self, partition: PartitionId) {
+        self.log.forget(partition);
+        self.history.written.remove(&partition);
+    }
+
     pub(crate) fn trim_all(&mut self, partition: PartitionId) {
         self.trim(partition, self.ends[&partition]);
     }
@@ -299,6 +305,13 @@ impl Broker {
 }
 
 impl History {
+    /// No longer expects the records with this key.
+    pub(crate) fn erase(&mut self, key: &str) {
+        for records in self.written.values_mut() {
+            records.retain(|_, (found, _)| found.as_deref() != Some(key.as_bytes()));
+        }
+    }
+
     fn acknowledged(&mut self, records: Records) {
         for (partition, records) in records {
             self.written.entry(partition).or_default().extend(records);

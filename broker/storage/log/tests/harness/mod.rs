@@ -4,6 +4,7 @@
 #![allow(dead_code, reason = "each test file uses its part of the harness")]
 
 pub(crate) mod backups;
+pub(crate) mod erased;
 pub(crate) mod power_cuts;
 pub(crate) mod recovery_cuts;
 pub(crate) mod reference;

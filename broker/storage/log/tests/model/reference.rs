@@ -120,7 +120,10 @@ impl Partition {
         let mut missed = Vec::new();
         if known != read {
             let envelope = known.envelope.for_batch(&read.batch);
-            if !self.compacted || read.envelope != envelope {
+            // A rewrite cuts the batch in which the partition starts.
+            let start = self.start(Csn(u64::MAX));
+            let may_change = self.compacted || base < start;
+            if !may_change || read.envelope != envelope {
                 return Err(format!("the batch at {base} is altered"));
             }
             let present: BTreeMap<Offset, Record> = records(read).into_iter().collect();
@@ -128,7 +131,8 @@ impl Partition {
             if present.iter().any(|(at, record)| !known.contains(&(*at, record.clone()))) {
                 return Err(format!("a record of the batch at {base} is altered"));
             }
-            missed.extend(known.iter().map(|(at, _)| *at).filter(|at| !present.contains_key(at)));
+            let retained = known.iter().map(|(at, _)| *at).filter(|at| *at >= start);
+            missed.extend(retained.filter(|at| !present.contains_key(at)));
         }
         for at in missed {
             self.miss(at..at.next(), cleanings)?;

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::super::Shared;
 use super::super::rows::Slice;
-use super::{Compactions, stored_bytes};
+use super::{Compactions, stored_bytes, table_names};
 
 /// The fewest reclaimable bytes that are worth a rewrite.
 const DEAD_BYTES_MIN: u64 = 1 << 20;
@@ -108,6 +108,7 @@ impl CompactionScheduler for Slices {
             }
 
             let should_rewrite = match slice {
+                _ if self.is_wanted(slice, segment) => true,
                 Slice::COMPACTED => self.compactions.has_new_keys.swap(false, Ordering::AcqRel),
                 _ => is_log_wasteful && self.claim_rewrite(&shared, slice, segment),
             };
@@ -126,6 +127,12 @@ impl CompactionScheduler for Slices {
 }
 
 impl Slices {
+    /// Whether a purge waits for the rewrite of tables that a slice still has.
+    fn is_wanted(&self, slice: Slice, segment: &Segment) -> bool {
+        let wanted = self.compactions.wanted.lock();
+        wanted.get(&slice).is_some_and(|old| !table_names(segment).is_disjoint(old))
+    }
+
     /// Decides whether to rewrite a slice without its trimmed batches, and if so, records the
     /// rewrite. The slice must be wasteful, and enough must have been trimmed since its last
     /// rewrite.
