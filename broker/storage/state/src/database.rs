@@ -45,6 +45,7 @@ use crate::limits::READS_MAX;
 use crate::recovery::RecoveredState;
 use crate::schedule_ids::ScheduleIds;
 use crate::views::Views;
+use crate::views::erasures::ShowErased;
 use crate::views::quarantine::Quarantine;
 use corrections::Corrections;
 use directory::Directory;
@@ -171,13 +172,14 @@ impl Database {
             quarantine: Arc::clone(&quarantine),
             clock: clock.clone(),
             memory: Arc::clone(&budgets.reads),
+            shows_erased: ShowErased::None,
         };
         let committer =
             Committer { sequencer: sequencer.clone(), views: Arc::clone(&views), disk_level };
         let catalog_writer = CatalogWriter::new(&reader, &committer, &peers);
         let topics = TopicLookup { reader: reader.clone(), is_clustered: cluster.is_some() };
         let delivery_meter = Arc::new(DeliveryMeter::new(Arc::clone(&views), budgets.clone()));
-        let trimmer = Trimmer { reader: reader.clone(), committer: committer.clone() };
+        let trimmer = Trimmer::new(&reader, &committer);
         let table_copies = TableCopies::new(&reader, &committer, &topics, &trimmer, &peers);
 
         let db = Arc::new(Self {

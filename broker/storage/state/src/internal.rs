@@ -25,6 +25,7 @@
 //! | 14 | [`SplitRecord`] | `_segments` | `split` |
 //! | 15 | [`CallHistory`] | `_state`, as the value of a [`StateRecord`] | see [`StateKey`] |
 //! | 16 | [`CallPart`] | the same | the same |
+//! | 17 | [`PassRecord`] | `_segments` | `pass` |
 //! | 20 | [`KeyPage`] | `_claims`, `_keys` | none |
 //! | 21 | [`StateRecord`] | `_state` | topic u64, partition u32, big-endian, and a [`StateKey`] |
 //! | 22 | [`DeadLettersRecord`] | `_letters` | topic u64, partition u32, block u64, big-endian |
@@ -52,6 +53,9 @@
 //! | 53 | [`TransactionsRecord::Aborted`] | `__transaction_state` | `aborted/PRODUCER/TOPIC ID/PARTITION/OFFSET` |
 //! | 60 | The header of a [`CopyPlan`] | `_copies` | none |
 //! | 61 | [`DeferredBatch`] | `_copies` | none |
+//! | 62 | [`ErasureRecord`] | `_erasures` | `erasure/ID` |
+//! | 63 | [`ErasuresRecord::Cutoff`] | `_erasures` | `cutoff/ID` |
+//! | 64 | [`ErasuresRecord::ErasedUntil`] | `_erasures` | `history/DEPLOYMENT ID` |
 //!
 //! Records of `_requests` are those of [`HttpOutput`](logmill_model::HttpOutput), which have no type.
 //!
@@ -66,6 +70,7 @@ mod dead_letters;
 mod decisions;
 mod delay;
 mod discards;
+mod erasures;
 mod groups;
 mod keys;
 mod producers;
@@ -96,6 +101,7 @@ pub use decisions::{
 };
 pub use delay::Delay;
 pub use discards::DiscardsRecord;
+pub use erasures::{ErasedKeys, ErasureRecord, ErasuresRecord};
 pub use groups::{
     ClassicMemberRecord, CommittedRecord, GenerationRecord, GroupsRecord, MemberRecord,
     NativeMemberRecord, ReaderRecord,

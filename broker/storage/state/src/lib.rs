@@ -27,6 +27,7 @@ pub mod commit;
 pub mod corrupt;
 pub mod database;
 pub mod delivery;
+pub mod erasure;
 mod error;
 pub mod fingerprints;
 pub mod internal;

@@ -153,3 +153,12 @@ pub(crate) const DELETED_TOPICS_MAX: usize = 4096;
 /// The least time for which a repair's correction is kept after its append, in milliseconds, even
 /// if a size limit or a queue has removed the record that it corrects.
 pub(crate) const CORRECTIONS_KEPT_MS_MIN: u64 = 7 * 24 * 60 * 60 * 1000;
+
+/// The most records in one commit to `_erasures`. Each may have the hashes of 1,000 keys.
+pub(crate) const ERASURES_PER_COMMIT: usize = 64;
+
+/// How long an erasure is still reported after its records were removed, in milliseconds.
+pub(crate) const REMOVED_ERASURE_KEPT_MS: u64 = 90 * 24 * 3600 * 1000;
+
+/// The number of newer erasures after which a removed one is no longer reported.
+pub(crate) const REMOVED_ERASURES_KEPT: usize = 100_000;

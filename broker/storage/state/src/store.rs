@@ -10,6 +10,7 @@
 //! without one, all state stays in memory. `broker/docs/internals/state.md` describes the design.
 
 mod checkpoint;
+mod erased;
 mod recovery;
 mod task;
 

@@ -87,6 +87,8 @@ pub fn replay(state: ReplayState, mode: ReplayMode) -> ReplayRecord {
         state,
         reason: None,
         ended_ts: None,
+        are_examples_removed: false,
+        may_read_erased: false,
     }
 }
 

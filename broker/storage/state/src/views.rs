@@ -16,6 +16,7 @@ pub mod catalog;
 pub mod cursors;
 pub mod dead_letters;
 pub mod discards;
+pub mod erasures;
 pub mod groups;
 pub mod producers;
 pub mod quarantine;
@@ -48,6 +49,7 @@ use catalog::CatalogCopy;
 use cursors::{Cursors, LaneCursor};
 use dead_letters::DeadLetterIndex;
 use discards::Discards;
+use erasures::Erasures;
 use groups::Groups;
 use replays::Replays;
 use schedules::Schedules;
@@ -262,6 +264,22 @@ impl Views {
     /// dropped.
     pub fn discards(&self) -> RwLockReadGuard<'_, Arc<ViewCopy<Discards>>> {
         self.views.discards.read()
+    }
+
+    /// Returns a snapshot of the erasures. The next change copies the view if it is still held, so
+    /// use [`lock_erasures`](Self::lock_erasures) for a single lookup.
+    pub fn erasures(&self) -> Arc<ViewCopy<Erasures>> {
+        self.views.erasures.snapshot()
+    }
+
+    /// Locks the erasures for reading. Commits wait until the guard is dropped.
+    pub fn lock_erasures(&self) -> RwLockReadGuard<'_, Arc<ViewCopy<Erasures>>> {
+        self.views.erasures.read()
+    }
+
+    /// Returns the durable progress of the shard's full passes.
+    pub fn passes(&self) -> crate::internal::PassRecord {
+        self.views.segments.read().passes
     }
 
     /// Returns a snapshot of all replays and repairs.

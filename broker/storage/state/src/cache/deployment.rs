@@ -463,6 +463,22 @@ impl DeploymentState {
         Ok(ingested.inspect_err(|error| self.invalidate(error))?)
     }
 
+    /// Removes the overwritten and deleted values from the state's files, if it has any. The caller
+    /// must hold `writer`, and must not drop the future.
+    ///
+    /// # Errors
+    /// As for [`flush`](Self::flush).
+    pub(crate) async fn remove_old_values(self: &Arc<Self>) -> Result<(), Error> {
+        let Some(disk) = self.disk() else { return Ok(()) };
+        // The first flush may only repeat one that had run out of space.
+        self.flush().await?;
+        if self.progress().has_tail {
+            self.flush().await?;
+        }
+        let removed = blocking(move || disk.remove_old_values()).await;
+        Ok(removed.inspect_err(|error| self.invalidate(error))?)
+    }
+
     /// Checks that the disk has space for a flush, after freeing any that a failed compaction has
     /// taken. Blocks the thread.
     fn prepare(&self, cache: &Cache) -> Result<(), StateUnavailable> {

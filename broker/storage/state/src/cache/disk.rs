@@ -224,6 +224,16 @@ impl Disk {
         if is_paused { self.reopen(Compaction::Running) } else { Ok(()) }
     }
 
+    /// Rewrites all tables without the values that were overwritten or deleted, and removes the old
+    /// files.
+    pub(super) fn remove_old_values(&self) -> Result<(), StateUnavailable> {
+        // fjall keeps the versions that a reader of this process might still see, and the files of
+        // its recent states. Opening the database again releases both.
+        self.reopen(Compaction::Paused)?;
+        self.write(Keyspace::major_compact)?;
+        self.reopen(Compaction::Running)
+    }
+
     pub(super) fn get(
         &self,
         source: PartitionId,

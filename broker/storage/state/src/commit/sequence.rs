@@ -122,7 +122,8 @@ impl CommitValidator {
             });
             let end = stored.map_or(offset, |stored| stored.envelope.end_offset());
             self.apply_internal(&records);
-            placed_internal.push(InternalAppend { at: AppendPoint { offset, time }, end, records });
+            let at = AppendPoint { offset, csn, time };
+            placed_internal.push(InternalAppend { at, end, records });
         }
 
         self.resume_after(csn, time);

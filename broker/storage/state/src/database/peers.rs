@@ -16,6 +16,8 @@
 //! *gate* is a lock that keeps it from committing anything that depends on other shards while a
 //! cluster backup chooses its point in each log.
 
+pub(crate) mod erasure;
+
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -30,7 +32,8 @@ use logmill_model::{
     RecordBatch, ShardId, StartPosition, Timestamp, TopicId, TopicName, TransactionalId,
 };
 use logmill_wire::{
-    ErrorCode, Fault, StartOffset, TopicPartition, TracedCopy, TracedSource, TypedRequest,
+    CleanProgress, ErasureId, ErasureStatus, ErrorCode, Fault, StartOffset, TopicPartition,
+    TracedCopy, TracedSource, TypedRequest,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -39,8 +42,10 @@ use tokio::time::timeout;
 
 use super::corrections::CorrectionsDelivery;
 use crate::Error;
-use crate::internal::{Delay, TransactionResult};
+use crate::internal::{Delay, ErasureRecord, TransactionResult};
+use crate::views::erasures::ShowErased;
 use crate::views::replays::ReplayParts;
+use erasure::{Drained, Survey, SurveyQuery};
 
 /// How long a request to another shard may take, including the wait for that shard's next owner
 /// during a failover.
@@ -83,7 +88,8 @@ logmill_wire::request_table! {
     Offsets: offsets(topic: TopicName, partitions: Vec<u32>, at: StartPosition) -> Vec<Offset>;
     /// Reads batches from partitions of a topic, for the sender's local copy of a table. `from` has
     /// the number and the first offset of each partition. A single batch may exceed `bytes_max`.
-    Table: table(topic: TopicName, from: Vec<(u32, Offset)>, bytes_max: usize) -> Vec<TableChunk>;
+    /// A replay also reads its deployment's outputs this way, with the `erased` records that it needs.
+    Table: table(topic: TopicName, from: Vec<(u32, Offset)>, bytes_max: usize, erased: ShowErased) -> Vec<TableChunk>;
     /// Returns the changes of the controller shard's catalog since a revision. A sender that includes a `report` of its
     /// progress is polling, so the receiver waits a few seconds for a change.
     Definitions: definitions(since: Option<Offset>, report: Option<Replication>) -> Definitions;
@@ -127,6 +133,22 @@ logmill_wire::request_table! {
     Transaction: transaction(step: Box<TransactionRequest>) -> ();
     /// Returns whether the transaction coordinator has yet to send the result of this transaction.
     IsPending: is_pending(transaction: TransactionRef) -> bool;
+    /// Finds the data that an erasure would remove from the receiver. Changes nothing.
+    Survey: survey(query: Box<SurveyQuery>) -> Box<Survey>;
+    /// Makes the receiver hide all records of an erasure's keys, whenever they are committed.
+    Hide: hide(id: ErasureId, erasure: Box<ErasureRecord>) -> ();
+    /// Waits a few seconds until the receiver has delivered the records that it committed before
+    /// an erasure, or up to the commit `through` that an earlier response has named.
+    Drain: drain(id: ErasureId, through: Option<Csn>) -> Drained;
+    /// Makes the receiver delete what it keeps under an erasure's keys, and commit its cutoff.
+    Close: close(id: ErasureId) -> ();
+    /// Makes the receiver end its histories at the erasures that none of its repairs needs any more.
+    /// Returns the erasures whose records it still needs, and which no shard may remove yet.
+    EndHistories: end_histories() -> Vec<ErasureId>;
+    /// Returns the receiver's progress with those of these erasures that it knows.
+    Erasures: erasures(ids: Vec<ErasureId>) -> Vec<ErasureStatus>;
+    /// Makes the receiver complete the full pass with this number, or its next one.
+    Clean: clean(pass: Option<u64>) -> Box<CleanProgress>;
 }
 
 /// A step of a Kafka transaction that one shard asks another to run.

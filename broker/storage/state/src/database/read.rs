@@ -6,14 +6,19 @@
 //! offsets. The same applies to offsets that retention has removed, if they had only transaction
 //! markers and aborted records.
 //!
+//! **It omits erased records.** Their batches keep their offsets, as after compaction. Only replays
+//! and the broker's own work on an erasure use a reader that [shows them](Reader::showing).
+//!
 //! The views know the offsets of each aborted transaction as an *aborted range*. Maintenance
-//! forgets a range once its records are removed from the log. A read that overlaps with that is
-//! repeated.
+//! forgets a range once its records are removed from the log. The same goes for an erasure. A read that
+//! overlaps with either is repeated.
 
 use std::sync::Arc;
 
-use logmill_log::{Log, StoredBatch};
-use logmill_model::{Envelope, Offset, PartitionId, Record, RecordBatch, StartPosition, Timestamp};
+use logmill_log::{Log, StoredBatch, run_blocking};
+use logmill_model::{
+    Compression, Envelope, Offset, PartitionId, Record, RecordBatch, StartPosition, Timestamp,
+};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::Error;
@@ -21,6 +26,7 @@ use crate::clock::Clock;
 use crate::limits::READ_TRIES_MAX;
 use crate::read_memory::{ReadMemory, Source};
 use crate::views::Views;
+use crate::views::erasures::ShowErased;
 use crate::views::quarantine::Quarantine;
 
 /// Selects which records of transactions a read returns, like Kafka's `isolation.level`.
@@ -42,9 +48,16 @@ pub struct Reader {
     pub clock: Clock,
     /// The budget for the memory of batches that are being read or are held by readers.
     pub(super) memory: Arc<ReadMemory>,
+    pub(super) shows_erased: ShowErased,
 }
 
 impl Reader {
+    /// Returns a reader that also returns these erased records.
+    #[must_use]
+    pub fn showing(&self, erased: ShowErased) -> Self {
+        Self { shows_erased: erased, ..self.clone() }
+    }
+
     /// Reads about `bytes_max` bytes of committed batches, starting with the batch that contains
     /// `from`. Uses the log's cache if possible. Returns at least one batch if `from` is before the
     /// [stable end](Views::stable_end).
@@ -61,6 +74,19 @@ impl Reader {
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
         Ok(self.read_with(None, Isolation::Committed, partition, from, bytes_max).await?.0)
+    }
+
+    /// Like [`read`](Self::read), but continues beyond the stable end. From there on, it also returns
+    /// the records of open and aborted transactions.
+    pub(crate) async fn read_past_open(
+        &self,
+        partition: PartitionId,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredBatch>, Error> {
+        let is_stable = from < self.views.stable_end(partition);
+        let isolation = if is_stable { Isolation::Committed } else { Isolation::Uncommitted };
+        Ok(self.read_with(None, isolation, partition, from, bytes_max).await?.0)
     }
 
     /// Like [`read`](Self::read), for the requests of clients. A read from disk first waits for one
@@ -94,6 +120,7 @@ impl Reader {
         let mut reserved = None;
         for _ in 0..READ_TRIES_MAX {
             let mut removed = self.removed_ranges();
+            let finished_erasures = self.views.lock_erasures().finished_count();
             let mut permit = None;
             let admitted = if let Some(batches) = self.log.read_tail(partition, from, bytes_max) {
                 memory.admit(batches, Source::Cache, reserved.take())
@@ -111,20 +138,80 @@ impl Reader {
                 memory.admit(batches, Source::Storage, reserved.take())
             };
 
-            match admitted {
-                Ok(batches) if isolation == Isolation::Uncommitted => return Ok((batches, permit)),
-                Ok(batches) => {
-                    if let Some(batches) = self.committed(partition, from, batches, removed)? {
-                        return Ok((batches, permit));
-                    }
-                }
+            let batches = match admitted {
+                Ok(batches) if isolation == Isolation::Uncommitted => Some(batches),
+                Ok(batches) => self.committed(partition, from, batches, removed)?,
                 Err(no_room) => {
                     drop(permit);
                     reserved = Some(Box::pin(memory.wait_for(partition.topic, no_room)).await);
+                    continue;
                 }
+            };
+            let Some(mut batches) = batches else { continue };
+            if client_permits.is_some() {
+                self.cut_at_start(from, &mut batches)?;
+            }
+            if let Some(batches) = self.without_erased(batches, finished_erasures).await? {
+                return Ok((batches, permit));
             }
         }
         Err(Error::ReadInterrupted)
+    }
+
+    /// Removes the records before the partition's start from the `batches` of a read at `from`. The
+    /// start can lie within the first batch, and a client gets whole batches.
+    fn cut_at_start(&self, from: Offset, batches: &mut [StoredBatch]) -> Result<(), Error> {
+        let Some(first) = batches.first_mut() else { return Ok(()) };
+        let base = first.envelope.base_offset;
+        if base < from {
+            let cut = first.cut_before(self.log.start_offset(first.partition));
+            if let Some(cut) = cut.map_err(|error| Error::Unreadable { base, error })? {
+                *first = cut;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the erased records from the batches of one read. `finished` is the view's count of
+    /// finished erasures before that read. Returns `None` if the count has changed, so that the
+    /// read must be repeated.
+    async fn without_erased(
+        &self,
+        mut batches: Vec<StoredBatch>,
+        finished: u64,
+    ) -> Result<Option<Vec<StoredBatch>>, Error> {
+        let erasures = {
+            let erasures = self.views.lock_erasures();
+            if erasures.finished_count() != finished {
+                return Ok(None);
+            }
+            let may_have_erased = batches
+                .first()
+                .is_some_and(|oldest| erasures.may_be_in(oldest.partition, oldest.envelope.csn));
+            if !may_have_erased || self.shows_erased == ShowErased::All {
+                return Ok(Some(batches));
+            }
+            Arc::clone(&erasures)
+        };
+
+        let is_compressed =
+            batches.iter().any(|stored| stored.envelope.compression != Compression::None);
+        let shown = self.shows_erased;
+        let remove = move || {
+            for stored in &mut batches {
+                let base = stored.envelope.base_offset;
+                let rest = erasures.remove_from(stored, |erasure| shown.hides(erasure));
+                if let Some(rest) = rest.map_err(|error| Error::Unreadable { base, error })? {
+                    *stored = rest;
+                }
+            }
+            Ok(Some(batches))
+        };
+        if is_compressed {
+            run_blocking(remove).await.unwrap_or(Err(Error::ShuttingDown))
+        } else {
+            remove()
+        }
     }
 
     /// Reads the record at an offset, together with the envelope (the metadata) of its batch.

@@ -49,10 +49,22 @@ impl StateRetention {
     /// Returns how much longer than configured a deployment's state history is retained, in
     /// milliseconds: a day, or the configured length again if that is shorter.
     pub fn margin_ms(&self, deployment: DeploymentId) -> u64 {
+        self.configured_ms(deployment).min(STATE_HISTORY_MARGIN_MS)
+    }
+
+    /// Returns how long each new change of a deployment's state is retained, in milliseconds,
+    /// including the margin.
+    pub fn retained_ms(&self, deployment: DeploymentId) -> u64 {
+        self.configured_ms(deployment).saturating_add(self.margin_ms(deployment))
+    }
+
+    /// Returns the configured length of the state history of a deployment's active version, in
+    /// milliseconds.
+    fn configured_ms(&self, deployment: DeploymentId) -> u64 {
         let catalog = self.views.catalog();
         let settings = catalog.deployment_name(deployment).and_then(|name| catalog.settings(name));
         let own = settings.and_then(|settings| settings.consumer()?.state_history_ms);
-        own.unwrap_or_else(|| as_ms(self.default_history)).min(STATE_HISTORY_MARGIN_MS)
+        own.unwrap_or_else(|| as_ms(self.default_history))
     }
 
     /// Returns the time from which `_state` has every change of a deployment: the start of its
@@ -68,10 +80,14 @@ impl StateRetention {
     /// Returns the time from which the changes and checkpoints of a deployment's state must be
     /// kept: [`retained_since`](Self::retained_since), or earlier if an unfinished repair needs
     /// that.
-    pub(crate) fn needed_since(&self, deployment: DeploymentId) -> Timestamp {
+    pub fn needed_since(&self, deployment: DeploymentId) -> Timestamp {
         let holds = history_holds(&self.views).into_iter();
         let held = holds.filter(|hold| hold.deployment == deployment).map(|hold| hold.since);
-        held.fold(self.retained_since(deployment), Timestamp::min)
+        let since = held.fold(self.retained_since(deployment), Timestamp::min);
+        // A hold starts earlier than its repair needs. It must not keep the state from before an erasure
+        // whose removal has begun.
+        let erased_until = self.views.lock_erasures().erased_until(deployment);
+        erased_until.map_or(since, |erased_until| since.max(erased_until.plus_ms(1)))
     }
 
     /// Returns the earliest time from which a deployment's state history is complete, given that

@@ -19,6 +19,7 @@ use super::{Committer, Reader, TopicLookup, Trimmer};
 use crate::CatalogError;
 use crate::Error;
 use crate::internal::TransactionResult;
+use crate::views::erasures::ShowErased;
 use crate::{Append, Commit};
 
 /// The maximum size of the batches in one response, in bytes. A single batch may exceed it.
@@ -62,7 +63,8 @@ impl TableCopies {
     /// Reads local partitions of a table for another shard, and returns one chunk for each.
     ///
     /// `from` has the number of each partition and the first offset to read, which may be before
-    /// the partition's start. `bytes_left` limits the size of all chunks together.
+    /// the partition's start. `bytes_left` limits the size of all chunks together. `erased`
+    /// selects the erased records that the sender may get.
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`]; [`Error::OtherShard`] for a partition that is not local;
@@ -73,6 +75,7 @@ impl TableCopies {
         name: &TopicName,
         from: &[(u32, Offset)],
         mut bytes_left: usize,
+        erased: ShowErased,
     ) -> Result<Vec<TableChunk>, Error> {
         let mut chunks = Vec::new();
         let mut batches_left = TABLE_BATCHES_MAX;
@@ -90,7 +93,7 @@ impl TableCopies {
             let from = from.max(start);
             let mut batches = Vec::new();
             if from < end && bytes_left > 0 && batches_left > 0 {
-                let read = self.reader.read(id, from, bytes_left).await?;
+                let read = self.reader.showing(erased).read(id, from, bytes_left).await?;
                 for stored in read.iter().take(batches_left) {
                     bytes_left = bytes_left.saturating_sub(stored.bytes());
                     batches.push(stored.into());
@@ -167,8 +170,15 @@ impl TableCopies {
                 .map(|copy| (copy.number(), self.reader.log.end_offset(*copy)))
                 .collect();
             let read = || {
-                self.peers
-                    .call(shard, PeerRequest::table(name.clone(), from.clone(), TABLE_BYTES_MAX))
+                self.peers.call(
+                    shard,
+                    PeerRequest::table(
+                        name.clone(),
+                        from.clone(),
+                        TABLE_BYTES_MAX,
+                        ShowErased::None,
+                    ),
+                )
             };
             let mut chunks = read().await?;
             if self.pass_on_commits(shard, &chunks).await? {

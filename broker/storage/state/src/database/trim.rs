@@ -8,8 +8,10 @@
 //! period.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch, Timestamp};
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::{Committer, Reader};
 use crate::internal::{SegmentsRecord, StartRecord};
@@ -32,11 +34,22 @@ struct EmptyTail {
 /// Removes the oldest records of partitions by moving their starts. Cheap to clone.
 #[derive(Clone)]
 pub struct Trimmer {
-    pub(super) reader: Reader,
-    pub(super) committer: Committer,
+    reader: Reader,
+    committer: Committer,
+    order: Arc<Mutex<()>>,
 }
 
 impl Trimmer {
+    pub(super) fn new(reader: &Reader, committer: &Committer) -> Self {
+        Self { reader: reader.clone(), committer: committer.clone(), order: Arc::default() }
+    }
+
+    /// Waits for the exclusive right to apply retention. The starts of two concurrent passes could
+    /// be committed in the wrong order, which would move one back.
+    pub(crate) async fn lock_retention(&self) -> MutexGuard<'_, ()> {
+        self.order.lock().await
+    }
+
     /// Moves the starts of partitions up to these offsets, and waits until that is durable. Ignores
     /// an offset that is not after its partition's start.
     ///

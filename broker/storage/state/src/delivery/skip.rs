@@ -175,6 +175,20 @@ impl Delivery {
         delivery.commit()
     }
 
+    /// Returns the changes that remove these parked or leased records from a stopped lane, because
+    /// their keys are erased. They do not count as lost, and the cursor keeps its generation.
+    pub fn skip_erased(durable: &LaneCursor, offsets: &[Offset]) -> DeliveryChanges {
+        let mut delivery = Self::stopped(DeliveryPolicy::default(), durable);
+        for &offset in offsets {
+            let removed =
+                delivery.unpark(offset).or_else(|| Some(delivery.take_leased(offset)?.record));
+            if removed.is_some_and(|record| record.is_in_source()) {
+                delivery.note_skipped(offset);
+            }
+        }
+        delivery.commit()
+    }
+
     /// Returns the changes with which `update` moves the cursor of a stopped lane for an operator.
     /// The cursor gets a new generation, so that commits which the lane may still have in flight
     /// are rejected.

@@ -255,6 +255,11 @@ impl CallPart<'_> {
         key
     }
 
+    /// Returns the bytes with which the keys of all parts of a record's history begin.
+    pub fn prefix(record: RecordPosition) -> Vec<u8> {
+        record_key(PART_KEY, record)
+    }
+
     /// Encodes the value of a part, and splits it into chunks of [`CHUNK_BYTES`](Self::CHUNK_BYTES) and a shorter last one.
     pub fn encode(value: &impl Serialize) -> Vec<Bytes> {
         let mut rest = PART.encode(value);

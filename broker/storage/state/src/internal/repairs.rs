@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::RecordWrite;
 use super::{Kind, RecordPosition};
+use crate::fingerprints::Fingerprint;
 
 /// The record type of a page, which encodes and decodes its value.
 pub const REPAIR_PAGE: Kind = Kind(30, "page of a repair");
@@ -26,9 +27,9 @@ pub enum SwapStep {
     State(PartitionId, Vec<(Bytes, Option<Bytes>)>),
     /// Claims an idempotency key for the record at this position, with a window that begins at this
     /// time.
-    Claim(Bytes, RecordPosition, Timestamp),
+    Claim(Fingerprint, RecordPosition, Timestamp),
     /// Frees the claimed idempotency key with this fingerprint.
-    Release(crate::fingerprints::Fingerprint),
+    Release(Fingerprint),
     /// Closes the dead letter at this position, because the repair has handled its record.
     Close(RecordPosition),
     /// Replaces the dead letter at this position with a new one, if it is still open.

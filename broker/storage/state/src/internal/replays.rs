@@ -98,6 +98,13 @@ pub struct ReplayRecord {
     pub reason: Option<String>,
     /// When the replay ended; `None` until then.
     pub ended_ts: Option<Timestamp>,
+    /// Whether stored examples were removed, because they had expired or keys were erased.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub are_examples_removed: bool,
+    /// Whether the principal that started the replay had the right `admin` on all inputs of the
+    /// deployment. If not, the replay must not continue on records that are erased meanwhile.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_read_erased: bool,
 }
 
 /// The options of a replay, copied from the fields of the same names in its

@@ -245,6 +245,16 @@ impl<'a> StateKey<'a> {
         key.first() == Some(&INDEX) && key.len() > INDEX_HEAD_BYTES
     }
 
+    /// Returns the record key that a state key belongs to, if it is that of an entry, a timer, or the
+    /// note of a [rearmed](Self::rearmed) timer.
+    pub fn record_key(key: &[u8]) -> Option<Vec<u8>> {
+        match key.split_first()? {
+            (&ENTRY, rest) => Some(unescape(rest)?.0),
+            (&REARMED, rest) => Some(rest.to_vec()),
+            _ => None,
+        }
+    }
+
     /// Whether a state key is that of a table's row.
     pub fn is_row(key: &[u8]) -> bool {
         key.first() == Some(&TABLE)

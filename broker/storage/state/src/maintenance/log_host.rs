@@ -15,10 +15,6 @@ use crate::database::{CatalogChange, Database};
 use crate::internal::SegmentsRecord;
 use crate::{Error, Outcome};
 
-/// How much further back compaction keeps all records than an unfinished repair needs, in
-/// milliseconds.
-const HOLD_SLACK_MS: u64 = 60_000;
-
 impl LogHost for Database {
     fn commit(&self, segments: Vec<SegmentsRecord>) -> TaskFuture<'_, Result<(), NotCommitted>> {
         let class = CommitClass::Housekeeping;
@@ -62,17 +58,22 @@ impl LogHost for Database {
                 min_lag_ms: topic.min_compaction_lag_ms(),
                 max_lag_ms: topic.max_compaction_lag_ms(),
                 tombstones_kept_ms: topic.tombstone_retention_ms(),
+                held_since: None,
             };
             (times != CompactionTimes::default()).then_some((topic.id, times))
         });
         let mut topics: BTreeMap<TopicId, CompactionTimes> = topics.collect();
-        let now = self.clock.confirmed_now();
+        // The state history already keeps the tombstones of `_state` for as long as anyone reads them.
+        let tombstones_kept_ms = Some(0);
+        topics.insert(
+            TopicId::STATE,
+            CompactionTimes { tombstones_kept_ms, ..CompactionTimes::default() },
+        );
+
         for hold in history_holds(&self.views) {
-            // The cleaner reads its own clock a moment later, which the slack allows for.
-            let held_ms = hold.since.ms_until(now).saturating_add(HOLD_SLACK_MS);
             for source in hold.sources {
-                let times = topics.entry(source).or_default();
-                times.min_lag_ms = times.min_lag_ms.max(held_ms);
+                let held_since = &mut topics.entry(source).or_default().held_since;
+                *held_since = Some(held_since.map_or(hold.since, |other| other.min(hold.since)));
             }
         }
 
@@ -98,7 +99,10 @@ fn retained_state(db: &Database) -> StateHistory {
     let mut history = StateHistory::from(db.state_history.default_since());
     for (_, record) in catalog.deployments_in(DeploymentSet::Modules) {
         let Some(partition) = PartitionId::state_of(record.id) else { continue };
-        let flushed = states.get(&partition).and_then(|state| state.progress().flushed_time);
+        let progress = states.get(&partition).map(|state| state.progress());
+        let flushed = progress
+            .filter(|progress| progress.has_tail)
+            .and_then(|progress| progress.flushed_time);
         let since = db.state_history.needed_since(record.id);
         let since = flushed.map_or(since, |flushed| since.min(flushed.minus_ms(1)));
         history.by_partition.insert(partition, since);

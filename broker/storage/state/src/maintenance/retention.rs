@@ -19,7 +19,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use logmill_catalog::{Catalog, DeploymentSet, TopicSet};
@@ -71,6 +71,7 @@ pub async fn run(
         let mut wait = interval;
         if complete_at != applied || retention.is_age_due(db.clock.confirmed_now()) {
             complete_at = applied;
+            let _order = db.trimmer.lock_retention().await;
             let by_limits = retention.pass(&db).await;
             let by_readers = Box::pin(processed::pass(&db, &*subscriptions)).await;
             for pass in [by_limits, by_readers] {
@@ -94,6 +95,43 @@ pub async fn run(
     }
 }
 
+/// Removes all records that have expired by now, without waiting for their next periodic check.
+///
+/// # Errors
+/// Any error of a commit, or of a read because of which a partition keeps its expired records.
+pub async fn apply_now(db: &Arc<Database>) -> Result<(), Error> {
+    let _order = db.trimmer.lock_retention().await;
+    let mut retention = Retention::default();
+    while retention.pass(db).await? == Pass::Partial {}
+    match retention.read_failure.take() {
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
+}
+
+/// Removes the pages that a deployment's repairs have logged before the offset `end` of `_repairs`,
+/// together with the records of those repairs. No repair may have pages on both sides of `end`.
+///
+/// # Errors
+/// Any error of a commit.
+pub(crate) async fn remove_repairs(
+    db: &Database,
+    pages: PartitionId,
+    end: Offset,
+) -> Result<(), Error> {
+    let _order = db.trimmer.lock_retention().await;
+    if end <= db.log.start_offset(pages) {
+        return Ok(());
+    }
+    let starts = [(pages, end)];
+    let mut commit = db.trimmer.trim_commit(&starts).await?;
+    let forgotten = RecordBatch::pack(repairs_without_pages(&db.views, &starts))?;
+    commit
+        .appends
+        .extend(forgotten.into_iter().map(|batch| Append::new(PartitionId::REPLAYS, batch)));
+    db.committer.commit(commit).await.map(drop)
+}
+
 /// The state that retention keeps between its passes. It only saves work, so a restart may lose it.
 #[derive(Debug, Default)]
 pub struct Retention {
@@ -110,6 +148,7 @@ pub struct Retention {
     /// The rules with only the size limits of topics, which are all that need checking until the
     /// next check of an age is due.
     by_size: Vec<RetentionRule>,
+    read_failure: ReadFailure,
 }
 
 impl Retention {
@@ -130,7 +169,7 @@ impl Retention {
             &self.by_size
         };
 
-        let starts = starts(&db.reader, &catalog, rules).await;
+        let starts = starts(&db.reader, &catalog, rules, &self.read_failure).await;
         let forgotten = RecordBatch::pack(repairs_without_pages(&db.views, &starts))?;
         if starts.is_empty() && forgotten.is_empty() {
             return Ok(Pass::Complete);
@@ -395,12 +434,13 @@ async fn starts(
     reader: &Reader,
     catalog: &Catalog,
     rules: &[RetentionRule],
+    failure: &ReadFailure,
 ) -> Vec<(PartitionId, Offset)> {
     let log = &*reader.log;
     let holds = history_holds(&reader.views);
     let mut starts = Vec::new();
     for rule in rules {
-        let Ok(oldest) = rule.oldest_source(log).await else { continue };
+        let Ok(oldest) = rule.oldest_source(log, failure).await else { continue };
         for index in rule.partitions.clone() {
             let mut partition = PartitionId::new(rule.topic, index);
             // Splitting a shard leaves local copies of remote dead letters, for replays.
@@ -410,8 +450,9 @@ async fn starts(
             }
             // A forwarding queue is trimmed only once its records have arrived.
             if catalog.forwarded_to(partition).is_none()
-                && let Some(start) = rule.start(reader, partition, oldest).await
-                && let Ok(first_held) = first_held(log, &holds, partition).await
+                && let Some(start) = rule.start(reader, partition, oldest, failure).await
+                && let Ok(first_held) =
+                    first_held(log, &holds, partition).await.inspect_err(report(partition, failure))
             {
                 let start = start.min(first_held).min(reader.views.stable_end(partition));
                 if start > log.start_offset(partition) {
@@ -434,7 +475,7 @@ async fn first_held(
     partition: PartitionId,
 ) -> Result<Offset, logmill_log::Error> {
     match holds.iter().filter(|hold| hold.includes(partition)).map(|hold| hold.since).min() {
-        Some(since) => log.retained_since(partition, since).await.inspect_err(report(partition)),
+        Some(since) => log.retained_since(partition, since).await,
         None => Ok(log.end_offset(partition)),
     }
 }
@@ -445,11 +486,14 @@ pub async fn removed_by(db: &Database, topic: &TopicRecord, policy: &TopicPolicy
     let now = db.clock.now();
     let current = RetentionRule::new(topic, &topic.policy, now);
     let proposed = RetentionRule::new(topic, policy, now);
+    let failure = ReadFailure::new();
     let mut records = 0;
     for partition in topic.local_partitions() {
-        let Some(end) = proposed.start(&db.reader, partition, None).await else { continue };
+        let Some(end) = proposed.start(&db.reader, partition, None, &failure).await else {
+            continue;
+        };
         let start = current
-            .start(&db.reader, partition, None)
+            .start(&db.reader, partition, None, &failure)
             .await
             .unwrap_or_else(|| log.start_offset(partition));
         records += end.0.saturating_sub(start.0);
@@ -489,27 +533,30 @@ impl RetentionRule {
         reader: &Reader,
         partition: PartitionId,
         oldest: Option<Timestamp>,
+        failure: &ReadFailure,
     ) -> Option<Offset> {
         let log = &*reader.log;
         let current = log.start_offset(partition);
         let by_age = match self.cutoff {
-            Some(cutoff) => match log.retained_since(partition, cutoff).await {
-                Ok(offset) => Some(offset),
-                Err(error) => {
-                    tracing::warn!(%partition, %error, "failed to check the age of records");
-                    None
-                }
-            },
+            Some(cutoff) => log
+                .retained_since(partition, cutoff)
+                .await
+                .inspect_err(report(partition, failure))
+                .ok(),
             None => None,
         };
         let by_size = match self.bytes {
-            Some(bytes) if log.partition_bytes(partition) > bytes => {
-                log.retained_from(partition, bytes).await.inspect_err(report(partition)).ok()
-            }
+            Some(bytes) if log.partition_bytes(partition) > bytes => log
+                .retained_from(partition, bytes)
+                .await
+                .inspect_err(report(partition, failure))
+                .ok(),
             _ => None,
         };
         let by_sources = match oldest {
-            Some(time) => log.offset_at(partition, time).await.inspect_err(report(partition)).ok(),
+            Some(time) => {
+                log.offset_at(partition, time).await.inspect_err(report(partition, failure)).ok()
+            }
             None => None,
         };
 
@@ -528,13 +575,18 @@ impl RetentionRule {
     /// Returns the time from which this rule's sources need the history to be kept: the append time
     /// of their oldest record, or `since` if that is earlier. Returns `None` if the rule has no
     /// sources.
-    async fn oldest_source(&self, log: &dyn Log) -> Result<Option<Timestamp>, logmill_log::Error> {
+    async fn oldest_source(
+        &self,
+        log: &dyn Log,
+        failure: &ReadFailure,
+    ) -> Result<Option<Timestamp>, logmill_log::Error> {
         let Some(sources) = &self.sources else { return Ok(None) };
         let mut oldest = sources.since.unwrap_or(Timestamp(u64::MAX));
         for &source in &sources.partitions {
             let ends = log.ends(source);
             if !ends.is_empty() {
-                let batches = log.read(source, ends.start, 1).await.inspect_err(report(source))?;
+                let batches =
+                    log.read(source, ends.start, 1).await.inspect_err(report(source, failure))?;
                 oldest = oldest
                     .min(batches.first().map_or(Timestamp::ZERO, |first| first.envelope.append_ts));
             }
@@ -581,9 +633,15 @@ fn repairs_without_pages(views: &Views, starts: &[(PartitionId, Offset)]) -> Vec
     gone.map(|(id, _)| ReplaysRecord::Repair(id, None).encode()).collect()
 }
 
-/// Returns a function that logs the error because of which a partition keeps its start for now.
-fn report(partition: PartitionId) -> impl Fn(&logmill_log::Error) {
-    move |error| tracing::warn!(%partition, %error, "failed to apply retention")
+/// The first failed read because of which a partition has kept its start.
+type ReadFailure = OnceLock<logmill_log::Error>;
+
+/// Returns a function that logs and keeps the error because of which a partition keeps its start for now.
+fn report(partition: PartitionId, failure: &ReadFailure) -> impl Fn(&logmill_log::Error) {
+    move |error| {
+        tracing::warn!(%partition, %error, "failed to apply retention");
+        failure.get_or_init(|| error.clone());
+    }
 }
 
 #[cfg(test)]

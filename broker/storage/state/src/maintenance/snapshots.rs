@@ -7,9 +7,10 @@ use logmill_log::{Objects, offload};
 use logmill_model::ClusterId;
 use tokio_util::sync::CancellationToken;
 
+use crate::Error;
 use crate::database::Database;
 use crate::limits::{SNAPSHOT_EVERY, SNAPSHOT_LOG_BYTES, SNAPSHOT_PART};
-use crate::views::snapshot::{capture, write};
+use crate::views::snapshot::{PATH, capture, write};
 
 /// The task that writes a snapshot whenever the log has grown by 64 MiB since the last one, or by a
 /// multiple of that snapshot's size if it was large.
@@ -49,6 +50,18 @@ impl SnapshotTask {
         let save =
             async move { task.db.tasks.catch_panic("snapshots", None, task.save_now()).await };
         offload(Box::pin(save)).await?.ok()?
+    }
+
+    /// Replaces the snapshot, whose cursors may quote deleted records in their failures. Deletes it
+    /// if no new one can be written.
+    ///
+    /// # Errors
+    /// If the old snapshot cannot be deleted either.
+    pub async fn replace(&self) -> Result<(), Error> {
+        if self.save().await.is_none() {
+            self.objects.delete(PATH).await?;
+        }
+        Ok(())
     }
 
     async fn save_now(&self) -> Option<u64> {

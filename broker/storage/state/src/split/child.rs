@@ -7,7 +7,7 @@
 //! | `_state`, `_decisions` | the batches of its lanes |
 //! | `_claims`, `_requests`, `_repairs` | all, for the deployments that it runs: a key may have changed its partition since its claim |
 //! | `_keys` | all, for those deployments and for the topics of which it gets a partition |
-//! | `_producers`, `_tokens`, `_letters` | all |
+//! | `_producers`, `_tokens`, `_letters`, `_erasures` | all |
 //! | `_catalog`, `_cursors`, `_segments`, `__transaction_state` | the newest records that concern it, in a last entry |
 //! | other internal topics | all, if it has its parent's number, which is part of the IDs of delayed records; else only the repairs in `_replays` |
 
@@ -117,9 +117,10 @@ impl<'a> Child<'a> {
                 PartitionId::SEGMENTS => {}
                 // The checks have ensured that all its plans are finished.
                 PartitionId::COPIES => {}
-                PartitionId::PRODUCERS | PartitionId::TOKENS | PartitionId::DEAD_LETTERS => {
-                    self.copy(id).await?
-                }
+                PartitionId::PRODUCERS
+                | PartitionId::TOKENS
+                | PartitionId::DEAD_LETTERS
+                | PartitionId::ERASURES => self.copy(id).await?,
                 _ if shard == parent.shard => self.copy(id).await?,
                 PartitionId::REPLAYS => self.replace(id, self.repairs()).await?,
                 _ => {}

@@ -159,6 +159,11 @@ fn decode(mut chunk: &[u8]) -> Option<Vec<StateRecord>> {
 }
 
 impl Checkpoint {
+    /// Deletes the checkpoint's manifest, so that the next [`prune`] removes its chunks.
+    pub(super) async fn retire(&self, cache: &Cache) -> Result<(), Error> {
+        Ok(cache.objects.delete(&path(&self.name, MANIFEST)).await?)
+    }
+
     /// Returns the numbers of the chunks that may have entries of a lane, or of all chunks if
     /// `lane` is `None`.
     pub(super) fn chunks_of(&self, lane: Option<PartitionId>) -> Vec<usize> {

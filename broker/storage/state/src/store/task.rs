@@ -14,16 +14,17 @@ use logmill_catalog::DeploymentSet;
 use logmill_log::Objects;
 use logmill_model::{ClusterId, DeploymentId, DeploymentName, PartitionId, World};
 use metrics::{counter, gauge};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::InvalidateOnDrop;
-use super::checkpoint::{self, FAILURES, WRITTEN};
+use super::checkpoint::{self, Checkpoint, FAILURES, WRITTEN};
 use super::recovery::REBUILDS;
 use crate::Error;
 use crate::cache::budget::StateBudget;
 use crate::cache::deployment::DeploymentState;
-use crate::cache::{Cache, FLUSHES, HITS, MISSES, blocking, disk, unique_name};
+use crate::cache::{Cache, FLUSHES, HITS, MISSES, StateUnavailable, blocking, disk, unique_name};
 use crate::database::Database;
 
 /// How often the task checks whether a flush, a checkpoint or a sweep is due.
@@ -43,6 +44,9 @@ type Consumers = BTreeMap<PartitionId, (DeploymentName, DeploymentId)>;
 pub struct StateTask {
     db: Arc<Database>,
     cache: Arc<Cache>,
+    /// Locked while checkpoints are written or pruned, since pruning would remove the parts of one
+    /// that is being written.
+    checkpoints: Arc<Mutex<()>>,
 }
 
 impl StateTask {
@@ -62,7 +66,7 @@ impl StateTask {
         let scratch = unique_name("scratch");
         let cache = Cache { budget, dir, scratch, log, objects, cluster, space };
         let cache = Arc::clone(db.cache.get_or_init(|| Arc::new(cache)));
-        Self { db, cache }
+        Self { db, cache, checkpoints: Arc::default() }
     }
 
     /// Flushes, checkpoints and sweeps until `stop` is canceled. A flush in progress is completed
@@ -148,6 +152,7 @@ impl StateTask {
             }
 
             self.record_metrics(&known, &mut sizes);
+            let _checkpoints = self.checkpoints.lock().await;
             if Instant::now() >= checkpoint_at && !self.write_checkpoints().await {
                 checkpoint_at = Instant::now() + RETRY_AFTER;
             }
@@ -216,6 +221,55 @@ impl StateTask {
         all_succeeded
     }
 
+    /// Removes all values that have left the state history from the cache and the checkpoints, and
+    /// all copies of the state of deleted deployments. The states of all deployments must be
+    /// recovered. Once begun, the work continues even if the future is dropped.
+    ///
+    /// # Errors
+    /// The first failure, such as [`Error::DiskFull`]. The other states are cleaned regardless.
+    pub async fn remove_old_values(&self) -> Result<(), Error> {
+        let task = self.clone();
+        let removing = tokio::spawn(async move {
+            let _checkpoints = task.checkpoints.lock().await;
+            let mut result = task.sweep().await;
+            let consumers = task.consumers();
+            for (partition, state) in task.states() {
+                let Some((_, id)) = consumers.get(&partition) else { continue };
+                let cached = remove_cached_values(&state).await;
+                let checkpointed = task.replace_expired_checkpoints(*id, partition, &state).await;
+                result = result.and(cached).and(checkpointed);
+            }
+            result
+        });
+        removing.await.map_err(StateUnavailable::from_task)?
+    }
+
+    /// Removes a deployment's checkpoints that lack a change from before its state history, and so
+    /// may have a value that has expired. Writes a new one if none would remain.
+    async fn replace_expired_checkpoints(
+        &self,
+        deployment: DeploymentId,
+        partition: PartitionId,
+        state: &Arc<DeploymentState>,
+    ) -> Result<(), Error> {
+        let since = self.db.state_history.needed_since(deployment);
+        let history_start = self.db.log.offset_at(partition, since).await?;
+        let objects = checkpoint::list(&self.cache).await?.remove(&partition).unwrap_or_default();
+        let usable = checkpoint::usable(&self.cache, partition, &objects).await?;
+        let is_expired = |checkpoint: &&Checkpoint| checkpoint.stamp.low < history_start;
+
+        if usable.last().is_some_and(|newest| is_expired(&newest)) {
+            // The checkpoint only saves time, and the deadline does not depend on it.
+            if let Err(error) = checkpoint::write(&self.cache, state, partition).await {
+                checkpoint::report(partition, "failed to write a checkpoint", &error);
+            }
+        }
+        for expired in usable.iter().filter(is_expired) {
+            expired.retire(&self.cache).await?;
+        }
+        self.prune(Some(partition)).await
+    }
+
     /// Removes the checkpoints that are no longer needed: of the partition `only`, or of all
     /// partitions if `only` is `None`.
     async fn prune(&self, only: Option<PartitionId>) -> Result<(), Error> {
@@ -281,6 +335,21 @@ async fn flush(partition: PartitionId, state: &Arc<DeploymentState>) {
         Ok(()) | Err(Error::DiskFull) => {}
         Err(error) => tracing::warn!(%partition, %error, "failed to flush module state"),
     }
+}
+
+/// Removes the overwritten and deleted values from the files of a module state.
+async fn remove_cached_values(state: &Arc<DeploymentState>) -> Result<(), Error> {
+    let _writer = state.writer.lock().await;
+    if state.is_retired() {
+        return Ok(());
+    }
+    if !state.is_ready() {
+        return Err(StateUnavailable::new("it is being rebuilt").into());
+    }
+    let guard = InvalidateOnDrop(state);
+    let removed = state.remove_old_values().await;
+    std::mem::forget(guard);
+    removed
 }
 
 /// Returns the size of a deployment's module state in bytes, summed over its lanes.

@@ -72,6 +72,13 @@ impl DeadLetterIndex {
         });
         counts.sum()
     }
+
+    /// Whether any of these offsets of a partition is an open dead letter, if it has a record.
+    pub fn has_open(&self, partition: PartitionId, offsets: std::ops::Range<Offset>) -> bool {
+        !offsets.is_empty()
+            && self.count_not_open(partition, offsets.start, offsets.end)
+                < offsets.start.distance_to(offsets.end)
+    }
 }
 
 impl ViewCopy<DeadLetterIndex> {

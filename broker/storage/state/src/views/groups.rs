@@ -130,7 +130,7 @@ mod tests {
     fn a_reader_expires_like_an_offset() {
         let mut groups = Groups::default();
         let name = "g".parse::<GroupName>().unwrap();
-        let at = AppendPoint { offset: Offset(0), time: Timestamp(0) };
+        let at = AppendPoint::default();
         let record = |reader| GroupsRecord::Reader(name.clone(), TopicId(33), reader);
         groups.fold(at, record(Some(ReaderRecord { joined_ts: Timestamp(1) })));
         let idle = |now| groups.idle(Timestamp(now), 10).count();
@@ -146,7 +146,7 @@ mod tests {
         let mut groups = Groups::default();
         let name = "g".parse::<GroupName>().unwrap();
         let partition = |topic| PartitionId::new(TopicId(topic), 0);
-        let at = AppendPoint { offset: Offset(0), time: Timestamp(0) };
+        let at = AppendPoint::default();
         let committed = CommittedRecord {
             offset: Offset(7),
             metadata: String::new(),

@@ -110,6 +110,15 @@ impl Quarantine {
         self.require_intact(TopicId::DISCARDS)
     }
 
+    /// Checks that no records of `_erasures` are lost. If some are, no key may be erased, since its
+    /// ID may be in use, and no full pass may complete, since it would miss the lost erasures.
+    ///
+    /// # Errors
+    /// [`Error::Quarantined`].
+    pub fn require_erasures(&self) -> Result<(), Error> {
+        self.require_intact(TopicId::ERASURES)
+    }
+
     /// Fails if a loss halts everything that depends on an internal topic.
     fn require_intact(&self, topic: TopicId) -> Result<(), Error> {
         match self.why(topic, None) {

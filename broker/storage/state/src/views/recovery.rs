@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
 use logmill_log::{Log, StoredBatch};
-use logmill_model::{Offset, PartitionId, RecordBatch, Timestamp};
+use logmill_model::{Offset, PartitionId, RecordBatch};
 
 use super::snapshot::PartitionSnapshot;
 use super::view::{AppendPoint, DurableView, LogChange, TopicLosses, View};
@@ -140,7 +140,7 @@ async fn for_each_record<V: View>(
         Ok::<(), Error>(())
     };
 
-    let at_snapshot = AppendPoint { offset: next, time: Timestamp::ZERO };
+    let at_snapshot = AppendPoint { offset: next, ..AppendPoint::default() };
     for batch in snapshot {
         visit(at_snapshot, batch, true)?;
     }
@@ -152,7 +152,7 @@ async fn for_each_record<V: View>(
             bytes += stored.bytes() as u64;
             let offset = stored.envelope.base_offset;
             let time = stored.envelope.append_ts;
-            visit(AppendPoint { offset, time }, &stored.batch, false)?;
+            visit(AppendPoint { offset, csn: stored.envelope.csn, time }, &stored.batch, false)?;
         }
     }
     Ok((reader.losses, bytes))

@@ -166,11 +166,15 @@ impl Replay {
             .progress
             .keys()
             .map(move |partition| ReplaysRecord::Progress(id, *partition, None));
+        progress.chain(self.without_differences(id))
+    }
+
+    /// Returns the tombstones of the differences that this replay has stored as examples.
+    pub fn without_differences(&self, id: ReplayId) -> impl Iterator<Item = ReplaysRecord> {
         let differences = self.differences.keys();
-        let differences = differences.map(move |(partition, offset)| {
+        differences.map(move |(partition, offset)| {
             ReplaysRecord::Difference(id, *partition, *offset, None)
-        });
-        progress.chain(differences)
+        })
     }
 }
 
@@ -240,14 +244,13 @@ impl View for Replays {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::Timestamp;
     use logmill_wire::{ReplayMode, ReplayState};
 
     use super::*;
     use crate::testing::replay;
 
     fn fold(replays: &mut Replays, record: ReplaysRecord) {
-        replays.fold(AppendPoint { offset: Offset(0), time: Timestamp(0) }, record);
+        replays.fold(AppendPoint::default(), record);
     }
 
     fn with(replays: &mut Replays, id: u64, state: ReplayState, mode: ReplayMode) {

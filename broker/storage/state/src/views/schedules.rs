@@ -212,7 +212,11 @@ mod tests {
     }
 
     fn fold(view: &mut Schedules, offset: u64, record: SchedulesRecord) {
-        let at = AppendPoint { offset: Offset(offset), time: Timestamp(offset) };
+        let at = AppendPoint {
+            offset: Offset(offset),
+            time: Timestamp(offset),
+            ..AppendPoint::default()
+        };
         view.fold(at, record);
     }
 

@@ -1,6 +1,6 @@
 //! The view of the internal topic `_segments`. It applies the start offsets of partitions,
-//! corrections of the clock, and the record of a shard's split. The topic's other records concern
-//! only the log's files.
+//! corrections of the clock, the progress of full passes, and the record of a shard's split.
+//! The topic's other records concern only the log's files.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -9,7 +9,7 @@ use logmill_catalog::Catalog;
 use logmill_model::{Error, Offset, PartitionId, RecordRef, Timestamp};
 
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
-use crate::internal::{SegmentsRecord, SplitRecord};
+use crate::internal::{PassRecord, SegmentsRecord, SplitRecord};
 
 /// The facts in `_segments` that the log does not keep itself, mostly about the records that were
 /// removed from the starts of partitions.
@@ -22,6 +22,7 @@ pub struct Segments {
     pub(super) last_removed_ts: HashMap<PartitionId, Timestamp>,
     /// The split that created this shard from another, if any.
     pub(super) split: Option<SplitRecord>,
+    pub(super) passes: PassRecord,
 }
 
 impl View for Segments {
@@ -46,6 +47,10 @@ impl View for Segments {
             }
             SegmentsRecord::Time(csn, Some(corrected)) => {
                 Some(LogChange::TimeCorrected(csn, corrected.time))
+            }
+            SegmentsRecord::Pass(passes) => {
+                self.passes = passes.unwrap_or_default();
+                None
             }
             SegmentsRecord::Split(split) => {
                 self.split = split;

@@ -30,7 +30,7 @@ pub use layout::{PartitionSnapshot, Snapshot};
 pub const DIRECTORY: &str = "views";
 /// The file name of the snapshot.
 pub const NAME: &str = "state";
-const PATH: &str = "views/state";
+pub(crate) const PATH: &str = "views/state";
 
 /// Loads the stored snapshot. Returns `None` if there is none, or if it cannot be read or decoded.
 pub async fn load(objects: &dyn Objects) -> Option<Snapshot> {

@@ -18,6 +18,7 @@ use logmill_model::{Error, Offset, PartitionId, Record, RecordBatch, TopicId};
 use super::cursors::Cursors;
 use super::dead_letters::DeadLetterIndex;
 use super::discards::Discards;
+use super::erasures::Erasures;
 use super::groups::Groups;
 use super::producers::Producers;
 use super::quarantine::Quarantine;

@@ -78,10 +78,11 @@ pub(crate) fn explain(lost: &CorruptRange) -> String {
     format!("corrupt: {lost}; {ADVICE}")
 }
 
-/// The offset and the append time of a record.
-#[derive(Debug, Clone, Copy)]
+/// The offset of a record, and the number and time of its commit.
+#[derive(Debug, Clone, Copy, Default)]
 pub struct AppendPoint {
     pub offset: Offset,
+    pub csn: Csn,
     pub time: Timestamp,
 }
 

@@ -70,7 +70,14 @@ impl<V: Clone + AsRef<ParkedRecord>> RecordMap<V> {
 
     /// Iterates over the positions of the dead letters of the redriven records.
     pub fn dead_letters(&self) -> impl Iterator<Item = RecordPosition> + '_ {
-        self.copied.range(..).filter_map(|(_, record)| record.as_ref().dead_letter())
+        self.redriven().map(|(_, letter)| letter)
+    }
+
+    /// Iterates over the offsets of the redriven records, each with the position of its dead letter.
+    pub fn redriven(&self) -> impl Iterator<Item = (Offset, RecordPosition)> + '_ {
+        self.copied
+            .range(..)
+            .filter_map(|(offset, record)| Some((*offset, record.as_ref().dead_letter()?)))
     }
 
     /// Returns the number of records that are [in the middle of an HTTP
