@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use logmill_model::{Offset, PartitionId};
 use logmill_state::database::{Database, Reader};
+use logmill_state::views::erasures::ShowErased;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 
@@ -40,6 +41,10 @@ struct Coverage {
     start: Offset,
     /// The offset after the last covered correction.
     end: Offset,
+    /// The erased corrections that the index has too.
+    shown: ShowErased,
+    /// The number of erasures that had begun when the index was built. It may have the keys of later ones.
+    hidings: u64,
 }
 
 /// The cache entry of one index. The first reader builds the index, while the others wait.
@@ -68,6 +73,7 @@ impl CorrectionIndexes {
         db: &Database,
         partition: PartitionId,
         end: Offset,
+        shown: ShowErased,
     ) -> Result<Arc<CorrectionIndex>, Error> {
         let Some(corrections) = db.views.catalog().corrections_partition(partition) else {
             return Ok(Arc::default());
@@ -77,10 +83,11 @@ impl CorrectionIndexes {
             return Ok(Arc::default());
         }
 
-        let slot = self.slot(Coverage { corrections, start, end });
+        let hidings = db.views.lock_erasures().hidings();
+        let slot = self.slot(Coverage { corrections, start, end, shown, hidings });
         let build = async || {
             let _permit = self.builds.acquire().await.expect("the semaphore is never closed");
-            CorrectionIndex::build(db, corrections, start..end).await.map(Arc::new)
+            CorrectionIndex::build(db, corrections, start..end, shown).await.map(Arc::new)
         };
         Ok(Arc::clone(slot.get_or_try_init(build).await?))
     }
@@ -98,6 +105,11 @@ impl CorrectionIndexes {
         }
         recent.push_back((coverage, Arc::clone(&slot)));
         slot
+    }
+
+    /// Drops all cached indexes. Their temporary files are removed once no reader uses them.
+    pub fn clear(&self) {
+        self.recent.lock().clear();
     }
 
     /// Evicts the indexes that include corrections which retention has removed, or whose topic was

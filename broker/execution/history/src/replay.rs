@@ -44,6 +44,8 @@ mod control;
 mod destinations;
 mod downstream;
 mod driver;
+mod erased;
+mod erasures;
 mod events;
 mod findings;
 mod hash;
@@ -154,6 +156,10 @@ impl Replays {
         if !is_active(record.state) && !is_paused_repair {
             return;
         }
+        // Closing the erasure starts the replay.
+        if self.awaits_erasure(id, &record) {
+            return;
+        }
 
         let db = Arc::clone(&self.db);
         let records = self.records.clone();
@@ -187,7 +193,12 @@ impl Replays {
     /// running.
     #[must_use]
     pub fn wait_reason(&self, id: ReplayId) -> Option<WaitReason> {
-        self.running.lock().get(&id)?.status.get().waiting
+        if let Some(running) = self.running.lock().get(&id) {
+            return running.status.get().waiting;
+        }
+        let record = self.db.views.replays().record(id).filter(|record| is_active(record.state))?;
+        self.awaits_erasure(id, &record)
+            .then(|| "an erasure is still hiding its keys".to_owned().into())
     }
 
     /// Lists the running replays that are waiting, in the order of their IDs. `format` turns each
@@ -263,5 +274,5 @@ fn consumer_of(version: &VersionRecord) -> Result<(ModuleDigest, &ConsumerSpec)>
 /// Returns the name of the topic to which the shadow replay `id` writes the outputs that are meant
 /// for `topic`. Fails if that name is invalid.
 fn shadow_topic(topic: &TopicName, id: ReplayId) -> Result<TopicName> {
-    Ok(format!("{topic}.replay-{id}").parse()?)
+    Ok(topic.shadow_topic(id.0)?)
 }

@@ -13,6 +13,7 @@ use logmill_model::{
     Timestamp, Unplaceable, serialize_as_array,
 };
 use logmill_state::database::{Database, Reader};
+use logmill_state::views::erasures::ShowErased;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::CORRECTIONS_READ_BYTES;
@@ -101,7 +102,9 @@ impl CorrectionIndex {
         db: &Database,
         corrections: PartitionId,
         offsets: Range<Offset>,
+        shown: ShowErased,
     ) -> Result<Self, Error> {
+        let reader = db.reader.showing(shown);
         let mut index = Self {
             by_id: SpillMap::new(db),
             insertions: SpillMap::new(db),
@@ -109,7 +112,7 @@ impl CorrectionIndex {
         };
         let mut unread = offsets;
         while !unread.is_empty() {
-            let page = read_page(&db.reader, corrections, &mut unread).await?;
+            let page = read_page(&reader, corrections, &mut unread).await?;
             let adding = tokio::task::spawn_blocking(move || {
                 for (offset, correction) in page {
                     index.add(offset, correction)?;

@@ -17,6 +17,7 @@ use logmill_model::{
     BatchBuilder, Envelope, Offset, PartitionId, RecordBatch, StartPosition, Timestamp, TopicName,
 };
 use logmill_state::database::{Database, Isolation, Reader};
+use logmill_state::views::erasures::ShowErased;
 use logmill_wire::{CorrectedRead, CorrectedSnapshot};
 
 use super::{CorrectedRecord, CorrectionIndex, CorrectionIndexes, InsertionKey};
@@ -45,6 +46,10 @@ pub struct CorrectedReader {
     db: Arc<Database>,
     partition: PartitionId,
     index: Arc<CorrectionIndex>,
+    /// The cache from which `index` is fetched again after an erasure.
+    indexes: Arc<CorrectionIndexes>,
+    /// The number of erasures that had begun when `index` was fetched.
+    hidings: u64,
     snapshot: CorrectedSnapshot,
     /// The offset of the log at which the read ends, exclusively.
     log_end: Offset,
@@ -63,7 +68,7 @@ impl CorrectedReader {
     /// [`StateError::OffsetOutOfRange`].
     pub async fn open(
         db: &Arc<Database>,
-        indexes: &CorrectionIndexes,
+        indexes: &Arc<CorrectionIndexes>,
         (topic, partition): (&TopicName, PartitionId),
         from: StartPosition,
         read: CorrectedRead,
@@ -74,7 +79,8 @@ impl CorrectedReader {
         };
         indexes.forget_removed(&db.reader);
         let corrections_end = snapshot.corrections_end.min(db.corrections.end_offset(partition));
-        let index = indexes.get(db, partition, corrections_end).await?;
+        let hidings = db.views.lock_erasures().hidings();
+        let index = indexes.get(db, partition, corrections_end, ShowErased::None).await?;
         if let Some((time, why)) = index.last_unplaceable
             && time >= snapshot.since
             && db.views.last_removed_ts(partition).is_none_or(|removed_ts| time > removed_ts)
@@ -94,8 +100,16 @@ impl CorrectedReader {
             _ => (end, end.next()),
         };
         let insertions_end = InsertionKey::first_before(insertions_end);
-        let reader =
-            Self { db: Arc::clone(db), partition, index, snapshot, log_end, insertions_end };
+        let reader = Self {
+            db: Arc::clone(db),
+            partition,
+            index,
+            indexes: Arc::clone(indexes),
+            hidings,
+            snapshot,
+            log_end,
+            insertions_end,
+        };
         let position = match read.after {
             Some(id) => reader.position_after(id).await?,
             None => CorrectedPosition::before(snapshot.start),
@@ -130,10 +144,12 @@ impl CorrectedReader {
     /// [`StateError::OffsetOutOfRange`] if retention has overtaken the read, or any error of the
     /// log.
     pub async fn read(
-        &self,
+        &mut self,
         position: CorrectedPosition,
         bytes_max: usize,
     ) -> Result<(Vec<StoredBatch>, Option<CorrectedPosition>), Error> {
+        self.omit_newly_erased().await?;
+
         let db = &self.db;
         let mut stored = Vec::new();
         let mut _permit = None;
@@ -168,6 +184,19 @@ impl CorrectedReader {
             Ok(merge.finish())
         })
         .await
+    }
+
+    /// Fetches the index again if keys were erased since, because it has copies of their
+    /// corrections.
+    async fn omit_newly_erased(&mut self) -> Result<(), Error> {
+        let hidings = self.db.views.lock_erasures().hidings();
+        if hidings != self.hidings {
+            let end =
+                self.snapshot.corrections_end.min(self.db.corrections.end_offset(self.partition));
+            self.index = self.indexes.get(&self.db, self.partition, end, ShowErased::None).await?;
+            self.hidings = hidings;
+        }
+        Ok(())
     }
 }
 

@@ -231,6 +231,11 @@ pub(super) struct OutputsDiff {
 serialize_as_array!(OutputsDiff [kept, retracted, added]);
 
 impl OutputsDiff {
+    /// Whether no output is retracted or added.
+    pub(super) fn is_empty(&self) -> bool {
+        self.retracted.is_empty() && self.added.is_empty()
+    }
+
     /// Compares outputs as multisets of their hashes, so their order does not matter. An old output that a dedupe window
     /// has dropped is never retracted, since no reader has seen it.
     pub(super) fn new<'a>(

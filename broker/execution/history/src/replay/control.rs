@@ -53,7 +53,7 @@ impl Replays {
         let catalog = db.views.catalog();
         let supervisor = &*self.supervisor;
         let resolver = Resolver { supervisor, db, catalog: &catalog, principal, request: &request };
-        let (record, _hold) = resolver.resolve().await?;
+        let (mut record, _hold) = resolver.resolve().await?;
         let evicted = parts::evict_parts(db, &record.shards).await?;
 
         let _guard = self.control.lock().await;
@@ -62,6 +62,8 @@ impl Replays {
             return Err(rejected("a repair was applied while the replay was started; try again"));
         }
         self.check_running_limit()?;
+        self.require_history(&record).await?;
+        record.may_read_erased = self.authorize_erased(principal, &record).await?;
         let id = parts::new_id(db, &request)?;
         authorize(principal, id, &record)?;
         routers::check_replay(&db.views.catalog(), &destinations(id, &record))?;
@@ -340,6 +342,7 @@ impl Replays {
                 .collect(),
             counts,
             examples: Vec::new(),
+            examples_removed: record.are_examples_removed,
         }
     }
 

@@ -53,9 +53,10 @@ use logmill_runtime::lanes::call::{Call, Consumer};
 use logmill_runtime::lanes::stream::partitioners::Partitioners;
 use logmill_state::delivery::InputOffset;
 use logmill_state::internal::{
-    DecisionsRecord, RecordPosition, RecordedAttempt, ReplayPeriod, ReplayPosition, ReplayRecord,
-    StreamDecisions,
+    DecisionsRecord, ErasureRecord, RecordPosition, RecordedAttempt, ReplayPeriod, ReplayPosition,
+    ReplayRecord, StreamDecisions,
 };
+use logmill_state::views::erasures::Erasure;
 use logmill_wasm::Failure;
 use logmill_wire::{DeadLetterStatus, Decision, ReplayMode};
 
@@ -88,6 +89,8 @@ pub(super) struct Step {
     pub(super) selects_timers: bool,
     /// Where the event is in the lane's history. Only meaningful in the recorded period.
     pub(super) place: EffectPlace,
+    /// Before this step, the replay has repeated each erasure whose cutoff is this commit or an earlier one.
+    pub(super) passed: Csn,
     pub(super) event: Event,
 }
 
@@ -124,7 +127,7 @@ impl QueuedEvent {
         match &self.event {
             Event::Attempt(attempt) => attempt.clocks,
             Event::Advance { clocks, .. } => Some(*clocks),
-            Event::Reset | Event::Rows(_) => None,
+            Event::Reset | Event::Rows(_) | Event::Erase(_) => None,
         }
     }
 
@@ -149,6 +152,8 @@ pub(super) enum Event {
     Reset,
     /// Rows of tables are set or deleted.
     Rows(Vec<Change>),
+    /// An erasure deletes the entries, timers and table rows of its keys.
+    Erase(Arc<ErasureRecord>),
     Attempt(Attempt),
     /// The clocks of a stream module advance, so timers fire and entries expire.
     Advance {
@@ -265,6 +270,12 @@ pub(super) struct Events<'a> {
     /// Whether the events have paused at a restart point. They continue once
     /// [`Events::pass_restart_point`] is called.
     is_at_restart_point: bool,
+    /// The commit up to which the erasures have been repeated, or are part of the initial state.
+    pub(super) passed: Csn,
+    /// The next step, if it has been read but an erasure precedes it.
+    after_erasure: Option<Step>,
+    /// The last recorded commit that was read.
+    last_commit: Csn,
 }
 
 /// The place of a restart point in a lane's history.
@@ -321,6 +332,9 @@ impl<'a> Events<'a> {
             reached: analysis.plan.inputs.iter().map(|input| (input.source, input.from)).collect(),
             after_restart_point: None,
             is_at_restart_point: false,
+            passed: Csn::ZERO,
+            after_erasure: None,
+            last_commit: Csn::ZERO,
         })
     }
 
@@ -421,6 +435,78 @@ impl<'a> Events<'a> {
         analysis: &LaneAnalysis,
         period: ReplayPeriod,
     ) -> Result<Option<Step>> {
+        let mut step = match self.after_erasure.take() {
+            Some(step) => Some(step),
+            None => self.next_of_lane(analysis, period)?,
+        };
+
+        let erased = &self.job.erased;
+        if let Some(erasure) = erased.ahead(self.passed).first()
+            && self.follows(erasure, step.as_ref(), period)
+        {
+            self.passed = erasure.end_csn();
+            self.after_erasure = step;
+            // It has no outcome, and takes no position. So the positions of the other steps are
+            // the same as before the erasure, and a replay that it has interrupted can resume.
+            let event = Event::Erase(Arc::clone(&erasure.record));
+            return Ok(Some(self.step(event, false, EffectPlace::default())));
+        }
+
+        if let Some(step) = &mut step {
+            step.passed = self.passed;
+            if let Event::Attempt(attempt) = &mut step.event
+                && self.was_never_read(attempt)
+            {
+                attempt.action = Action::Defer;
+                attempt.is_selected = false;
+            }
+        }
+        Ok(step)
+    }
+
+    /// Whether the next step of a period follows the cutoff of an erasure. `step` is `None` at the
+    /// end of the period, and at a restart point.
+    fn follows(&self, erasure: &Erasure, step: Option<&Step>, period: ReplayPeriod) -> bool {
+        let Some(cutoff) = erasure.cutoff else { return false };
+        match (period, step) {
+            (ReplayPeriod::Earlier, _) => false,
+            (ReplayPeriod::Later, _) => true,
+            // An inserted attempt lies between two commits, and so may the cutoff.
+            (
+                _,
+                Some(Step {
+                    event: Event::Attempt(Attempt { insertion: Some(_), now, .. }), ..
+                }),
+            ) => cutoff.time < *now,
+            (_, Some(step)) => cutoff.csn < step.place.log.before,
+            (_, None) => {
+                self.after_restart_point.as_ref().is_none_or(|commit| cutoff.csn < commit.csn)
+            }
+        }
+    }
+
+    /// Whether an attempt is at a record that an erasure has kept the lane from reading, so that
+    /// handling it would bring the key back.
+    fn was_never_read(&self, attempt: &Attempt) -> bool {
+        let Some(stored) = attempt.stored.as_ref().filter(|_| attempt.recorded.is_none()) else {
+            return false;
+        };
+        // Before the cutoff, an inserted attempt takes effect as if the lane had made it.
+        let passed = attempt.insertion.is_some().then_some(self.passed);
+        self.job.erased.hides(attempt.position.partition, stored, passed)
+    }
+
+    /// Creates the step for an event at the current position.
+    fn step(&self, event: Event, selects_timers: bool, place: EffectPlace) -> Step {
+        Step { position: self.position, selects_timers, place, passed: self.passed, event }
+    }
+
+    /// Like [`next`](Self::next), but without the erasures.
+    fn next_of_lane(
+        &mut self,
+        analysis: &LaneAnalysis,
+        period: ReplayPeriod,
+    ) -> Result<Option<Step>> {
         while self.queue.is_empty() {
             self.job.check_running()?;
             let time = match period {
@@ -456,7 +542,7 @@ impl<'a> Events<'a> {
             insertions.note_event(analysis, &queued)?;
         }
         let QueuedEvent { event, selects_timers, place, .. } = queued;
-        Ok(Some(Step { position: self.position, selects_timers, place, event }))
+        Ok(Some(self.step(event, selects_timers, place)))
     }
 
     /// Returns the next attempt that must be inserted before the first queued event, if any. An
@@ -481,12 +567,7 @@ impl<'a> Events<'a> {
             self.position.period = ReplayPeriod::Recorded;
             self.position.event += 1;
             let selects_timers = analysis.plan.selects_timers;
-            return Ok(Some(Step {
-                position: self.position,
-                selects_timers,
-                place,
-                event: Event::Attempt(attempt),
-            }));
+            return Ok(Some(self.step(Event::Attempt(attempt), selects_timers, place)));
         }
         Ok(None)
     }
@@ -600,6 +681,7 @@ impl<'a> Events<'a> {
         };
 
         self.place = self.place.advanced_to(commit.append_ts);
+        self.unpark_erased(commit.csn);
         if self.epoch.is_none_or(|epoch| epoch.history_ts != commit.decisions.history_ts) {
             self.begin_epoch(&commit);
         }
@@ -608,6 +690,12 @@ impl<'a> Events<'a> {
         {
             self.check_tables_are_the_same(stream)?;
             let rows = self.history.rows(&commit)?;
+            if !rows.is_empty() {
+                self.job.require_unexpired(
+                    commit.append_ts,
+                    "earlier rows of its tables have expired",
+                )?;
+            }
             self.queue_recorded(&commit, 0, Event::Rows(rows), false);
         }
 
@@ -656,6 +744,17 @@ impl<'a> Events<'a> {
             self.queue_recorded(&commit, usize::MAX, advance, analysis.plan.selects_timers);
         }
         Ok(Some(commit.append_ts))
+    }
+
+    /// Forgets the parked records that were erased since the previous commit, and before this one.
+    fn unpark_erased(&mut self, commit: Csn) {
+        let erased = &self.job.erased;
+        let ahead = erased.ahead(std::mem::replace(&mut self.last_commit, commit)).iter();
+        for erasure in ahead.take_while(|erasure| erasure.end_csn() < commit) {
+            if erased.is_reader(erasure) {
+                self.parked.remove_keys(erasure.record.keys.plain());
+            }
+        }
     }
 
     /// Starts a [`StateEpoch`] at the first replayed commit, or at the first commit after a reset
@@ -1103,7 +1202,7 @@ impl Event {
                 attempt.stored.as_ref().is_some_and(|stored| batch.csn < stored.envelope.csn)
             }
             Self::Advance { clocks, .. } => batch.append_ts < clocks.processing,
-            Self::Reset | Self::Rows(_) => false,
+            Self::Reset | Self::Rows(_) | Self::Erase(_) => false,
         }
     }
 }

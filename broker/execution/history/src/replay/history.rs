@@ -89,6 +89,7 @@ impl StoredRecord {
 /// Reads the log from a thread outside the async runtime.
 struct BlockingLog {
     db: Arc<Database>,
+    reader: logmill_state::database::Reader,
     runtime: Handle,
     scan: Arc<SharedScan>,
 }
@@ -149,6 +150,7 @@ impl HistoryReader {
         Self {
             log: BlockingLog {
                 db: Arc::clone(&job.db),
+                reader: job.reader.clone(),
                 runtime: job.runtime.clone(),
                 scan: Arc::clone(&job.scan),
             },
@@ -342,7 +344,7 @@ impl BlockingLog {
     ) -> Result<Vec<StoredBatch>> {
         let mut retries = 0;
         while from < self.db.log.end_offset(partition) {
-            match self.runtime.block_on(self.db.reader.read(partition, from, bytes_max)) {
+            match self.runtime.block_on(self.reader.read(partition, from, bytes_max)) {
                 Err(StateError::OffsetOutOfRange { start, .. }) if start > from => from = start,
                 // Returning this error would make the replay start over.
                 Err(StateError::ReadInterrupted) if retries < REPLAY_TRIES_MAX => retries += 1,

@@ -20,6 +20,7 @@ use logmill_model::{
 };
 use logmill_state::database::Database;
 use logmill_state::internal::{CorrectionsProgress, RecordPosition};
+use logmill_state::views::erasures::ShowErased;
 
 use super::job::{Job, POLL_INTERVAL};
 use super::{Result, rejected};
@@ -175,7 +176,12 @@ impl CorrectedInputs {
                 ))??;
                 wait_until_read(job, source, unapplied.read_end)?;
             }
-            let index = job.block_on_unless_stopped(job.indexes.get(db, source, end))??;
+            let index = job.block_on_unless_stopped(job.indexes.get(
+                db,
+                source,
+                end,
+                ShowErased::ToReplayOf(job.record.deployment),
+            ))??;
             let was_reset = cursor.record.resets > 0;
             inputs.insert(source, CorrectedInput { index, progress, end, was_reset, unapplied });
         }

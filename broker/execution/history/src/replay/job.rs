@@ -24,15 +24,17 @@ use logmill_runtime::lanes::status::SharedStatus;
 use logmill_runtime::limits::{LANE_RETRY_WAIT, RUN_RECORDS_MAX};
 use logmill_runtime::rules::wait::WaitReason;
 use logmill_runtime::supervisor::Supervisor;
-use logmill_state::database::Database;
+use logmill_state::database::{Database, Reader};
 use logmill_state::internal::{RecordPosition, ReplayPosition, ReplayProgressRecord, ReplayRecord};
 use logmill_state::store::{LaneState, state_before};
+use logmill_state::views::erasures::ShowErased;
 use logmill_wasm::CancelFlag;
 use logmill_wire::{DifferenceKind, KeptExamples, ReplayDifference, ReplayId, ReplayMode};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
+use super::erased::ErasedHistory;
 use super::records::ReplayRecords;
 use super::shared_scan::SharedScan;
 use super::{Replays, Result, rejected};
@@ -68,6 +70,9 @@ pub(super) struct Job {
     pub(super) commit_limit: CommitLimit,
     pub(super) indexes: Arc<CorrectionIndexes>,
     pub(super) scan: Arc<SharedScan>,
+    /// Reads the log with the erased records that the deployment's history still has.
+    pub(super) reader: Reader,
+    pub(super) erased: Arc<ErasedHistory>,
     /// Set while a repair keeps the deployment's lanes stopped.
     pub(super) are_lanes_stopped: Arc<AtomicBool>,
     /// Set when one worker thread has failed, so that the others give up.
@@ -163,6 +168,8 @@ impl Job {
         Self {
             id,
             scan: Arc::new(SharedScan::new(&replays.db, lanes)),
+            reader: replays.db.reader.showing(ShowErased::ToReplayOf(record.deployment)),
+            erased: Arc::new(ErasedHistory::new(&replays.db, record.deployment)),
             store: Arc::new(DeploymentStore::new(record.deployment)),
             record,
             db: Arc::clone(&replays.db),
@@ -304,7 +311,21 @@ impl Job {
         // not matter.
         let is_held = self.record.hold.is_some_and(|hold| time >= hold.state_known_since);
         let checked_time = if is_held { Timestamp(u64::MAX) } else { time };
-        Ok(self.block_on(state_before(&self.db, lane, commit, checked_time))?)
+        let (state, offset) = self.block_on(state_before(&self.db, lane, commit, checked_time))?;
+        if state.bytes() > 0 {
+            self.require_unexpired(time, "the module's state at that position is no longer known")?;
+        }
+        Ok((state, offset))
+    }
+
+    /// Fails with `why` if the state or table rows of this time have left the state history, whether
+    /// or not compaction has removed them yet. Only a repair may still use them.
+    pub(super) fn require_unexpired(&self, time: Timestamp, why: &str) -> Result<()> {
+        let history = &self.db.state_history;
+        if self.is_repair() || time >= history.retained_since(self.record.deployment) {
+            return Ok(());
+        }
+        Err(Error::history_gone(why, history.configured_since(self.record.deployment)))
     }
 
     /// Fails if retention has removed a record that the replay of a lane has yet to compare.

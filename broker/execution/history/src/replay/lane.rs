@@ -20,6 +20,7 @@
 
 mod dead_letters;
 mod differences;
+mod erased;
 pub(super) mod examples;
 mod trial;
 
@@ -83,6 +84,8 @@ pub(super) struct LaneReplay<'a> {
     pub(super) progress: ReplayProgressRecord,
     pending: PendingCommit,
     last_commit_at: Instant,
+    /// The [last cutoff](Step::passed) of an erasure before the step that is being reported.
+    passed: Csn,
 }
 
 /// The outcomes of one record or timer in the replayed version and in the baseline. An outcome is
@@ -119,6 +122,7 @@ impl<'a> LaneReplay<'a> {
             progress: job.progress(source).as_deref().cloned().unwrap_or_default(),
             pending: PendingCommit::default(),
             last_commit_at: Instant::now(),
+            passed: Csn::ZERO,
         })
     }
 
@@ -185,6 +189,7 @@ impl<'a> LaneReplay<'a> {
             runner.replace_state(state);
             state_offset = offset;
         }
+        self.events.passed = csn;
         Ok(state_offset)
     }
 
@@ -250,6 +255,7 @@ impl<'a> LaneReplay<'a> {
     /// fire in it, and then its own.
     fn replay_step(&mut self, analysis: &LaneAnalysis, index: usize, step: &Step) -> Result<()> {
         let mut position = step.position;
+        self.passed = step.passed;
         while let Some(timer) = self.next_new_timer(index)? {
             let outcomes = self.take_outcomes(index, Some(&timer));
             let key = new_timer_key(&step.event, &timer);
@@ -264,7 +270,10 @@ impl<'a> LaneReplay<'a> {
                     AmendmentTarget { key: key.unwrap_or_default(), effective: &effective };
                 let is_recorded = position.period == ReplayPeriod::Recorded;
                 let subject = Subject::NewTimer(ReplayTimer::from(&timer));
-                if let (Some(findings), Some(replayed)) = (&mut self.findings, &outcomes.replayed) {
+                if !self.is_erased(subject.key())
+                    && let (Some(findings), Some(replayed)) =
+                        (&mut self.findings, &outcomes.replayed)
+                {
                     findings.add_unanswered(replayed.unanswered_host.as_deref());
                 }
                 self.report(&subject, is_recorded.then_some(target), outcomes)?;
@@ -274,7 +283,10 @@ impl<'a> LaneReplay<'a> {
         match &step.event {
             Event::Attempt(attempt) => {
                 let outcomes = self.take_outcomes(index, None);
-                if self.pass_outcome(&mut position) {
+                if !self.pass_outcome(&mut position) {
+                    return Ok(());
+                }
+                if !self.is_erased(attempt.key()) {
                     let is_timer_absent = self.runner.is_timer_absent(index);
                     if is_timer_absent {
                         self.check_absent_timer(attempt);
@@ -282,8 +294,8 @@ impl<'a> LaneReplay<'a> {
                     if is_timer_absent || self.runner.has_changed_timer(index) {
                         self.note_outdated_timer(attempt)?;
                     }
-                    self.report_attempt(attempt, outcomes)?;
                 }
+                self.report_attempt(attempt, outcomes)?;
             }
             Event::Advance { commit: Some(commit), .. } if !analysis.amendments.is_empty() => {
                 self.report_vanished_timers(analysis, commit, step, position)?;
@@ -369,6 +381,7 @@ impl<'a> LaneReplay<'a> {
 
             // A repair has further rounds, and never resumes from its progress.
             if self.job.is_repair() || self.pass_outcome(&mut position) {
+                self.passed = self.job.erased.passed_at(place.time);
                 let key = amendment.key;
                 let target = AmendmentTarget { key, effective: &EffectiveOutcome::from(amendment) };
                 self.report(&subject, Some(target), Outcomes::default())?;
@@ -424,17 +437,18 @@ impl<'a> LaneReplay<'a> {
     /// Reports the outcomes of an attempt if it is the last one at its record or timer. A skipped
     /// attempt or a withheld record is counted instead of compared.
     fn report_attempt(&mut self, attempt: &Attempt, mut outcomes: Outcomes) -> Result<()> {
+        let is_erased = self.is_erased(attempt.key());
         if let Action::Skip(reason) = attempt.action
             && outcomes.replayed.is_none()
             && let Some(recorded) = &attempt.recorded
         {
-            return self.report_skipped(attempt, recorded, reason);
+            return if is_erased { Ok(()) } else { self.report_skipped(attempt, recorded, reason) };
         }
         if attempt.continues || !attempt.is_selected {
             return Ok(());
         }
 
-        if let Some(replayed) = &outcomes.replayed {
+        if !is_erased && let Some(replayed) = &outcomes.replayed {
             self.report_insertion(attempt, replayed)?;
         }
         if let Some(Insertion { key, added: Some(effective), .. }) = attempt.insertion.as_deref() {
@@ -454,7 +468,7 @@ impl<'a> LaneReplay<'a> {
             Some((_, next)) => *next = offset.next().max(*next),
             None => self.progress.next.push((partition, offset.next())),
         }
-        if let Some(replayed) = &outcomes.replayed {
+        if !is_erased && let Some(replayed) = &outcomes.replayed {
             if let Some(withhold_reason) = replayed.withhold_reason {
                 return self.report_withheld(attempt, withhold_reason, replayed);
             }
@@ -566,10 +580,15 @@ impl<'a> LaneReplay<'a> {
         &mut self,
         subject: &Subject<'_>,
         target: Option<AmendmentTarget<'_>>,
-        outcomes: Outcomes,
+        mut outcomes: Outcomes,
     ) -> Result<()> {
         let job = self.job;
         job.throttle()?;
+        self.remove_erased_outputs(&mut outcomes);
+        if self.is_erased(subject.key()) {
+            return self.report_erased(subject, target, outcomes.replayed.as_ref());
+        }
+
         self.check_calls(subject, target, outcomes.replayed.as_ref());
         self.compare(subject, target, &outcomes)?;
         if job.record.mode == ReplayMode::Shadow
@@ -694,7 +713,7 @@ impl StepsMemory {
                 }
             }
             Event::Advance { held, .. } => self.bytes += held.len() * size_of::<u64>(),
-            Event::Attempt(_) | Event::Reset => {}
+            Event::Attempt(_) | Event::Reset | Event::Erase(_) => {}
         }
     }
 }

@@ -369,8 +369,17 @@ impl LastValues {
                     WrittenBy::UnknownCommit => Writer::Unknown,
                     WrittenBy::OtherShard => Writer::Other,
                 };
+                let passed = match written_by {
+                    WrittenBy::Commit(csn) => csn,
+                    WrittenBy::UnknownCommit | WrittenBy::OtherShard => {
+                        job.erased.passed_at(envelope.append_ts)
+                    }
+                };
                 for (_, record) in batch.decompressed()?.to_records() {
                     let Some(key) = &record.key else { continue };
+                    if job.erased.erases_output(name.as_str(), Some(key), true, passed) {
+                        continue;
+                    }
                     let is_repaired = record
                         .control(REPAIRED_BY)
                         .is_some_and(|by| by == job.record.name.as_str());

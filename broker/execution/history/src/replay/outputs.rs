@@ -21,11 +21,11 @@ use logmill_model::{
     ShardId, StartPosition, Timestamp, TopicId, TopicName, serialize_as_array,
 };
 use logmill_runtime::modules::outputs::OutputsHash;
-use logmill_runtime::requests::origin::ORIGIN_HEADER;
 use logmill_runtime::spans;
 use logmill_state::database::peers::{PeerRequest, SentBatch};
 use logmill_state::database::{Database, Reader};
 use logmill_state::internal::{RecordWrite, ReplayOutputs, ScheduleRecord};
+use logmill_state::views::erasures::ShowErased;
 use tokio::runtime::Handle;
 
 use super::Result;
@@ -87,11 +87,15 @@ serialize_as_array!(RecordedOutput [
 ]);
 
 impl RecordedOutput {
+    pub(super) fn is_request(&self) -> bool {
+        self.destination == HttpOutput::TOPIC
+    }
+
     /// Whether the output is part of its topic's corrected view, so that a repair can fix it with a
     /// correction. HTTP requests, delayed outputs and last values of compacted topics are not.
     pub(super) fn is_correctable(&self, topics: &ReplayOutputs) -> bool {
         // The name of a deleted topic is its ID.
-        self.destination != HttpOutput::TOPIC
+        !self.is_request()
             && self.destination.parse::<TopicName>().is_ok()
             && self.deliver_at.is_none()
             && !self.is_last_value(topics)
@@ -119,6 +123,8 @@ pub(super) enum WrittenBy {
 /// destinations sequentially if commits are requested in ascending order.
 pub(super) struct OutputReader {
     db: Arc<Database>,
+    /// The erased outputs that are found nevertheless.
+    erased: ShowErased,
     runtime: Handle,
     readers: HashMap<PartitionId, DestinationReader>,
     /// The commit whose outputs were loaded last.
@@ -144,6 +150,8 @@ pub(super) struct DestinationReader {
 /// A read of the batches that a range of commits has written to one partition.
 struct DestinationRead<'a> {
     db: &'a Database,
+    /// The erased records that are read too.
+    erased: ShowErased,
     /// The time of the first commit in the range.
     since: Timestamp,
     /// The last commit in the range.
@@ -229,6 +237,7 @@ impl DestinationReader {
         let since = job.record.order.since;
         let mut read = DestinationRead {
             db,
+            erased: ShowErased::ToReplayOf(job.record.deployment),
             since,
             until: end,
             partition,
@@ -277,9 +286,10 @@ impl DestinationReader {
 }
 
 impl OutputReader {
-    pub(super) fn new(Job { db, runtime, .. }: &Job) -> Self {
+    pub(super) fn new(Job { db, runtime, record, .. }: &Job) -> Self {
         Self {
             db: Arc::clone(db),
+            erased: ShowErased::ToReplayOf(record.deployment),
             runtime: runtime.clone(),
             readers: HashMap::new(),
             csn: Csn::ZERO,
@@ -331,7 +341,16 @@ impl OutputReader {
             let remote = catalog.forwarded_to(partition).zip(catalog.topic_name(partition.topic));
             let reader = self.readers.entry(partition).or_default();
             let RecordedCommit { append_ts: since, csn: until, .. } = *commit;
-            let read = DestinationRead { db, since, until, partition, remote, bytes_max, reader };
+            let read = DestinationRead {
+                db,
+                erased: self.erased,
+                since,
+                until,
+                partition,
+                remote,
+                bytes_max,
+                reader,
+            };
             let search = Search { read, catalog, wanted, next: 0 };
             self.runtime.block_on(search.run())?;
         }
@@ -485,8 +504,12 @@ impl Search<'_> {
         let is_delayed = self.read.partition == PartitionId::SCHEDULES;
         let schedule_id = if is_delayed { ScheduleRecord::id_of(&record) } else { None };
         let Some(mut write) = self.decode(record) else { return };
-        let origin =
-            write.record.headers.iter().find(|header| header.is_control(ORIGIN_HEADER)).cloned();
+        let origin = write
+            .record
+            .headers
+            .iter()
+            .find(|header| header.is_control(HttpOutput::ORIGIN_HEADER))
+            .cloned();
         write.record.headers.retain(|header| !header.is_reserved());
 
         let (hashes, mut context) = hashes_without_context(&mut write);
@@ -563,7 +586,8 @@ impl DestinationRead<'_> {
         let from = db.log.after_accepted(partition, reader.next.max(ends.start));
         let is_pending = db.views.stable_end(partition) < ends.end;
         if from < ends.end {
-            let batches = db.reader.read(partition, from, self.bytes_max).await?;
+            let batches =
+                db.reader.showing(self.erased).read(partition, from, self.bytes_max).await?;
             reader.ahead.extend(batches.into_iter().map(|stored| (stored.envelope, stored.batch)));
         }
         Ok(is_pending)
@@ -590,8 +614,10 @@ impl DestinationRead<'_> {
         // The forwarding queue is read first: a batch that has left it by then has arrived in the other shard.
         let mut is_pending = has_queued(&db.reader, partition, until).await?;
         let from = vec![(partition.index, reader.next)];
-        for chunk in
-            db.peers.call(to, PeerRequest::table(topic.clone(), from, self.bytes_max)).await?
+        for chunk in db
+            .peers
+            .call(to, PeerRequest::table(topic.clone(), from, self.bytes_max, self.erased))
+            .await?
         {
             is_pending |= !chunk.open.is_empty();
             reader.ahead = chunk.batches.iter().map(SentBatch::check).collect::<Result<_, _>>()?;

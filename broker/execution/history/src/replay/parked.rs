@@ -55,6 +55,19 @@ impl ParkedRecords {
         }
     }
 
+    /// Removes the records with these keys, which an erasure has taken from the lane.
+    pub(super) fn remove_keys(&mut self, keys: &[bytes::Bytes]) {
+        let mut hashes = Vec::from_iter(keys.iter().map(|key| key_hash(key)));
+        hashes.retain(|hash| self.keys.get(hash).is_some());
+        if hashes.is_empty() {
+            return;
+        }
+        let erased = self.records.iter().filter(|(_, retry)| hashes.contains(&retry.key));
+        for position in Vec::from_iter(erased.map(|(position, _)| *position)) {
+            self.set(position, None);
+        }
+    }
+
     /// Removes the records that have left the lane without another attempt. Their last attempt has
     /// a processing time before `settled`, or precedes the offset in `_decisions` that `start_of`
     /// returns for their partition.

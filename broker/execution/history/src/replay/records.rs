@@ -17,6 +17,9 @@ use super::Result;
 use crate::limits::REPLAYS_KEPT;
 use crate::{CatalogError, Error};
 
+/// The reason of a replay that has failed because its deployment was deleted.
+const DELETED: &str = "its deployment was deleted";
+
 /// Serializes the changes of replay records, which come from both requests and the replays' own threads. Clones
 /// share their lock.
 #[derive(Clone)]
@@ -74,6 +77,37 @@ impl ReplayRecords {
         self.commit(id, record, Vec::new()).await
     }
 
+    /// Deletes the stored differences of a replay, and everything else in its record that may quote
+    /// records or state. Does nothing if there is none of that.
+    pub(super) async fn remove_examples(&self, id: ReplayId) -> Result<()> {
+        let _updating = self.updating.lock().await;
+        let replays = self.db.views.replays();
+        let Some((before, replay)) = replays.get(id) else { return Ok(()) };
+
+        let mut record = ReplayRecord::clone(before);
+        if let Some(summary) = &mut record.repair {
+            summary.remove_examples();
+        }
+        // These two reasons are the broker's own, whereas others may have a module's error message.
+        if record.earliest_start.is_none()
+            && record.reason.as_ref().is_some_and(|reason| reason != DELETED)
+        {
+            record.reason = Some("the reason was removed together with the examples".to_owned());
+        }
+        let mut records = Vec::from_iter(replay.without_differences(id));
+        if records.is_empty() && record == **before {
+            return Ok(());
+        }
+
+        record.are_examples_removed = true;
+        records.push(ReplaysRecord::Replay(id, Some(Box::new(record))));
+        drop(replays);
+        let appends = ReplaysRecord::appends(&records)?;
+        let class = CommitClass::Housekeeping;
+        self.db.committer.commit(Commit { appends, class, ..Commit::default() }).await?;
+        Ok(())
+    }
+
     /// Commits the final status of a replay: failed if there is a `failure`, incomplete if it is a
     /// repair that leaves work for the user, and otherwise done.
     pub(super) async fn end(&self, id: ReplayId, failure: Option<&Error>) -> Result<()> {
@@ -90,9 +124,7 @@ impl ReplayRecords {
             };
             record.earliest_start = failure.and_then(Error::earliest_start);
             record.reason = failure.map(|error| match error {
-                Error::Catalog(CatalogError::UnknownDeployment(_)) => {
-                    "its deployment was deleted".into()
-                }
+                Error::Catalog(CatalogError::UnknownDeployment(_)) => DELETED.into(),
                 Error::ReplayRejected(why) => why.clone(),
                 error => error.log_and_redact(),
             });

@@ -733,10 +733,10 @@ impl<'a> Repair<'a> {
         // Later replays need every new claim. The lanes need only the claims that are still within the window.
         let window_start = job.db.clock.now().minus_ms(claims.window_ms);
         claims.for_each_new(|key, claimant| {
-            let hash = Fingerprint::from_key(&key).hash();
-            self.entries.push(&RepairEntry::Claim(hash, claimant))?;
+            let fingerprint = Fingerprint::from_key(&key);
+            self.entries.push(&RepairEntry::Claim(fingerprint.hash(), claimant))?;
             if claimant.time > window_start {
-                self.swap.push(&SwapStep::Claim(key, claimant.record, claimant.time))?;
+                self.swap.push(&SwapStep::Claim(fingerprint, claimant.record, claimant.time))?;
             }
             Ok(())
         })?;

@@ -197,6 +197,8 @@ impl Resolver<'_> {
             state: ReplayState::Running,
             reason: None,
             ended_ts: None,
+            are_examples_removed: false,
+            may_read_erased: false,
         };
         Ok((record, hold))
     }

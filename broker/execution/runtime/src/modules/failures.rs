@@ -40,6 +40,11 @@ struct Kept {
 }
 
 impl RecentFailures {
+    /// Removes all failures.
+    pub(crate) fn clear(&self) {
+        *self.0.lock() = Kept::default();
+    }
+
     /// Adds a failure, and removes the oldest ones if there are too many.
     pub(crate) fn add(
         &self,

@@ -67,6 +67,18 @@ impl ModuleLog {
         self.written.notify_waiters();
     }
 
+    /// Removes all lines and recent failures, since any of them may quote an erased record. Leaves
+    /// one line that gives the `reason`.
+    pub fn clear(&self, ts: Timestamp, reason: &str) {
+        {
+            let mut lines = self.lines.lock();
+            lines.kept.clear();
+            lines.bytes = 0;
+        }
+        self.failures.clear();
+        self.write(ts, LogLevel::Info, None, &format!("the earlier lines were removed: {reason}"));
+    }
+
     /// Returns the part of a failure's `detail` that a producer or subscriber may see: its first
     /// line, without a source position. The rest, such as a stack trace with source code, is only
     /// for those who may read the log, so the whole detail is logged.

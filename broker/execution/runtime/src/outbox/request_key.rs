@@ -1,11 +1,11 @@
 //! Derives the idempotency key of an HTTP request from its [`Origin`], which is the record that
 //! caused it. Performs no IO.
 
-use logmill_model::{DeadLetter, DeploymentId, LaneId, Timestamp};
+use logmill_model::{DeadLetter, DeploymentId, HttpOutput, LaneId, Timestamp};
 use ring::hmac;
 
 use crate::queues::QueuedRecord;
-use crate::requests::origin::{ORIGIN_HEADER, Origin};
+use crate::requests::origin::Origin;
 
 /// Derives the idempotency keys of one deployment's HTTP requests, under its secret.
 #[derive(Clone)]
@@ -48,7 +48,7 @@ impl KeyScope {
 
         // A webhook on a dead-letter topic also sees the origin header, on records of other
         // deployments, and must ignore it.
-        let identity = match record.control(ORIGIN_HEADER) {
+        let identity = match record.control(HttpOutput::ORIGIN_HEADER) {
             Some(origin) if source.topic.is_internal() => {
                 [&origin[..], &edited_ts.unwrap_or_default().0.to_be_bytes()].concat()
             }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_catalog::egress::access::Rejected;
-use logmill_model::{DeploymentId, FailureReason, HttpLimits, LaneId, PartitionId};
+use logmill_model::{DeploymentId, FailureReason, HttpLimits, HttpOutput, LaneId, PartitionId};
 use logmill_state::clock::Clock;
 use logmill_state::database::Database;
 use logmill_state::delivery::AttemptResult;
@@ -38,7 +38,6 @@ use crate::outbox::request_key::{KeyScope, RequestKeys};
 use crate::queues::{
     Leased, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettleOutcome, SettledRecord,
 };
-use crate::requests::origin::ORIGIN_HEADER;
 use crate::requests::tries::RequestTries;
 use crate::requests::withheld::Withheld;
 
@@ -394,7 +393,7 @@ impl Sender {
         let Withheld { reason, mut detail } = Withheld::from_request(&queued.record)?;
         if reason == FailureReason::Retracted {
             // Without its origin, the key of the original is unknown.
-            if queued.record.control(ORIGIN_HEADER).is_some() {
+            if queued.record.control(HttpOutput::ORIGIN_HEADER).is_some() {
                 detail = format!("{detail}; its idempotency key was {id}");
             }
         } else if queued.redriven_from.is_some() {

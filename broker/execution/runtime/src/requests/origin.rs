@@ -5,12 +5,8 @@
 //! again. Another record at the same offset has another append time, and so another origin.
 
 use bytes::Bytes;
-use logmill_model::{Header, Offset, PartitionId, Record, Timestamp, TopicId};
+use logmill_model::{Header, HttpOutput, Offset, PartitionId, Record, Timestamp, TopicId};
 use logmill_state::internal::RecordWrite;
-
-/// The header that stores the origin of a request in `_requests`. The request's own position there
-/// cannot identify it, since that can change in a restore.
-pub const ORIGIN_HEADER: &str = "logmill-origin";
 
 /// The record that caused an HTTP request, with the times that distinguish each intended delivery
 /// of it.
@@ -37,7 +33,7 @@ pub struct RequestSource {
 impl RequestSource {
     /// Reads the origin that was [attached](Origin::attach) to a request; `None` if it has none.
     pub fn from_request(request: &Record) -> Option<Self> {
-        let text = std::str::from_utf8(request.control(ORIGIN_HEADER)?).ok()?;
+        let text = std::str::from_utf8(request.control(HttpOutput::ORIGIN_HEADER)?).ok()?;
         let mut parts = text.split('/');
         let topic = TopicId(parts.next()?.parse().ok()?);
         let partition = PartitionId::new(topic, parts.next()?.parse().ok()?);
@@ -61,7 +57,7 @@ impl Origin {
     /// Adds an origin header to each HTTP request among the `outputs` of the record.
     pub fn attach(&self, outputs: &mut [RecordWrite]) {
         for (index, request) in outputs.iter_mut().filter(|write| write.is_request()).enumerate() {
-            request.record.headers.push(Header::new(ORIGIN_HEADER, self.encode(index)));
+            request.record.headers.push(Header::new(HttpOutput::ORIGIN_HEADER, self.encode(index)));
         }
     }
 }
@@ -69,5 +65,5 @@ impl Origin {
 /// Builds a request's ordering key from its `host` and the key of its `source` record, so that
 /// requests for the same key are sent in order. Returns `None` if that record has no key.
 pub(crate) fn key_of(host: Option<Bytes>, source: Option<&[u8]>) -> Option<Bytes> {
-    Some([&host?[..], b" ", source?].concat().into())
+    Some(HttpOutput::ordering_key(&host?, source?))
 }

@@ -338,7 +338,7 @@ impl Insertions {
         }
 
         let clocks = match &next.event {
-            Event::Reset => return false,
+            Event::Reset | Event::Erase(_) => return false,
             // A lane copies a row within `TABLE_DELAY`, so these rows were written after the
             // record.
             Event::Rows(rows) => {
@@ -457,7 +457,7 @@ impl Insertions {
                 !is_behind && self.open.first_arrival(key).is_none()
             }
             Event::Reset => true,
-            Event::Rows(_) => false,
+            Event::Rows(_) | Event::Erase(_) => false,
         }
     }
 
@@ -530,7 +530,7 @@ impl Insertions {
                 }
                 self.note_attempt(analysis, attempt)?;
             }
-            Event::Attempt(_) | Event::Rows(_) => {}
+            Event::Attempt(_) | Event::Rows(_) | Event::Erase(_) => {}
         }
         if let Some((clocks, settled)) = self.progress.clocks.as_mut().zip(settled) {
             *clocks = clocks.latest(settled);

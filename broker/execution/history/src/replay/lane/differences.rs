@@ -103,7 +103,7 @@ impl Subject<'_> {
         if is_at_recorded_place { None } else { Some(place) }
     }
 
-    fn key(&self) -> Option<&[u8]> {
+    pub(super) fn key(&self) -> Option<&[u8]> {
         match self {
             Self::Attempt(attempt) => attempt.key(),
             Self::NewTimer(timer) => Some(&timer.key),
@@ -296,6 +296,15 @@ impl LaneReplay<'_> {
                 _ => Ok(()),
             };
         };
+        if let Some(replayed) = replayed
+            && self.differs_only_in_erased(subject, before, replayed)?
+        {
+            if self.has_later_stage() {
+                self.count_uncorrected();
+            }
+            return Ok(());
+        }
+
         let old_verdict = subject.verdict(old.decision);
         let new_verdict = subject.verdict(new.decision);
 
@@ -369,8 +378,8 @@ impl LaneReplay<'_> {
     }
 
     /// Returns the outputs of a subject's effective outcome: those that the latest repair gave it,
-    /// or else those that the lane wrote.
-    fn read_effective_outputs(
+    /// or else those that the lane wrote. Omits those with erased keys.
+    pub(super) fn read_effective_outputs(
         &mut self,
         subject: &Subject<'_>,
         effective: &EffectiveOutcome,
@@ -378,11 +387,38 @@ impl LaneReplay<'_> {
         if effective.outcome.outputs == 0 {
             return Ok(Vec::new());
         }
-        match (&effective.corrected, subject.recorded()) {
-            (Some(corrected), _) => Ok(corrected.clone()),
-            (None, Some(recorded)) => self.outputs.outputs(&recorded.commit, recorded.index),
-            (None, None) => Ok(Vec::new()),
+        let outputs = match (&effective.corrected, subject.recorded()) {
+            (Some(corrected), _) => corrected.clone(),
+            (None, Some(recorded)) => self.outputs.outputs(&recorded.commit, recorded.index)?,
+            (None, None) => Vec::new(),
+        };
+        Ok(self.without_erased(outputs))
+    }
+
+    /// Whether a subject's outcomes have the same decision, and differ only in outputs that are
+    /// left out because their keys are erased.
+    fn differs_only_in_erased(
+        &mut self,
+        subject: &Subject<'_>,
+        before: Before<'_>,
+        replayed: &ReplayedOutcome,
+    ) -> Result<bool> {
+        let old = before.outcome();
+        if self.job.erased.ahead(self.passed).is_empty() || old.decision != Some(replayed.decision)
+        {
+            return Ok(false);
         }
+
+        let old_outputs = match before {
+            Before::Effective(target) => self.read_effective_outputs(subject, target.effective)?,
+            Before::Baseline(baseline) => {
+                let outputs = baseline.into_iter().flat_map(|baseline| &baseline.outputs);
+                outputs.cloned().map(RecordedOutput::from).collect()
+            }
+        };
+        let has_erased = old_outputs.len() < old.outputs as usize
+            || replayed.outputs.len() < replayed.output_count as usize;
+        Ok(has_erased && OutputsDiff::new(old_outputs, &replayed.outputs).is_empty())
     }
 
     fn to_example(
@@ -444,8 +480,10 @@ impl LaneReplay<'_> {
             new_outputs.iter().partition(|write| is_correctable(topics, write));
         let (old_correctable, old_others) =
             old_outputs.into_iter().partition(|output| output.is_correctable(topics));
-        let old =
-            CorrectedOutputs { current: old_correctable, retracted: effective.retracted.clone() };
+        let old = CorrectedOutputs {
+            current: old_correctable,
+            retracted: self.without_erased(effective.retracted.clone()),
+        };
         let (outputs, corrections) =
             self.correct_outputs(subject, key, old, &new_correctable, replayed)?;
         if corrections.is_empty() && compare(&effective.outcome, &outcome).is_none() {

@@ -226,11 +226,16 @@ impl<'a> LaneRepair<'a> {
 
         let mut entries = Pages::new(&job.db);
         let runner = &mut self.replay.runner;
-        comparison.compare(job, lane, runner, &mut RepairSummary::default(), |page| {
+        comparison.compare(job, lane, runner, &mut RepairSummary::default(), |mut page| {
+            // The point outlasts the removal of the keys that are erased later in the history.
+            page.retain(|(key, _)| !job.erased.erases_state(key, previous_commit));
             entries.push(&RestartEntry::State(page))
         })?;
         for attempts in runner.unfinished() {
-            entries.push(&RestartEntry::Unfinished(Box::new(attempts?)))?;
+            let attempts = attempts?;
+            if !attempts.is_erased {
+                entries.push(&RestartEntry::Unfinished(Box::new(attempts)))?;
+            }
         }
         if let Some(progress) = insertions {
             entries.push(&RestartEntry::Insertions(progress))?;

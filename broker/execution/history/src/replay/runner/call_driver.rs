@@ -62,6 +62,7 @@ use crate::replay::compare::{
     timer_hash, timer_identity,
 };
 use crate::replay::downstream::{WithholdReason, withhold_reason_for};
+use crate::replay::erased::ErasedHistory;
 use crate::replay::events::{Action, Attempt, Event, Insertion, Step};
 use crate::replay::history::is_dead_letter;
 use crate::replay::job::Job;
@@ -116,6 +117,7 @@ struct ReplayContext {
     db: Arc<Database>,
     record: Arc<ReplayRecord>,
     responses: Arc<Responses>,
+    erased: Arc<ErasedHistory>,
 }
 
 /// A final outcome that arose in a step.
@@ -146,6 +148,8 @@ pub(in crate::replay) struct EarlierAttempts {
     insertion: Option<Box<InsertionResult>>,
     /// Whether the inserted attempt is the record's only attempt so far.
     awaits_first_recorded: bool,
+    /// Whether the key of the record or timer is erased later, so that these results must not be logged.
+    pub(in crate::replay) is_erased: bool,
     /// The HTTP calls that the attempts have made. Filled only in a module test.
     #[serde(skip)]
     sent_calls: Vec<SentCall>,
@@ -250,6 +254,7 @@ impl CallDriver {
         let replay = job.map(|(job, responses)| ReplayContext {
             db: Arc::clone(&job.db),
             record: Arc::clone(&job.record),
+            erased: Arc::clone(&job.erased),
             responses: Arc::clone(responses),
         });
         let mut state = PrivateState::new(empty_state(replay.as_ref()), claims);
@@ -404,6 +409,13 @@ impl CallDriver {
             Event::Rows(rows) => {
                 for (key, value) in rows {
                     self.state.change(key, value.as_deref())?;
+                }
+            }
+            Event::Erase(erasure) => {
+                let deployment =
+                    self.replay.as_ref().expect("a module test has no erasures").record.deployment;
+                for key in self.state.flush()?.erased_keys(deployment, erasure)? {
+                    self.state.change(&key, None)?;
                 }
             }
             Event::Advance { clocks, now, held, .. } => {
@@ -574,6 +586,7 @@ impl CallDriver {
     fn end_step_attempt(&mut self, attempt: &Attempt, mut attempts: EarlierAttempts) -> Result<()> {
         if attempt.continues {
             attempts.position = Some(attempt.position);
+            attempts.is_erased = self.is_erased(attempt.key());
             return self.unfinished.insert(&key_of(attempt.position), &attempts);
         }
         if let Some(mut outcome) = attempts.outcome.filter(ReplayedOutcome::is_final) {
@@ -626,7 +639,8 @@ impl CallDriver {
             return Ok(false);
         };
         let Some(request) = &awaited.request else { return Ok(false) };
-        if !awaited.stored.is_safe {
+        // No request is sent or logged for an erased key.
+        if !awaited.stored.is_safe || self.is_erased(self.call().record.key()) {
             return Ok(false);
         }
 
@@ -651,6 +665,12 @@ impl CallDriver {
             self.unanswered = Some(Box::new(unanswered));
         }
         Ok(true)
+    }
+
+    /// Whether the records and timers with this key are erased, at the current step.
+    fn is_erased(&self, key: Option<&[u8]>) -> bool {
+        let current = self.replay.as_ref().zip(self.steps.get(self.next_step));
+        current.is_some_and(|(replay, step)| replay.erased.erases_cause(key, step.passed))
     }
 
     /// Discards the run of the handler that ended with a pending HTTP call, and prepares the next

@@ -346,7 +346,7 @@ impl Search<'_> {
                 && versions.first().is_some_and(|first| first.created_ts < since)
             {
                 self.gaps.push(format!(
-                    "{} keeps all changes of its state only since {}",
+                    "{} keeps the changes of its state only since {}",
                     consumer.name,
                     since.to_rfc3339()
                 ));

@@ -9,10 +9,11 @@
 
 use logmill_log::StoredBatch;
 use logmill_model::{DeadLetter, HttpOutput, Record, Timer};
-use logmill_runtime::requests::origin::{ORIGIN_HEADER, RequestSource};
+use logmill_runtime::requests::origin::RequestSource;
 use logmill_state::internal::{
     DecisionsRecord, RecordPosition, RecordedAttempt, StateKey, StateRecord, StoredEntry,
 };
+use logmill_state::views::erasures::Erasure;
 use logmill_wire::{TimelineChange, TimelineKind, TimelineValue};
 
 use super::read::{Cursor, Stop};
@@ -92,7 +93,7 @@ impl Search<'_> {
         let key = self.key;
         // The dead letter of an HTTP request has another key than its record.
         let candidates = self.reader.select(stored, |record| {
-            record.key == Some(key) || record.control(ORIGIN_HEADER).is_some()
+            record.key == Some(key) || record.control(HttpOutput::ORIGIN_HEADER).is_some()
         });
         for (position, record) in candidates {
             if record.key.as_deref() == Some(key) {
@@ -201,6 +202,10 @@ impl Search<'_> {
     /// previous value for the next newer change of the same state value.
     fn add_changes(&mut self, stored: &StoredBatch, consumer: &Consumer<'_>) {
         let records = self.reader.select(stored, |_| true);
+        if self.is_state_hidden(stored, consumer) {
+            return;
+        }
+
         for (position, record) in records {
             let decoded = StateRecord::decode(record.key.as_deref(), record.value.as_deref());
             let Ok(state) = decoded else {
@@ -219,12 +224,11 @@ impl Search<'_> {
             let at = place(stored, Stage::State, position);
             let slot =
                 StateSlot { partition: stored.partition, lane: state.source, key: state.key };
-            // The two changes are linked only if compaction or corruption cannot have removed
+            // The two changes are linked only if corruption cannot have removed
             // others between them.
             if let Some(next) = self.oldest_changes.insert(slot, at)
                 && let Some(TimelineKind::State { before, change: next_change, .. }) =
                     self.events.get_mut(&next)
-                && next.ts >= self.traces.db.state_history.configured_since(consumer.id)
                 && !self.reader.damaged.contains(&stored.partition)
             {
                 before.clone_from(&after);
@@ -245,6 +249,18 @@ impl Search<'_> {
             };
             self.add(at, kind);
         }
+    }
+
+    /// Whether the key's changes in a batch of `_state` must not be shown, although compaction has
+    /// not removed them yet: they have left the state history, or the key was erased since.
+    fn is_state_hidden(&self, stored: &StoredBatch, consumer: &Consumer<'_>) -> bool {
+        let db = &self.traces.db;
+        let erases = |erasure: &Erasure| {
+            stored.envelope.csn < erasure.end_csn()
+                && erasure.record.scope.readers.contains(&consumer.id)
+        };
+        stored.envelope.append_ts < db.state_history.configured_since(consumer.id)
+            || db.views.lock_erasures().any_with_key(self.key, erases)
     }
 
     /// Adds the HTTP requests in a batch of `_requests` that records with the key have caused.

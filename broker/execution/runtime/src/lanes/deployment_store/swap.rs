@@ -13,7 +13,6 @@ use logmill_model::{LaneId, Offset, PartitionId, RecordBatch};
 use logmill_state::database::Database;
 use logmill_state::database::Discard;
 use logmill_state::delivery::{Delivery, DeliveryChanges, DeliveryPolicy};
-use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
     CorrectionsProgress, KeyPage, RecordPosition, RecordWrite, RepairPhase, RepairRecord,
     ReplaysRecord, StoredKey, SwapStep,
@@ -116,12 +115,8 @@ impl DeploymentStore {
         for step in steps {
             match step {
                 SwapStep::State(lane, changes) => self.write(db, lane, changes).await?,
-                SwapStep::Claim(key, record, time) => {
-                    claims.push(StoredKey {
-                        fingerprint: Fingerprint::from_key(&key),
-                        record,
-                        time,
-                    });
+                SwapStep::Claim(fingerprint, record, time) => {
+                    claims.push(StoredKey { fingerprint, record, time });
                 }
                 SwapStep::Release(fingerprint) => claims.push(StoredKey::release(fingerprint)),
                 SwapStep::Close(letter) => change_letter(letter, DeadLetterStatus::Redriven, None),
