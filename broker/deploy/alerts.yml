@@ -56,6 +56,14 @@ groups:
           summary: "{{ $value }} dead letters on {{ $labels.instance }} wait for a decision"
           runbook_url: broker/docs/operations/troubleshooting.md#logmilldeadletters
 
+      - alert: LogmillDeletionDeadline
+        expr: logmill_deletion_deadline_at_risk > 0
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: "Deleted data may stay on {{ $labels.instance }} beyond its deadline"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmilldeletiondeadline
+
       - alert: LogmillForwardingFails
         expr: logmill_forwarding_failing_queues > 0
         for: 5m

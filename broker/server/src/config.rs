@@ -144,6 +144,10 @@ pub struct Config {
     /// this period, every value that a module sets takes disk space; older values are compacted to the latest.
     #[schemars(schema_with = "duration_schema")]
     pub state_history: Period,
+    /// The time within which deleted, expired and superseded data leaves the disk or the bucket; at least 1s. Every half
+    /// of it, the broker rewrites the files that have such data. `logmill clean` does that at once.
+    #[schemars(schema_with = "duration_schema")]
+    pub deletion_deadline: Period,
     /// The memory for the state of all modules; at least 1 KiB. State beyond it is read from a cache
     /// in the data directory. More memory makes modules with large state faster. If unset, it is 1/32
     /// of the memory of the machine or container, up to 2 GiB.
@@ -248,6 +252,7 @@ impl Config {
             network_memory: None,
             retention_interval_ms: 1000,
             state_history: Period(Duration::from_hours(7 * 24)),
+            deletion_deadline: Period(logmill_engine::Options::DELETION_DEADLINE),
             state_cache_bytes: None,
             key_memory: None,
             delivery_memory: None,
@@ -533,6 +538,9 @@ impl Settings {
         }
         if config.retention_interval_ms == 0 {
             return too_small("retention_interval_ms", &1);
+        }
+        if config.deletion_deadline.0 < Duration::from_secs(1) {
+            return too_small("deletion_deadline", &"1s");
         }
 
         let min = ByteSize::b(2 * limits::PRODUCE_CLIENT_BYTES_MAX as u64);

@@ -14,7 +14,7 @@ use logmill_model::limits::SHARDS_MAX;
 use logmill_service::{Phase, Service, Shard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
@@ -26,6 +26,10 @@ const OPEN_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long an impaired broker tries to close a shard cleanly. It is short, since the attempt will
 /// probably fail.
 const IMPAIRED_SETTLE_DEADLINE: Duration = Duration::from_secs(1);
+
+/// How long a broker keeps its caches of a shard that has moved away, in case that comes back. Only
+/// a shard's owner removes deleted data from its caches.
+const CACHES_KEPT: Duration = Duration::from_secs(120);
 
 /// The manager of this broker's shards in a cluster.
 pub(crate) struct Shards {
@@ -53,6 +57,10 @@ impl Shards {
         let mut assigned = shards.cluster.assigned();
         let mut tasks = JoinSet::new();
         let mut open: BTreeMap<ShardId, CancellationToken> = BTreeMap::new();
+        // The shards of which this broker may have caches, each with when it last served it.
+        let all = (0..shards.cluster.shard_count()).map(ShardId);
+        let mut cached = BTreeMap::from_iter(all.map(|shard| (shard, Instant::now())));
+        let caches_kept = CACHES_KEPT.min(shards.options.deletion_deadline / 4);
         while !stop.is_cancelled() {
             let wanted: BTreeSet<ShardId> = assigned.borrow_and_update().clone();
             for (shard, close) in &open {
@@ -60,6 +68,7 @@ impl Shards {
                     close.cancel();
                 }
             }
+            cached.extend(wanted.iter().map(|shard| (*shard, Instant::now())));
             for shard in wanted {
                 open.entry(shard).or_insert_with(|| {
                     let close = CancellationToken::new();
@@ -72,8 +81,23 @@ impl Shards {
                     close
                 });
             }
+            // Clearing takes the shard's place in `open`, so the shard is not opened meanwhile.
+            cached.retain(|&shard, served| {
+                if open.contains_key(&shard) || served.elapsed() < caches_kept {
+                    return true;
+                }
+                open.insert(shard, CancellationToken::new());
+                let shards = Arc::clone(&shards);
+                tasks.spawn(async move {
+                    shards.clear_caches(shard).await;
+                    shard
+                });
+                false
+            });
+
             tokio::select! {
                 _ = assigned.changed() => {}
+                () = sleep(caches_kept / 4) => {}
                 () = stop.cancelled() => {}
                 Some(Ok(shard)) = tasks.join_next() => drop(open.remove(&shard)),
             }
@@ -97,6 +121,19 @@ impl Shards {
             if let Err(error) = logmill_engine::report_crash(&data_dir, &*log.objects()).await {
                 warn!(%error, "failed to report the records in flight during the crash to other brokers");
             }
+        }
+    }
+
+    /// Removes this broker's copies of the records and the module state of a shard that it does not
+    /// serve.
+    async fn clear_caches(&self, shard: ShardId) {
+        let options = self.shard_options(shard);
+        let state = match tokio::fs::remove_dir_all(options.state_cache_dir()).await {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        };
+        if let Err(error) = state.and(self.cluster.clear_cache(shard).await) {
+            warn!(shard = shard.0, %error, "failed to remove the caches of a shard that has moved; they may have deleted data");
         }
     }
 

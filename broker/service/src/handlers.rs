@@ -22,6 +22,7 @@ mod apply;
 mod broker;
 pub(crate) mod dead_letters;
 pub(crate) mod deployments;
+mod erasures;
 pub(crate) mod groups;
 pub(crate) mod lanes;
 pub(crate) mod queues;

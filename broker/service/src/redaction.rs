@@ -60,6 +60,9 @@ impl<'a> Redactor<'a> {
         for corruption in &mut status.corrupt {
             "a file of the log".clone_into(&mut corruption.file);
         }
+        for failed in status.deletion.iter_mut().filter_map(|shard| shard.failed.as_mut()) {
+            "the reason requires an administrator's token".clone_into(&mut failed.reason);
+        }
         for topic in status.topics.iter_mut().filter(|topic| !principal.sees(&topic.name)) {
             topic.labels.0.clear();
             topic.gateway = None;
@@ -136,6 +139,10 @@ impl<'a> Redactor<'a> {
             | Error::NotProcessed { .. }
             | Error::RecordFailed { .. }
             | Error::TooManyWaiters(_)
+            | Error::Unprocessed(_)
+            | Error::UnknownErasure(_)
+            | Error::TooManyErasures(_)
+            | Error::PassBlocked(_)
             | Error::NoWatermark(_)
             | Error::ResetRejected { .. }
             | Error::QueueRejected(_)

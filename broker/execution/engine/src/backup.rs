@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use logmill_log::backup::BackupRequest;
+use logmill_log::{Purge, PurgeScope};
 use logmill_model::BackupReport;
 use logmill_runtime::modules::is_intact;
 use logmill_state::database::Database;
@@ -58,7 +59,8 @@ impl Backups {
     }
 
     /// Copies everything that is durable now to the directory `to` on this machine, and verifies
-    /// it. Files of an earlier backup in the same directory are not copied again.
+    /// it. Files of an earlier backup in the same directory are not copied again. The files with
+    /// records of deleted topics are first rewritten without those.
     ///
     /// # Errors
     /// - [`StateError::Backup`] if the directory holds other files, or another backup is running.
@@ -77,8 +79,13 @@ impl Backups {
             // Spawned, so that gates and checkpoints are released even if the caller is canceled.
             return tokio::spawn(backup).await.map_err(cluster::panicked)?;
         }
+        // A backup copies whole files. If they cannot be cleaned, as on a full disk, it is needed all
+        // the more.
+        let purged = self.db.log.purge(Purge::new(PurgeScope::DeletedPartitions)).await;
+        let warning = purged.err().map(|error| format!("it may contain deleted topics: {error}"));
+
         let request = self.request(to, move |done, total| running.report_progress(done, total));
-        Ok(self.db.log.back_up(request).await?)
+        Ok(BackupReport { warning, ..self.db.log.back_up(request).await? })
     }
 
     /// Builds the log's request to back up one shard, with its modules, to `to`. `on_progress` gets

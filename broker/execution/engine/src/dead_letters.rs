@@ -21,6 +21,7 @@ mod redrive;
 mod scan;
 mod shared;
 
+pub(crate) use purge::purge_open;
 pub use redrive::RedriveOptions;
 
 /// The handle for listing, redriving, editing and purging dead letters.

@@ -49,9 +49,9 @@ use crate::limits::{
 use crate::reconciler::Reconciler;
 use crate::shards::Shards;
 use crate::{
-    AuditLog, Backups, CatalogError, DeadLetters, Error, Groups, HistoryError, Options, Principal,
-    Queues, Replays, Schedules, StateError, Tokens, Topics, Traces, Transactions, groups,
-    schedules,
+    AuditLog, Backups, CatalogError, DeadLetters, Deletion, Erasures, Error, Groups, HistoryError,
+    Options, Principal, Queues, Replays, Schedules, StateError, Tokens, Topics, Traces,
+    Transactions, groups, schedules,
 };
 
 /// Why an engine no longer accepts work.
@@ -84,6 +84,8 @@ struct Inner {
     tokens: Tokens,
     traces: Traces,
     audit: AuditLog,
+    deletion: Deletion,
+    erasures: Erasures,
     /// Saves snapshots of the views, which shorten the next recovery.
     snapshot_task: SnapshotTask,
     /// Writes checkpoints of module state.
@@ -155,7 +157,7 @@ impl Engine {
             Arc::clone(&db),
             Arc::clone(&objects),
             recovered.cluster,
-            options.data_dir.join("cache/state"),
+            options.state_cache_dir(),
             Arc::clone(&options.state_budget),
         );
         let (pause_sender, pauses) = mpsc::channel(PAUSE_REQUESTS_MAX);
@@ -167,16 +169,29 @@ impl Engine {
         let groups = Arc::clone(&topics.executor.groups);
         let transactions =
             Transactions::new(topics.clone(), Arc::clone(&groups), recovered.cluster);
+        let schedules = Schedules { db: Arc::clone(&db), topics: topics.clone() };
+        let snapshot_task = SnapshotTask::new(Arc::clone(&db), objects, recovered.cluster);
+        let deletion = Deletion::new(
+            topics.executor.reconciler.clone(),
+            schedules.clone(),
+            state_task.clone(),
+            snapshot_task.clone(),
+            options.deletion_deadline,
+        );
+        let shards = Shards::new(topics.clone(), transactions.clone(), deletion.clone());
+
         let engine = Self(Arc::new(Inner {
             queues: Queues {
                 db: Arc::clone(&db),
                 supervisor: Arc::clone(&supervisor),
                 executor: topics.executor.clone(),
             },
-            shards: Shards::new(topics.clone(), transactions.clone()),
+            erasures: Erasures::new(Arc::clone(&db), shards.clone(), deletion.clone()),
+            deletion,
+            shards,
             groups,
             transactions,
-            schedules: Schedules { db: Arc::clone(&db), topics: topics.clone() },
+            schedules,
             tokens: Tokens {
                 db: Arc::clone(&db),
                 secrets: topics.secrets.clone(),
@@ -184,7 +199,7 @@ impl Engine {
             },
             traces: Traces::new(&supervisor),
             audit: AuditLog { db: Arc::clone(&db) },
-            snapshot_task: SnapshotTask::new(Arc::clone(&db), objects, recovered.cluster),
+            snapshot_task,
             state_task,
             cleaner: maintenance.watch(),
             stop: CancellationToken::new().drop_guard(),
@@ -292,6 +307,11 @@ impl Engine {
         self.supervise_cancelable("queue lifetimes", move || {
             crate::executor::lifetimes::run(executor.clone(), interval, allow_anonymous)
         });
+        let erasures = self.erasures().clone();
+        self.supervise_cancelable("erasures", move || erasures.clone().coordinate());
+        let deletion = self.deletion().clone();
+        self.supervise_cancelable("full passes", move || deletion.clone().run_passes(interval));
+
         let maintain = maintenance.attach(self.0.db.clone());
         self.supervise("log maintenance", move |_, stop| maintain(stop));
 
@@ -482,6 +502,16 @@ impl Engine {
         &self.0.audit
     }
 
+    /// Returns the handle for erasing record keys, and for cleaning all shards on request.
+    pub fn erasures(&self) -> &Erasures {
+        &self.0.erasures
+    }
+
+    /// Returns the handle that reports whether this shard meets its deletion deadline.
+    pub fn deletion(&self) -> &Deletion {
+        &self.0.deletion
+    }
+
     /// Returns the handle for backups.
     pub fn backups(&self) -> &Arc<Backups> {
         &self.components().backups
@@ -668,6 +698,7 @@ impl Engine {
             history_holds: self.replays().holds(),
             panics: self.0.db.tasks.recent_panics(),
             backup: self.backups().progress(),
+            deletion: vec![self.deletion().status()],
             open_dead_letters: self.dead_letters().count_open(),
             topics: self.topics().list(),
             deployments,

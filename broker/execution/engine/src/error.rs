@@ -62,6 +62,18 @@ pub enum Error {
         /// The topic's partition count.
         partitions: u32,
     },
+    /// An erasure was rejected, because its keys have this unfinished work.
+    #[error("the keys still have {}; finish that work, or erase it too with `logmill erase --drop-unprocessed`", .0.join(", "))]
+    Unprocessed(Vec<String>),
+    /// There is no erasure with this ID, or the client may not see it.
+    #[error("there is no erasure {0}; `logmill erase status` lists them")]
+    UnknownErasure(logmill_wire::ErasureId),
+    /// An erasure was rejected, because too many earlier ones are unfinished.
+    #[error("too many erasures: {0}")]
+    TooManyErasures(String),
+    /// A full pass cannot remove all deleted data, for this reason.
+    #[error("{0}")]
+    PassBlocked(String),
     /// The consumer group has neither members nor committed offsets.
     #[error("group {0} does not exist; list groups with `logmill group ls`")]
     UnknownGroup(GroupName),
@@ -199,6 +211,7 @@ impl From<Error> for Fault {
             Error::NotReplicated(_) => ErrorCode::Unknown,
             Error::InvalidParameter(_)
             | Error::NoCluster
+            | Error::UnknownErasure(_)
             | Error::Member(MemberError::OtherProtocol | MemberError::Full | MemberError::Memory)
             | Error::AmbiguousOffset { .. }
             | Error::NoWatermark(_)
@@ -208,9 +221,10 @@ impl From<Error> for Fault {
             Error::Member(_) => ErrorCode::NotMember,
             Error::UnknownGroup(_) => ErrorCode::UnknownGroup,
             Error::GroupInUse(_) => ErrorCode::GroupInUse,
-            Error::NotProcessed { .. } => ErrorCode::NotProcessed,
+            Error::NotProcessed { .. } | Error::Unprocessed(_) => ErrorCode::NotProcessed,
+            Error::PassBlocked(_) => ErrorCode::Unavailable,
             Error::RecordFailed { .. } => ErrorCode::RecordFailed,
-            Error::TooManyWaiters(_) => ErrorCode::Overloaded,
+            Error::TooManyWaiters(_) | Error::TooManyErasures(_) => ErrorCode::Overloaded,
             Error::TooCostly { .. } => ErrorCode::FilterFailed,
             Error::Wasm(error) => {
                 tracing::warn!(%error, "request failed with an internal error");

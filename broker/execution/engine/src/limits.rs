@@ -150,3 +150,54 @@ pub(crate) const SCHEDULE_CHECK: Duration = Duration::from_millis(500);
 /// The size of records from another shard, including their copies, at which a shard stops appending
 /// those of one request, in bytes.
 pub(crate) const RECEIVED_BYTES_MAX: usize = 4 << 20;
+
+/// How long a shard waits after a failed full pass before it tries again, in milliseconds. The wait
+/// doubles with each further failure.
+pub(crate) const PASS_RETRY_WAIT_MS: u64 = 60_000;
+
+/// The longest wait after a failed full pass, in milliseconds.
+pub(crate) const PASS_RETRY_WAIT_MS_MAX: u64 = 6 * 3600 * 1000;
+
+/// By how much the number of a requested full pass may exceed the next one. It can be higher after
+/// a restart, since a pass that fails early leaves no record.
+pub(crate) const PASS_NUMBER_AHEAD_MAX: u64 = 10_000;
+
+/// How often a full pass commits its progress, and so the most work that a restart repeats.
+pub(crate) const PASS_PROGRESS_EVERY: Duration = Duration::from_secs(10);
+
+/// The time between two checks whether a full pass can continue.
+pub(crate) const PASS_POLL: Duration = Duration::from_millis(100);
+
+/// How long a full pass waits for something before it fails. This exceeds the longest timeout of a
+/// transaction.
+pub(crate) const PASS_WAIT_MAX: Duration = Duration::from_secs(16 * 60);
+
+/// How long the request for an erasure waits until all shards have hidden the keys.
+pub(crate) const ERASURE_WAIT: Duration = Duration::from_secs(20);
+
+/// How long the coordinator of an erasure waits after a failed step before it repeats the steps.
+/// The wait doubles with each further failure.
+pub(crate) const ERASURE_RETRY_WAIT: Duration = Duration::from_secs(1);
+
+/// The longest wait after a failed step of an erasure.
+pub(crate) const ERASURE_RETRY_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// Maximum number of erasures that are still hiding their keys.
+pub(crate) const ERASURES_OPEN_MAX: usize = 256;
+
+/// Maximum number of erased keys whose records are not removed yet. Every shard keeps them in
+/// memory.
+pub(crate) const ERASED_KEYS_PENDING_MAX: u64 = 250_000;
+
+/// Maximum total size of those keys, in bytes.
+pub(crate) const ERASED_KEYS_PENDING_BYTES_MAX: u64 = 32 << 20;
+
+/// Maximum number of erasures in one listing.
+pub(crate) const ERASURES_LISTED_MAX: usize = 1000;
+
+/// How long a shard holds a request to deliver its earlier records before it responds that it is
+/// still waiting.
+pub(crate) const DRAIN_WAIT: Duration = Duration::from_secs(3);
+
+/// The time between two checks whether a shard has delivered its earlier records.
+pub(crate) const DRAIN_POLL: Duration = Duration::from_millis(20);

@@ -53,6 +53,8 @@ pub struct Options {
     pub retention_interval: Duration,
     /// How long module state history is retained for replays, unless a deployment has its own setting.
     pub state_history: Duration,
+    /// The time within which deleted, expired and superseded data must leave the log's storage.
+    pub deletion_deadline: Duration,
     /// The memory limit for module state, and the threshold at which that state is written to disk.
     /// All shards of a process share it.
     pub state_budget: Arc<StateBudget>,
@@ -81,6 +83,9 @@ pub struct Options {
 }
 
 impl Options {
+    /// The default of [`deletion_deadline`](Self::deletion_deadline).
+    pub const DELETION_DEADLINE: Duration = Duration::from_secs(14 * 24 * 3600);
+
     /// Returns the options of a standalone engine without secrets, outgoing HTTP or tracing, which
     /// compiles modules in this process.
     #[must_use]
@@ -98,6 +103,7 @@ impl Options {
             clock: Clock::machine(),
             retention_interval: Duration::from_secs(1),
             state_history: Duration::from_secs(3600),
+            deletion_deadline: Self::DELETION_DEADLINE,
             state_budget: StateBudget::new(
                 StateBudget::default_memory_bytes(),
                 StateBudget::CHECKPOINT_BYTES,
@@ -124,6 +130,13 @@ impl Options {
         self.cluster = Some(cluster);
         self.runtime = Some(self.runtime()?);
         Ok(self)
+    }
+
+    /// Returns the directory in which the engine caches module state. It may be deleted while the
+    /// engine is not open.
+    #[must_use]
+    pub fn state_cache_dir(&self) -> PathBuf {
+        self.data_dir.join("cache/state")
     }
 
     /// Returns the shared Wasm runtime, or creates one with its compilation cache.

@@ -40,6 +40,7 @@ use group::Group;
 pub(crate) use logmill_catalog::planner::crons::expression::Expression;
 
 /// The handle for creating, listing and canceling delayed records, and for describing cron entries.
+#[derive(Clone)]
 pub struct Schedules {
     pub(crate) db: Arc<Database>,
     pub(crate) topics: Topics,

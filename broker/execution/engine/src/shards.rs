@@ -7,6 +7,7 @@
 //! The *controller* shard commits all definitions of *resources* (topics and deployments), and the
 //! other shards [replicate](replication) them.
 
+mod drain;
 mod forwarder;
 mod merge;
 mod receive;
@@ -21,7 +22,7 @@ use logmill_history::trace::Traces;
 use logmill_log::backup::Checkpoint;
 use logmill_model::internal::ResourceName;
 use logmill_model::{
-    DeploymentName, DesiredState, ModuleDigest, Offset, PartitionId, ShardId, StartPosition,
+    Csn, DeploymentName, DesiredState, ModuleDigest, Offset, PartitionId, ShardId, StartPosition,
     TopicId, TopicName,
 };
 use logmill_runtime::limits::TABLE_DELAY;
@@ -32,14 +33,17 @@ use logmill_state::database::peers::{
     Received, Replication, ShardLinks, TableChunk, TraceRequest, TransactionRef,
     TransactionRequest,
 };
+use logmill_state::erasure::{Drained, Survey, SurveyQuery};
+use logmill_state::internal::ErasureRecord;
+use logmill_state::views::erasures::ShowErased;
 use logmill_state::views::replays::ReplayParts;
-use logmill_wire::StartOffset;
+use logmill_wire::{CleanProgress, ErasureId, ErasureStatus, StartOffset};
 use tokio::sync::watch;
 
 use crate::reconciler::follower::FirstStarts;
 use crate::topics::Topics;
 use crate::transactions::Transactions;
-use crate::{Error, StateError};
+use crate::{Deletion, Error, StateError};
 
 pub use room::RoomPermit;
 
@@ -51,6 +55,7 @@ pub struct Shards {
     topics: Topics,
     transactions: Transactions,
     forwarders: Arc<forwarder::Forwarders>,
+    deletion: Deletion,
     /// How far the other shards have acknowledged each forwarding queue.
     acknowledged: forwarder::Acknowledged,
     /// The latest replication progress that each other shard has reported since this one was
@@ -67,12 +72,13 @@ pub struct Shards {
 }
 
 impl Shards {
-    pub(crate) fn new(topics: Topics, transactions: Transactions) -> Self {
+    pub(crate) fn new(topics: Topics, transactions: Transactions, deletion: Deletion) -> Self {
         Self {
             db: Arc::clone(&topics.db),
             topics,
             transactions,
             forwarders: Arc::default(),
+            deletion,
             acknowledged: watch::Sender::default(),
             replication: watch::Sender::default(),
             first_starts: Arc::default(),
@@ -206,8 +212,9 @@ impl PeerHandler for Shards {
         topic: TopicName,
         from: Vec<(u32, Offset)>,
         bytes_max: usize,
+        erased: ShowErased,
     ) -> Result<Vec<TableChunk>, Error> {
-        Ok(self.db.table_copies.read_for_peer(&topic, &from, bytes_max).await?)
+        Ok(self.db.table_copies.read_for_peer(&topic, &from, bytes_max, erased).await?)
     }
 
     async fn definitions(
@@ -288,5 +295,42 @@ impl PeerHandler for Shards {
     async fn is_pending(&self, transaction: TransactionRef) -> Result<bool, Error> {
         self.db.quarantine.require_transactions()?;
         Ok(self.transactions.is_pending(&transaction))
+    }
+
+    async fn survey(&self, query: Box<SurveyQuery>) -> Result<Box<Survey>, Error> {
+        Ok(Box::new(Box::pin(self.deletion.survey(&query, &|queue| self.next(queue))).await?))
+    }
+
+    async fn hide(&self, id: ErasureId, erasure: Box<ErasureRecord>) -> Result<(), Error> {
+        let deletion = self.deletion.clone();
+        crate::reconciler::run_to_completion(async move {
+            deletion.hide(id, *erasure).await?;
+            deletion.drop_unhidden(id).await
+        })
+        .await
+    }
+
+    async fn drain(&self, id: ErasureId, through: Option<Csn>) -> Result<Drained, Error> {
+        Box::pin(self.wait_until_drained(id, through)).await
+    }
+
+    async fn close(&self, id: ErasureId) -> Result<(), Error> {
+        // Spawned, so that a long search is finished even if the sender stops waiting for it.
+        let deletion = self.deletion.clone();
+        crate::reconciler::run_to_completion(async move { deletion.close(id).await }).await
+    }
+
+    async fn end_histories(&self) -> Result<Vec<ErasureId>, Error> {
+        Box::pin(self.deletion.end_histories()).await
+    }
+
+    async fn erasures(&self, ids: Vec<ErasureId>) -> Result<Vec<ErasureStatus>, Error> {
+        let erasures = self.db.views.erasures();
+        let known = ids.into_iter().filter_map(|id| erasures.get(id));
+        Ok(known.map(|erasure| self.deletion.erasure_status(erasure)).collect())
+    }
+
+    async fn clean(&self, pass: Option<u64>) -> Result<Box<CleanProgress>, Error> {
+        Ok(Box::new(self.deletion.request_pass(pass)?))
     }
 }

@@ -291,6 +291,12 @@ catalog! {
             "Disk space reclaimed by the cleaner.";
         CLEANER_BACKLOG = "logmill_cleaner_backlog_bytes", Gauge, "bytes", [],
             "Disk space that the cleaner can reclaim.";
+        DELETION_AT_RISK = "logmill_deletion_deadline_at_risk", Gauge, "shards", [],
+            "Shards whose last full pass has failed, or that have used three quarters of the deletion deadline.";
+        DELETION_DUE = "logmill_deletion_deadline_remaining_seconds", Gauge, "seconds", [],
+            "The time left until a full pass must be complete, in the shard with the least; negative if it is late.";
+        PENDING_ERASURES = "logmill_pending_erasures", Gauge, "erasures", [],
+            "Erasures of keys whose records are still in storage.";
     }
     "Object store" {
         STORE_REQUESTS = "logmill_store_requests_total", Counter, "requests", [STORE_OPERATION, STORE_KIND],

@@ -13,10 +13,10 @@ use metrics::{counter, gauge};
 use super::catalog::{
     ABORTED_RANGES, ACK_SECONDS, BUDGET_BYTES, BUDGET_USAGE, BUDGET_USED_BYTES, CLEANER_BACKLOG,
     CLEANER_BYTES, CLEANER_FAILED, CLEANER_FILES, CLEANER_JOBS, CLEANER_RECLAIMED,
-    CLEANER_SEGMENTS, CORRUPTIONS, DEAD_BROKERS, DISK_FREE_BYTES, DISK_LEVEL, ENTRIES, ENTRY_BYTES,
-    FORWARDING_FAILURES, FORWARDING_LAG, JOURNAL_BYTES, LANE_CALL_SECONDS, LANE_RECORDS,
-    LIVE_BROKERS, OPEN_DEAD_LETTERS, RECEIVED_RECORDS, SYNCS, TRANSACTION_AGE,
-    TRANSACTIONAL_ID_BYTES, UNOWNED_SHARDS,
+    CLEANER_SEGMENTS, CORRUPTIONS, DEAD_BROKERS, DELETION_AT_RISK, DELETION_DUE, DISK_FREE_BYTES,
+    DISK_LEVEL, ENTRIES, ENTRY_BYTES, FORWARDING_FAILURES, FORWARDING_LAG, JOURNAL_BYTES,
+    LANE_CALL_SECONDS, LANE_RECORDS, LIVE_BROKERS, OPEN_DEAD_LETTERS, PENDING_ERASURES,
+    RECEIVED_RECORDS, SYNCS, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES, UNOWNED_SHARDS,
 };
 use super::groups::GroupLags;
 use super::{REGISTRY, render, without_names};
@@ -119,6 +119,7 @@ fn poll(service: &Service) {
     gauge!(CLEANER_BACKLOG)
         .set(cleaners.iter().map(|cleaner| cleaner.backlog_bytes).sum::<u64>() as f64);
 
+    poll_deletion(&engines);
     if let Some(engine) = engines.first() {
         poll_budgets(&engine.options().budgets);
     }
@@ -129,6 +130,20 @@ fn poll(service: &Service) {
         }
         gauge!(DISK_LEVEL).set(f64::from(engine.space_level() as u8));
     }
+}
+
+fn poll_deletion(engines: &[Engine]) {
+    let shards = Vec::from_iter(engines.iter().map(|engine| engine.deletion().status()));
+    gauge!(DELETION_AT_RISK).set(shards.iter().filter(|shard| shard.is_at_risk).count() as f64);
+    gauge!(PENDING_ERASURES)
+        .set(shards.iter().map(|shard| shard.pending_erasures).max().unwrap_or(0) as f64);
+
+    let left_ms = engines
+        .iter()
+        .zip(&shards)
+        .map(|(engine, shard)| shard.due_ts.0 as f64 - engine.now().0 as f64);
+    // A broker without shards has no deadline to miss.
+    gauge!(DELETION_DUE).set(left_ms.fold(f64::INFINITY, f64::min) / 1000.0);
 }
 
 fn poll_budgets(budgets: &Budgets) {

@@ -189,6 +189,7 @@ impl Backups {
             copied_bytes: 0,
             all_shards: true,
             elapsed_ms: 0,
+            warning: None,
         };
         for (shard, checkpoint) in fixed {
             let dir = ClusterBackup::shard_directory(to, *shard);

@@ -1,14 +1,14 @@
 //! Purges dead letters: changes their status from open to purged, so that they no longer count and
 //! cannot be redriven.
 
-use logmill_model::{CommitClass, DeploymentName, Offset};
+use logmill_model::{CommitClass, DeploymentName, Offset, PartitionId};
 use logmill_state::Commit;
 use logmill_state::database::Database;
 use logmill_state::internal::RecordPosition;
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_wire::{DeadLetterStatus, DeadLettersMarked, SkippedDeadLetters};
 
-use super::find::{Dlq, Lookup, requested_offsets};
+use super::find::{Lookup, requested_offsets};
 #[cfg(doc)]
 use crate::CatalogError;
 use crate::dead_letters::DeadLetters;
@@ -48,7 +48,7 @@ impl DeadLetters {
         }
 
         let _control = self.lock(&dlq).await?;
-        report.marked = purge(&self.db, &dlq, &dead_letters).await?;
+        report.marked = purge_open(&self.db, dlq.partition, &dead_letters).await?;
         report.not_open = dead_letters.len() as u64 - report.marked;
         Ok(report)
     }
@@ -56,11 +56,16 @@ impl DeadLetters {
 
 /// Commits the status purged for those of `dead_letters` that are open, and returns their number.
 /// Retries after a conflict with another status change.
-async fn purge(db: &Database, dlq: &Dlq, dead_letters: &[Offset]) -> Result<u64, Error> {
+pub(crate) async fn purge_open(
+    db: &Database,
+    partition: PartitionId,
+    dead_letters: &[Offset],
+) -> Result<u64, Error> {
     // This is only a placeholder: each try either returns or replaces it.
     let mut conflict = Error::State(StateError::ShuttingDown);
     for _ in 0..DEAD_LETTERS_TRIES_MAX {
-        let positions = dead_letters.iter().map(|offset| dlq.position(*offset));
+        let positions =
+            dead_letters.iter().map(|offset| RecordPosition { partition, offset: *offset });
         let (count, status_change) = {
             let statuses = db.views.dead_letters();
             let is_open =

@@ -107,6 +107,12 @@ impl Schedules {
     pub async fn cancel(&self, id: ScheduleId) -> Result<bool, Error> {
         self.require_schedules()?;
         self.require_schedule_shard(id)?;
+        self.cancel_here(id).await
+    }
+
+    /// Cancels a delayed record if it is pending in this shard, whichever shard its ID names.
+    /// Returns whether it was.
+    pub(crate) async fn cancel_here(&self, id: ScheduleId) -> Result<bool, Error> {
         let lock = self.db.schedule_ids.locks.lock(id).await;
         if self.db.views.schedules().get(id).is_none() {
             return Ok(false);

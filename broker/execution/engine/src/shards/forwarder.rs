@@ -222,7 +222,7 @@ impl Shards {
     }
 
     /// Returns the first offset of a forwarding queue that the other shard has not acknowledged.
-    fn next(&self, queue: PartitionId) -> Offset {
+    pub(super) fn next(&self, queue: PartitionId) -> Offset {
         next(&*self.db.log, &self.acknowledged, queue)
     }
 

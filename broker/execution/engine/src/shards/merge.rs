@@ -9,6 +9,7 @@ use logmill_log::StoredBatch;
 use logmill_model::{Csn, Offset, PartitionId};
 use logmill_state::database::Reader;
 use logmill_state::database::peers::SentBatch;
+use logmill_state::views::erasures::ShowErased;
 
 use crate::Error;
 use crate::limits::{FORWARD_BATCHES_MAX, FORWARD_BYTES_MAX};
@@ -66,7 +67,12 @@ impl Merge {
                 return Ok(Merged { batches, is_complete: false });
             }
             if buffer.is_empty() {
-                buffer = reader.read(queue, next, bytes_per_queue).await?.into();
+                // The receiver hides erased records itself, and its replays may need them.
+                buffer = reader
+                    .showing(ShowErased::All)
+                    .read(queue, next, bytes_per_queue)
+                    .await?
+                    .into();
             }
             let Some(stored) = buffer.pop_front() else { continue };
 

@@ -268,11 +268,13 @@ impl Subscription {
     /// Reads the next chunk of a corrected subscription. Never resolves once the end of the
     /// corrected view was reached.
     async fn next_corrected(&mut self, bytes_max: usize) -> Result<Chunk, Error> {
-        let Some(CorrectedCursor { reader, position: Some(position), .. }) = &self.corrected else {
+        let Some(CorrectedCursor { reader, position: Some(position), .. }) = &mut self.corrected
+        else {
             return std::future::pending().await;
         };
         let previous = Some(*position);
         let (mut batches, mut after) = reader.read(*position, bytes_max).await?;
+        let reader = reader.clone();
         self.db.topics.partition(&self.topic, self.partition.index)?;
         hide_internal_fields(&mut batches);
 

@@ -136,7 +136,7 @@ mod tests {
     fn evicted_by(id: &str, stored: &[(&str, TransactionState)]) -> Option<Vec<String>> {
         let mut all = Transactions::default();
         for (revision, (id, state)) in (1..).zip(stored) {
-            let at = AppendPoint { offset: Offset(revision), time: Timestamp::ZERO };
+            let at = AppendPoint { offset: Offset(revision), ..AppendPoint::default() };
             let record = Some(Box::new(record(id, *state, revision)));
             all.fold(at, TransactionsRecord::Transaction(id.parse().unwrap(), record));
         }
