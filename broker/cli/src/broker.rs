@@ -131,6 +131,7 @@ fn engine_options(
         clock: hooks.clock.clone().unwrap_or_else(Clock::machine),
         retention_interval: Duration::from_millis(settings.retention_interval_ms),
         state_history: settings.state_history.0,
+        deletion_deadline: settings.deletion_deadline.0,
         state_budget: StateBudget::new(
             settings.state_cache().as_u64(),
             settings.state_checkpoint_bytes.as_u64(),

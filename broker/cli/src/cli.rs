@@ -8,9 +8,9 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Args, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::commands::{
-    apply, audit, backup, bench, binding, clock, cluster, completions, console, consume, cron,
-    demo, dev, dlq, export, group, inspect, module, produce, queue, replay, schedule, serve,
-    status, timeline, token, top, topic, trace, webhook,
+    apply, audit, backup, bench, binding, clean, clock, cluster, completions, console, consume,
+    cron, demo, dev, dlq, erase, export, group, inspect, module, produce, queue, replay, schedule,
+    serve, status, timeline, token, top, topic, trace, webhook,
 };
 use crate::output::OutputFormat;
 use crate::{Failure, Hooks, Output, Result, Session, help, logging, usage};
@@ -83,6 +83,14 @@ enum Commands {
     #[command(after_help = "Example:\n  logmill console")]
     Console,
     Backup(backup::Args),
+    Erase(erase::Args),
+    /// Remove deleted and expired data from the disk or the bucket now
+    ///
+    /// The broker does this by itself within its deletion deadline, 14 days by default. It rewrites
+    /// every file that has deleted topics, expired records, overwritten values or erased keys, and
+    /// this command waits until the old files are gone. The work continues if you stop the command.
+    #[command(after_help = "Example:\n  logmill clean")]
+    Clean,
     Audit(audit::Args),
     #[command(subcommand)]
     Clock(clock::Commands),
@@ -204,6 +212,8 @@ impl Commands {
             Self::Top => top::run(session).await,
             Self::Console => console::run(session),
             Self::Backup(args) => args.run(session).await,
+            Self::Erase(args) => args.run(session).await,
+            Self::Clean => clean::run(session).await,
             Self::Audit(args) => args.run(session).await,
             Self::Clock(command) => command.run(session).await,
             Self::Cluster(command) => command.run(session).await,

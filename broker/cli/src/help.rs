@@ -16,7 +16,10 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Set up", &["demo", "plan", "export", "completions"]),
     ("Store and deliver", &["topic", "queue", "webhook", "binding", "group", "schedule", "cron"]),
     ("Investigate", &["trace", "timeline", "top", "console", "audit"]),
-    ("Operate", &["serve", "token", "backup", "cluster", "clock", "inspect", "bench"]),
+    (
+        "Operate",
+        &["serve", "token", "backup", "erase", "clean", "cluster", "clock", "inspect", "bench"],
+    ),
 ];
 
 /// Lists the commands of `root` by [`GROUPS`], and shortens the `-h` of every command.

@@ -7,6 +7,7 @@
 
 mod dead_letters;
 mod deployments;
+mod erasures;
 mod groups;
 mod replays;
 mod schedules;

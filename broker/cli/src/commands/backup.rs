@@ -80,6 +80,9 @@ async fn back_up_to_directory(session: &mut Session, to: &Path) -> Result<()> {
         never = show_progress(&admin) => match never {},
     };
 
+    if let Some(warning) = &report.warning {
+        terminal::note(&format!("the backup is complete, but {warning}"));
+    }
     let BackupReport { csn, files, to, .. } = &report;
     let [size, copied] = [report.bytes, report.copied_bytes].map(format_bytes);
     let what = if report.all_shards {

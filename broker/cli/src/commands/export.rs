@@ -504,8 +504,7 @@ fn is_timers(topic: &TopicDescription, live: &Live) -> bool {
 fn is_shadow(topic: &TopicDescription, live: &Live) -> bool {
     let deployments = live.deployments.iter().flat_map(|deployment| deployment.settings.topics());
     let mut used = deployments.chain(live.crons.iter().map(|entry| &entry.topic));
-    let id = topic.name.as_str().rsplit_once(".replay-").map(|(_, id)| id);
-    id.is_some_and(|id| id.parse::<u64>().is_ok())
+    topic.name.shadowed_topic().is_some()
         && topic.owner.is_none()
         && !used.any(|name| *name == topic.name)
 }

@@ -37,6 +37,9 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
     let text = format!("logmill {version}, up {up}, epoch {epoch}, cluster {cluster}");
     output.show(report, text)?;
     output.lines(disk(status))?;
+    if let Some(text) = deletion(status) {
+        output.text(text)?;
+    }
     let BrokerStatus { open_dead_letters: open, durable_csn: commits, .. } = status;
     let requests = match waiting_requests {
         0 => String::new(),
@@ -92,6 +95,30 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
     }
     output.text("")?;
     describe::list(output, &status.deployments)
+}
+
+/// Describes how much of the deleted data has left storage. Returns `None` until a full pass has begun
+/// or a key was erased.
+fn deletion(status: &BrokerStatus) -> Option<String> {
+    let shards = &status.deletion;
+    let mut parts = Vec::new();
+    // The oldest pass counts, and a shard without any makes the time unknown.
+    let began = shards.iter().map(|shard| Some(shard.completed?.began_ts)).min().flatten();
+    parts.extend(
+        began.map(|began| format!("all data that was deleted by {} is gone", format_time(began))),
+    );
+
+    let running = Vec::from_iter(shards.iter().filter_map(|shard| shard.running.as_ref()));
+    if !running.is_empty() {
+        let done = format_bytes(running.iter().map(|pass| pass.done_bytes).sum());
+        let total = format_bytes(running.iter().map(|pass| pass.total_bytes).sum());
+        parts.push(format!("a full pass has cleaned {done} of {total}"));
+    }
+    let erasures = shards.iter().map(|shard| shard.pending_erasures).max().unwrap_or(0);
+    if erasures > 0 {
+        parts.push(format!("pending erasures {erasures}"));
+    }
+    (!parts.is_empty()).then(|| parts.join(", "))
 }
 
 /// Describes the broker's disk usage by kind, or the size of its log if that is in an object store.

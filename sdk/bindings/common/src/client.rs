@@ -7,6 +7,7 @@
 //! lane.
 
 mod dead_letters;
+mod erasures;
 mod replays;
 mod state;
 mod subscribe;
@@ -106,6 +107,11 @@ pub(crate) enum Request {
     ConfirmRepair(replays::Confirm),
     CancelReplay {
         id: ReplayId,
+    },
+    Erase(erasures::Erase),
+    PreviewErasure(erasures::Erase),
+    Erasure {
+        id: logmill_client::wire::ErasureId,
     },
     /// Flushes the client's producers, closes its subscriptions that belong to a consumer group,
     /// and then closes its connections.
@@ -210,6 +216,9 @@ pub(crate) async fn call(
         Request::CancelReplay { id } => {
             replays::describe(admin.set_replay(id, ReplayState::Canceled).await?)
         }
+        Request::Erase(erase) => erase.run(&admin).await?,
+        Request::PreviewErasure(erase) => erase.preview(&admin).await?,
+        Request::Erasure { id } => erasures::describe(&admin, id).await?,
         Request::Close => {
             let finished = process()?.unfinished.finish(|other| other == owner).await;
             client.close().await;

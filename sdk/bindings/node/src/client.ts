@@ -10,6 +10,8 @@ import {
   type Data,
   type DeadLetter,
   type Deployed,
+  type Erasure,
+  type ErasureReport,
   type Marked,
   type Position,
   type Replay,
@@ -20,6 +22,23 @@ import {
   type Topic,
 } from "./types.js";
 import { Worker, type WorkerOptions } from "./worker.js";
+
+/** The options of `Client.previewErasure`. */
+export interface PreviewErasureOptions extends Abortable {
+  /** The topics to erase the keys from: names, or patterns such as `shop.*`. Each must match one. */
+  topics: readonly string[];
+}
+
+/** The options of `Client.erase`. */
+export interface EraseOptions extends PreviewErasureOptions {
+  /** Confirms that the erasure is permanent. The call fails without it. */
+  confirm: boolean;
+  /**
+   * Whether to erase the keys although they have unprocessed records, open dead letters or unsent
+   * HTTP requests. Otherwise the call then fails with the code `not processed`.
+   */
+  dropUnprocessed?: boolean;
+}
 
 /** The options of `connect`. */
 export interface ConnectOptions extends Abortable {
@@ -288,6 +307,30 @@ export class Client {
     return this.#call("purge", { name, positions: positionsOf(name, letters) }, options);
   }
 
+  /**
+   * Permanently erases one or more record keys from some topics, and from the state of the modules
+   * that read those.
+   *
+   * When it resolves, nobody can read the keys' earlier records. Their bytes are removed later,
+   * which `erasure` reports. Check the result's `missedTopics`, which keep the keys.
+   */
+  async erase(keys: Data | readonly Data[], options: EraseOptions): Promise<ErasureReport> {
+    return this.#call("erase", { keys: bytesOf(keys) }, options);
+  }
+
+  /** Reports what `erase` would remove and what it would leave, and changes nothing. */
+  async previewErasure(
+    keys: Data | readonly Data[],
+    options: PreviewErasureOptions,
+  ): Promise<ErasureReport> {
+    return this.#call("previewErasure", { keys: bytesOf(keys) }, options);
+  }
+
+  /** Returns the progress of an erasure. */
+  erasure(id: number, options: Abortable = {}): Promise<Erasure> {
+    return this.#call("erasure", { id }, options);
+  }
+
   /** Starts a replay, which runs a module over its past records again. */
   replay(name: string, options: ReplayOptions = {}): Promise<Replay> {
     return this.#call("replay", { name }, options);
@@ -325,6 +368,16 @@ export class Client {
     const request = { ...others, ...fields, start: toPosition(start), end: toPosition(end) };
     return run(this.#handle.call(encode({ [method]: request }), data), signal);
   }
+}
+
+/** Converts one record key, or several, to the lists of their bytes, which JSON can carry. */
+function bytesOf(keys: Data | readonly Data[]): number[][] {
+  const several: readonly unknown[] = Array.isArray(keys) ? keys : [keys];
+  return several.map((key) => {
+    if (typeof key === "string") return [...Buffer.from(key)];
+    if (key instanceof Uint8Array) return [...key];
+    throw new TypeError(`a key must be a string or a Uint8Array, got ${key}`);
+  });
 }
 
 /** Formats a position as the addon parses it: a name, an offset, or `@` and a time. */

@@ -201,3 +201,55 @@ export interface Replay {
    */
   readonly laterStages: readonly string[];
 }
+
+/** The progress of an erasure of record keys. */
+export interface Erasure {
+  readonly id: number;
+  /**
+   * From `hidden` on, nobody can read the keys' earlier records. With `removed`, their bytes have
+   * left the broker's storage.
+   */
+  readonly phase: "hiding" | "hidden" | "removing" | "removed";
+  /** The number of erased keys. */
+  readonly keys: number;
+  readonly createdMs: number;
+  /**
+   * The time by which the bytes are removed, in milliseconds since the Unix epoch, unless a repair
+   * or a failure delays that.
+   */
+  readonly removedByMs: number;
+  /** What the next phase waits for, if that is more than the broker's next full pass. */
+  readonly waiting: string | undefined;
+}
+
+/** A topic from which keys are erased. */
+export interface ErasedTopic {
+  readonly name: string;
+  /** Whether the broker derives the topic from a named one, as it does dead letters and timers. */
+  readonly derived: boolean;
+  /** The number of records with the keys. Only a preview counts them. */
+  readonly records: number | undefined;
+  /** Whether the topic is so large that `records` counts only among its newest records. */
+  readonly partlyCounted: boolean;
+}
+
+/** A module from whose state keys are erased. */
+export interface ErasedModule {
+  readonly name: string;
+  /** The number of entries, timers and table rows under the keys. Only a preview counts them. */
+  readonly entries: number | undefined;
+  /** Whether the module has state that belongs to no record key. That state is not erased. */
+  readonly sharedState: boolean;
+}
+
+/** What an erasure removes, and what it leaves. */
+export interface ErasureReport {
+  /** The erasure, or `undefined` in a preview. */
+  readonly erasure: Erasure | undefined;
+  readonly topics: readonly ErasedTopic[];
+  readonly modules: readonly ErasedModule[];
+  /** The topics that exchange records with the named ones, and from which nothing is erased. */
+  readonly missedTopics: readonly string[];
+  /** In a preview, the keys' unfinished work, such as "2 records that billing has not processed". */
+  readonly unprocessed: readonly string[];
+}

@@ -82,6 +82,15 @@ const calls = {
     return letters.map(({ record, reason, status }) => `${record.text()}: ${reason}, ${status}`);
   },
   redrive: async ({ name }) => (await client.redrive(name, await deadLetters(name))).changed,
+  async previewErasure({ key, topics }) {
+    const report = await client.previewErasure(key, { topics });
+    const records = report.topics.reduce((sum, topic) => sum + (topic.records ?? 0), 0);
+    return { records, unprocessed: report.unprocessed };
+  },
+  async erase({ key, drop, ...options }) {
+    const report = await client.erase(key, { ...options, dropUnprocessed: drop });
+    return (await client.erasure(report.erasure?.id ?? 0)).phase;
+  },
   async replay({ name, mode }) {
     let replay = await client.waitForReplay((await client.replay(name, { mode })).id);
     if (replay.state === "ready") {

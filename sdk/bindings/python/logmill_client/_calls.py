@@ -23,6 +23,10 @@ from ._types import (
     Data,
     DeadLetter,
     Deployed,
+    ErasedModule,
+    ErasedTopic,
+    Erasure,
+    ErasureReport,
     Error,
     Headers,
     Job,
@@ -255,6 +259,41 @@ def purge(self: Base, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
     return _mark(self._handle, "purge", name, letters)
 
 
+def erase(
+    self: Base,
+    keys: Data | Iterable[Data],
+    *,
+    topics: Sequence[str],
+    confirm: bool = False,
+    drop_unprocessed: bool = False,
+) -> Call[ErasureReport]:
+    """Permanently erases one or more record keys from `topics`, which are names or patterns such as
+    `shop.*`, and from the state of the modules that read those.
+
+    It fails unless `confirm` is true. It also fails with the code `not processed` while the keys
+    have unprocessed records, open dead letters or unsent HTTP requests, unless `drop_unprocessed`
+    is true.
+
+    When it returns, nobody can read the keys' earlier records. Their bytes are removed later, which
+    `erasure` reports. Check the result's `missed_topics`, which keep the keys.
+    """
+    arguments = {"topics": topics, "confirm": confirm, "dropUnprocessed": drop_unprocessed}
+    return _request(self._handle, "erase", keys=_key_bytes(keys), **arguments), _to_erasure_report
+
+
+def preview_erasure(
+    self: Base, keys: Data | Iterable[Data], *, topics: Sequence[str]
+) -> Call[ErasureReport]:
+    """Reports what `erase` would remove and what it would leave, and changes nothing."""
+    operation = _request(self._handle, "previewErasure", keys=_key_bytes(keys), topics=topics)
+    return operation, _to_erasure_report
+
+
+def erasure(self: Base, id: int) -> Call[Erasure]:
+    """Returns the progress of an erasure."""
+    return _request(self._handle, "erasure", id=id), lambda fields: Erasure(**fields)
+
+
 def replay(
     self: Base,
     name: str,
@@ -435,6 +474,23 @@ def _to_deployed(fields: dict[str, Any]) -> Deployed:
 def _to_replay(fields: dict[str, Any]) -> Replay:
     fields.update(repair=fields["repair"] and RepairCounts(**fields["repair"]))
     return Replay(**fields)
+
+
+def _to_erasure_report(fields: dict[str, Any]) -> ErasureReport:
+    fields.update(
+        erasure=fields["erasure"] and Erasure(**fields["erasure"]),
+        topics=tuple(ErasedTopic(**topic) for topic in fields["topics"]),
+        modules=tuple(ErasedModule(**module) for module in fields["modules"]),
+    )
+    return ErasureReport(**fields)
+
+
+def _key_bytes(keys: Data | Iterable[Data]) -> list[list[int]]:
+    """Converts one record key, or several, to the lists of their bytes, which JSON can carry."""
+    several = [keys] if isinstance(keys, Data) else keys
+    return [
+        list(key.encode() if isinstance(key, str) else bytes(memoryview(key))) for key in several
+    ]
 
 
 def _unchanged(value: T) -> T:

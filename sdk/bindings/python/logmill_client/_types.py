@@ -253,3 +253,60 @@ class Replay:
     later_stages: tuple[str, ...]
     """The modules that have read the topics which a repair corrects. Each needs a repair of its
     own, from the same time. `logmill replay --apply` does that for a whole pipeline."""
+
+
+@dataclass(frozen=True)
+class Erasure:
+    """The progress of an erasure of record keys."""
+
+    id: int
+    phase: Literal["hiding", "hidden", "removing", "removed"]
+    """From `hidden` on, nobody can read the keys' earlier records. With `removed`, their bytes have
+    left the broker's storage."""
+    keys: int
+    """The number of erased keys."""
+    created_ms: int
+    removed_by_ms: int
+    """The time by which the bytes are removed, in milliseconds since the Unix epoch, unless a
+    repair or a failure delays that."""
+    waiting: str | None
+    """What the next phase waits for, if that is more than the broker's next full pass."""
+
+
+@dataclass(frozen=True)
+class ErasedTopic:
+    """A topic from which keys are erased."""
+
+    name: str
+    derived: bool
+    """Whether the broker derives the topic from a named one, as it does dead letters and timers."""
+    records: int | None
+    """The number of records with the keys. Only a preview counts them."""
+    partly_counted: bool
+    """Whether the topic is so large that `records` counts only among its newest records."""
+
+
+@dataclass(frozen=True)
+class ErasedModule:
+    """A module from whose state keys are erased."""
+
+    name: str
+    entries: int | None
+    """The number of entries, timers and table rows under the keys. Only a preview counts them."""
+    shared_state: bool
+    """Whether the module has state that belongs to no record key. That state is not erased."""
+
+
+@dataclass(frozen=True)
+class ErasureReport:
+    """What an erasure removes, and what it leaves."""
+
+    erasure: Erasure | None
+    """The erasure, or `None` in a preview."""
+    topics: tuple[ErasedTopic, ...]
+    modules: tuple[ErasedModule, ...]
+    missed_topics: tuple[str, ...]
+    """The topics that exchange records with the named ones, and from which nothing is erased."""
+    unprocessed: tuple[str, ...]
+    """In a preview, the keys' unfinished work, such as "2 records that billing has not
+    processed"."""

@@ -112,6 +112,15 @@ class Calls:
         letters = await items(self.client.dead_letters(name))
         return (await done(self.client.redrive(name, letters))).changed
 
+    async def previewErasure(self, key: str, topics: list[str]) -> object:
+        report = await done(self.client.preview_erasure(key, topics=topics))
+        records = sum(topic.records for topic in report.topics)
+        return {"records": records, "unprocessed": report.unprocessed}
+
+    async def erase(self, key: str, drop: bool, **options: Any) -> object:
+        report = await done(self.client.erase(key, drop_unprocessed=drop, **options))
+        return (await done(self.client.erasure(report.erasure.id))).phase
+
     async def replay(self, name: str, mode: str) -> object:
         replay = await done(self.client.replay(name, mode=mode))
         replay = await done(self.client.wait_for_replay(replay.id))

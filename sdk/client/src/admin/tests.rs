@@ -164,6 +164,7 @@ fn status() -> BrokerStatus {
         panics: Vec::new(),
         waiting_replays: Vec::new(),
         history_holds: Vec::new(),
+        deletion: Vec::new(),
         stalled_shards: Vec::new(),
         open_transactions: Vec::new(),
         budgets: Vec::new(),

@@ -35,7 +35,7 @@ async fn a_client_sends_a_hello_and_gets_the_limits() {
     let client = client.unwrap();
     assert_eq!(
         (hello.version, hello.client.as_str(), hello.token.as_str()),
-        (10, "billing", TOKEN)
+        (11, "billing", TOKEN)
     );
     assert_eq!(client.welcome(), &welcome());
     soon(client.close()).await;

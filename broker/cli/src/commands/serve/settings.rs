@@ -132,6 +132,9 @@ pub(super) struct Flags {
     /// How long superseded values of module state are kept for replays [default: 7d]
     #[arg(long, value_name = "D")]
     state_history: Option<Period>,
+    /// The time within which deleted and expired data leaves the disk or the bucket [default: 14d]
+    #[arg(long, value_name = "D")]
+    deletion_deadline: Option<Period>,
     /// Memory for the state of all modules; the rest is read from disk [default: 1/32 of the memory, up to 2GiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     state_cache_bytes: Option<u64>,
