@@ -28,6 +28,7 @@ mod e2e {
     mod disk_full;
     mod durability;
     mod encodings;
+    mod erasure;
     mod examples;
     mod first_minutes;
     mod following;

@@ -20,12 +20,13 @@ use crate::storage::copy_kept;
 use crate::streams::{SERVE_FLAGS, add_module_with_a_loss, add_repaired_module, add_stream_module};
 
 /// The commands whose output the test must reproduce.
-const QUERIES: [&str; 18] = [
+const QUERIES: [&str; 19] = [
     "audit --principal tenant",
     "cron ls",
     "dlq show counter --all",
     "dlq show mailer --all",
     "dlq show streamer --all",
+    "erase status",
     "group describe readers",
     "module ls",
     "module state counter ls",
@@ -64,6 +65,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     if store == Store::Bucket {
         broker.run("topic create routed --shard-offset 1").await.ok();
     }
+    add_erasures(&broker, store).await;
     add_routing(&broker).await;
     add_consumers(&broker).await;
     let state_token = add_stream_module(&broker).await;
@@ -133,6 +135,21 @@ fn remove_volatile(value: &mut Value) {
         }
         _ => {}
     }
+}
+
+/// A key that is hidden, and has returned since. A data directory also has a key that a full pass has
+/// removed, which would take minutes in a bucket.
+async fn add_erasures(broker: &Broker, store: Store) {
+    broker.create_topic("people", 1).await;
+    for key in ["removed", "hidden", "kept"] {
+        produce(broker, "people", key, &[key]).await;
+    }
+    broker.run("erase removed --topic people --yes").await.ok();
+    if store == Store::Directory {
+        broker.run("clean").await.ok();
+    }
+    broker.run("erase hidden --topic people --yes").await.ok();
+    produce(broker, "people", "hidden", &["returned"]).await;
 }
 
 /// A token with each kind of grant and quota, whose audit entries include a denial.

@@ -41,6 +41,7 @@ mod receiver;
 mod records;
 pub mod redis;
 mod relays;
+pub mod remains;
 mod repairs;
 mod rng;
 mod small_disk;

@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use tokio::process::{Child, Command};
 
+use crate::remains::{Stored, read_files};
 use crate::{DataDir, require, until};
 
 const LOG_FILE: &str = "server.log";
@@ -152,6 +153,33 @@ impl ObjectStore {
             ("AWS_REGION", "us-east-1"),
         ];
         variables.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec()
+    }
+
+    /// Reads all objects that a listing of the cluster's prefix shows.
+    pub async fn objects(&self) -> Stored {
+        let Some(endpoint) = self.endpoint() else { return read_files(self.data.path()) };
+        let get = async |target: &str| {
+            let url = format!("{endpoint}/{BUCKET}{target}");
+            let output = Command::new(require("curl")).args(["-sf", &url]).output().await.unwrap();
+            output.status.success().then_some(output.stdout)
+        };
+
+        let mut objects = Stored::new();
+        let mut after = String::new();
+        loop {
+            let page = get(&format!("?list-type=2&prefix=cluster/&start-after={after}")).await;
+            let page = String::from_utf8(page.expect("the bucket can be listed")).unwrap();
+            for key in page.split("<Key>").skip(1).filter_map(|rest| rest.split('<').next()) {
+                // A broker may have deleted the object since it was listed.
+                if let Some(bytes) = get(&format!("/{key}")).await {
+                    objects.insert(key.trim_start_matches("cluster/").to_owned(), bytes);
+                }
+                key.clone_into(&mut after);
+            }
+            if !page.contains("<IsTruncated>true") {
+                return objects;
+            }
+        }
     }
 
     /// Kills the server and starts it again.

@@ -4,8 +4,9 @@ use bytes::Bytes;
 use logmill_model::{Offset, RecordBatch, Secret, StartPosition, WebhookScheme};
 use logmill_tests::{Connector, RawConnection, encoded, guest, record};
 use logmill_wire::{
-    ALPN, Accepts, Change, DeadLetterEdit, DeployRequest, Frame, FrameType, Message, Mode, Produce,
-    ProduceOpen, QueuePoll, Response, StreamKind, SubscribeOpen, TopicPartition, Upload, ops,
+    ALPN, Accepts, Change, DeadLetterEdit, DeployRequest, ErasureRequest, Frame, FrameType,
+    Message, Mode, Produce, ProduceOpen, QueuePoll, Response, StreamKind, SubscribeOpen,
+    TopicPartition, Upload, ops,
 };
 use serde_json::{Value, json};
 
@@ -40,6 +41,12 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         mode: Mode::default(),
         owner: None,
     };
+    let erasure = ErasureRequest {
+        keys: vec!["nobody".into()],
+        topics: vec!["acme.events".parse().unwrap()],
+        mode: Mode::Force,
+        ..ErasureRequest::default()
+    };
     let none = || json!({});
     let rights = |right: &str| json!({"name": "new", "allow": [right], "topic": "*"});
     let mut rows = vec![
@@ -60,6 +67,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
             .access(Administrator)
             .audited(),
         control("backup", json!({"to": fixture.backup.path()})).access(Administrator).audited(),
+        control("clean", none()).access(Administrator).audited(),
         control("audit.ls", json!({"max": 100})).access(Administrator).shows("topic.delete"),
         control("token.create", rights("produce")).access(Administrator).audited(),
         control("token.alter", rights("consume")).access(Administrator).audited(),
@@ -103,6 +111,8 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         .audited(),
         control("webhook.alter", json!({"name": "acme.hook", "headers": []})).audited(),
         control("webhook.rotate", json!({"name": "acme.hook"})).audited(),
+        typed(ops::ErasureStart(erasure)).audited(),
+        control("erasure.ls", none()).access(Authenticated),
         control("module.delete", json!({"name": "acme.hook"})).audited(),
     ];
     rows.extend(

@@ -134,6 +134,7 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
         assert_includes(&found, expected, query);
     }
     owners_are_kept(&broker).await;
+    assert_eq!(broker.values("people").await, ["kept", "returned"]);
     kafka::clients_continue(&broker, &manifest).await;
     routing_continues(&broker).await;
     consumers_continue(&broker).await;

@@ -11,6 +11,7 @@ use logmill_client::{
     Subscriber, TopicName, TopicPolicy, WorkerOptions,
 };
 use logmill_tests::{text, until};
+use logmill_wire::{ErasureRequest, Mode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -103,6 +104,16 @@ impl Calls {
                 let letters = self.dead_letters(name()).await?;
                 let offsets = letters.iter().map(|letter| letter.consumed.offset).collect();
                 json!(admin.redrive(name(), 0, offsets, false).await?.marked)
+            }
+            "previewErasure" => {
+                let report = admin.erase(erasure(request, Mode::DryRun)).await?;
+                let records: u64 = report.topics.iter().filter_map(|topic| topic.records).sum();
+                json!({"records": records, "unprocessed": report.unprocessed})
+            }
+            "erase" => {
+                let mode = if get(request, "confirm") { Mode::Force } else { Mode::default() };
+                let id = admin.erase(erasure(request, mode)).await?.erasure.unwrap().id;
+                json!(admin.erasure(id).await?.phase)
             }
             "replay" => self.replay(request).await?,
             other => panic!("there is no call {other}"),
@@ -216,6 +227,15 @@ impl Calls {
             (replay.state.has_ended() || replay.state == ReplayState::Ready).then_some(replay)
         })
         .await
+    }
+}
+
+fn erasure(request: &Value, mode: Mode) -> ErasureRequest {
+    ErasureRequest {
+        keys: Vec::from_iter(bytes(request, "key")),
+        topics: get(request, "topics"),
+        drop_unprocessed: request["drop"] == true,
+        mode,
     }
 }
 

@@ -20,6 +20,7 @@ pub(super) async fn run(broker: Broker, mut driver: Driver) {
     Box::pin(subscribing(&broker, &mut driver)).await;
     Box::pin(working(&mut driver)).await;
     Box::pin(modules(&broker, &mut driver)).await;
+    Box::pin(erasing(&mut driver)).await;
     Box::pin(restarting(broker, &mut driver)).await;
 }
 
@@ -105,6 +106,25 @@ async fn modules(broker: &Broker, driver: &mut Driver) {
         "state" { "name": "m", "key": "eu/a" } => [2];
         "subscribe" { "topic": "out", "corrected": true } => null;
         "read" { "count": 9 } => ["eu/a eu/a 1", "us/b us/b 1", "eu/a eu/a 2"];
+    }
+}
+
+async fn erasing(driver: &mut Driver) {
+    let ack = |offset: u64| json!({"partition": 0, "offset": offset, "duplicate": false});
+    steps! { driver;
+        "createTopic" { "name": "people" } => 1;
+        "createQueue" { "name": "mailers", "on": ["people"] } => 1;
+        "send" { "topic": "people", "key": "ada", "value": "1" } => (ack(0));
+        "send" { "topic": "people", "key": "bob", "value": "2" } => (ack(1));
+        "previewErasure" { "key": "ada", "topics": ["people"] }
+            => {"records": 1, "unprocessed": ["1 record that mailers has not processed"]};
+        "erase" { "key": "ada", "topics": ["people"], "confirm": false, "drop": true }
+            => {"code": "confirmation required", "retryable": false};
+        "erase" { "key": "ada", "topics": ["people"], "confirm": true, "drop": false }
+            => {"code": "not processed", "retryable": true};
+        "erase" { "key": "ada", "topics": ["people"], "confirm": true, "drop": true } => "hidden";
+        "subscribe" { "topic": "people", "untilEnd": true } => null;
+        "read" { "count": 9 } => ["bob 2"];
     }
 }
 

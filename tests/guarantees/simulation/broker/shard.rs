@@ -1,6 +1,7 @@
 //! One run of a shard's engine.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use logmill_engine::{Engine, Options};
 use logmill_model::ShardId;
@@ -43,6 +44,19 @@ impl ShardRun {
     /// A client of a broker that has only this shard.
     pub(crate) async fn caller(&self) -> Checked<Caller> {
         super::serve(std::slice::from_ref(self), self.network.as_deref()).await
+    }
+
+    /// Runs `work`, and meanwhile lets the cleaner commit its jobs although the model takes no snapshots.
+    pub(crate) async fn admit_cleaner_during<T>(
+        &self,
+        mut work: impl Future<Output = T> + Unpin,
+    ) -> T {
+        loop {
+            self.disk.count_snapshot();
+            if let Ok(result) = tokio::time::timeout(Duration::from_millis(2), &mut work).await {
+                return result;
+            }
+        }
     }
 
     /// For a run in which no model takes snapshots.

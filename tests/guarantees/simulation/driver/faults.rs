@@ -81,7 +81,9 @@ impl Driver {
     pub(super) async fn back_up(&mut self) -> Checked {
         assert!(!self.model.layout.is_cluster(), "the backup of a cluster is not simulated");
         let directory = tempfile::tempdir().unwrap();
-        self.broker.call(ops::Backup { to: directory.path().display().to_string() }).await?;
+        let backup = self.broker.call(ops::Backup { to: directory.path().display().to_string() });
+        // A backup waits for the cleaner. The broker is idle, so the model has seen all its records.
+        self.broker.shard(ShardId::CONTROLLER).admit_cleaner_during(Box::pin(backup)).await?;
         self.backup = Some((directory, self.model.clone()));
         Ok(())
     }

@@ -3,13 +3,14 @@
 //! Both read `in`. Each lane has one partition, and the clock stands still while a record is produced, so the
 //! guarantees determine the state and the outputs of the twin.
 
-use std::collections::BTreeMap;
+mod erasure;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use logmill_model::{
-    Backoff, Correction, CorrectionKind, DeploymentPatch, EventTime, IdempotencyScope,
-    ModuleDigest, Offset, Order, OutputGrant, Record, StartPosition, Timestamp, World,
-    partition_of_key,
+    Backoff, DeploymentPatch, EventTime, IdempotencyScope, ModuleDigest, Offset, Order,
+    OutputGrant, Record, StartPosition, Timestamp, World, partition_of_key,
 };
 use logmill_tests::pause;
 use logmill_wire::{
@@ -104,6 +105,10 @@ struct Run<'a> {
     time_ms: u64,
     /// The number of corrections that the repairs have reported.
     corrections: u64,
+    /// Whether a key is erased from both deployments before each repair.
+    erases: bool,
+    /// The keys that are erased, and get no further records.
+    erased_keys: BTreeSet<String>,
 }
 
 impl<'a> Run<'a> {
@@ -134,7 +139,16 @@ impl<'a> Run<'a> {
             driver.deploy(request).await?;
         }
         driver.wait_for_replicas().await?;
-        Ok(Self { driver, events, is_stream, digest, time_ms: 10_000, corrections: 0 })
+        Ok(Self {
+            driver,
+            events,
+            is_stream,
+            digest,
+            time_ms: 10_000,
+            corrections: 0,
+            erases: false,
+            erased_keys: BTreeSet::new(),
+        })
     }
 
     async fn deploy(&mut self, flag: &str) -> Checked {
@@ -151,6 +165,9 @@ impl<'a> Run<'a> {
             self.time_ms += driver.rng.between(1, 300);
             let time_ms = self.time_ms - driver.pick(&[0, 0, 0, 2000]);
             let key = format!("k{}", driver.rng.between(0, 5));
+            if self.erased_keys.contains(&key) {
+                continue;
+            }
             let actions = &ACTIONS[..ACTIONS.len() - usize::from(driver.is_cluster())];
             let value = match self.is_stream {
                 true => format!("{}; {}", driver.pick(&BUGS), driver.pick(actions)),
@@ -190,6 +207,9 @@ impl<'a> Run<'a> {
         self.deploy("faulty").await?;
         self.produce(16).await?;
         self.settle().await?;
+        if self.erases {
+            Box::pin(self.erase()).await?;
+        }
         self.produce(8).await?;
         // Otherwise, some records still await their retry.
         let is_settled = !self.driver.rng.once_in(3);
@@ -207,6 +227,7 @@ impl<'a> Run<'a> {
             Box::pin(self.repair(from)).await?;
         }
         self.compare().await?;
+        self.check_erased().await?;
         for mode in [ReplayMode::DryRun, ReplayMode::Repair] {
             let from = self.driver.pick(&[StartPosition::Earliest, since]);
             let again = self.wait(self.begin(mode, from).await?).await?;
@@ -252,7 +273,7 @@ impl<'a> Run<'a> {
             let marked = self.driver.call(redrive).await?.marked;
             self.driver.history.push(format!("redrive {marked}"));
             if marked > 0 {
-                self.events.count("redriven");
+                self.events.count_if_required("redriven");
             }
         }
         self.settle().await
@@ -303,7 +324,7 @@ impl<'a> Run<'a> {
         };
         self.driver.eventually(check).await?;
         if storage.has_stopped() {
-            self.events.count("interrupted");
+            self.events.count_if_required("interrupted");
         }
         self.driver.crash(shard).await?;
         self.driver.start_all().await?;
@@ -328,7 +349,7 @@ impl<'a> Run<'a> {
             ("claimed", counts.claims),
         ] {
             if count > 0 {
-                self.events.count(event);
+                self.events.count_if_required(event);
             }
         }
         Ok(())
@@ -403,14 +424,7 @@ impl<'a> Run<'a> {
             );
         }
 
-        // The summary counts a replacement as one output that is added and one that is retracted.
-        let mut written = 0;
-        for record in self.driver.records_if_any(CORRECTIONS).await? {
-            let Correction { kind, content, .. } = Correction::from_record(&record).unwrap();
-            ensure!(content.is_some(), "a correction has its retained content", "{record:?}");
-            written += if kind == CorrectionKind::Replace { 2 } else { 1 };
-        }
-        let (found, reported) = (written, self.corrections);
+        let (found, reported) = (self.count_corrections().await?, self.corrections);
         ensure!(found == reported, "each correction is written once", "{found} of {reported}");
         Ok(())
     }
@@ -418,7 +432,11 @@ impl<'a> Run<'a> {
     async fn state(&self, name: &str) -> Checked<Vec<StateValue>> {
         let request =
             StateRequest { unkeyed: !self.is_stream, ..StateRequest::new(deployment(name)) };
-        Ok(self.driver.call(ops::StateRead(Box::new(request))).await?.values)
+        let mut values = self.driver.call(ops::StateRead(Box::new(request))).await?.values;
+        // An erasure leaves the state that belongs to no record key. The consumer's count for an
+        // erased key is such state, and lacks the dead letters that the erasure has dropped.
+        values.retain(|entry| self.is_stream || !self.is_erased(&entry.key));
+        Ok(values)
     }
 }
 

@@ -1,0 +1,98 @@
+//! Other keys can be repaired across an erasure, and no repair brings the erased key back.
+
+use logmill_client::Client;
+use logmill_tests::{Broker, record, until};
+use logmill_wire::{ErasureId, ReplayState};
+
+use super::planted::{deploy_script, send};
+use crate::PROGRAM;
+
+/// A script that counts each record twice, unless the module is fixed.
+const BUGGY: &str = "old count n; count n";
+
+/// Starts a broker whose module `s` has counted two records of `ada` and of `bob` twice each, and
+/// is fixed now.
+async fn start() -> (Broker, Client) {
+    let broker = Broker::start(PROGRAM).await;
+    let client = broker.client().await;
+    broker.run("topic create rows --compact").await.ok();
+    send(&client, "rows", [record("ada", "elm-street")]).await;
+    let flags = "--on in --table rows --out out --from earliest --event-time create-time";
+    deploy_script(&broker, "s", flags).await;
+
+    send(&client, "in", ["ada", "bob", "ada", "bob"].map(|key| record(key, BUGGY))).await;
+    send(&client, "in", [record("bob", "lookup rows ada")]).await;
+    broker.settled("s").await;
+    deploy_script(&broker, "s", "--config fixed=1").await;
+    (broker, client)
+}
+
+async fn count_of(broker: &Broker, key: &str) -> Vec<String> {
+    let entries = broker.admin().await.state("s".parse().unwrap(), key).await.unwrap();
+    entries.iter().map(|entry| String::from_utf8_lossy(&entry.value).into_owned()).collect()
+}
+
+#[tokio::test]
+async fn a_repair_across_an_erasure_corrects_only_the_other_keys() {
+    let (broker, client) = start().await;
+    broker.run("erase ada --topic * --yes").await.ok();
+    send(&client, "in", [record("bob", "lookup rows ada"), record("ada", BUGGY)]).await;
+    broker.settled("s").await;
+
+    broker.repair("s --from earliest").await;
+    assert_eq!([count_of(&broker, "ada").await, count_of(&broker, "bob").await], [["1"], ["2"]]);
+    // What `bob` has copied from the erased row is data under another key.
+    let expected = ["ada n=1", "bob ada=-", "bob ada=elm-street", "bob n=1", "bob n=2"];
+    assert_eq!(broker.corrected("out").await, expected);
+    let corrections = broker.corrections("out").await;
+    assert!(corrections.iter().all(|correction| !correction.contains("ada")), "{corrections:?}");
+    broker.assert_needs_no_repair("s").await;
+}
+
+#[tokio::test]
+async fn a_repair_is_incomplete_if_a_later_stage_has_read_the_wrong_outputs_of_an_erased_key() {
+    let (broker, _client) = start().await;
+    deploy_script(&broker, "totals", "--on out --from earliest --event-time create-time").await;
+    broker.settled("totals").await;
+    broker.run("erase ada --topic * --yes").await.ok();
+
+    let repair = broker.run("replay s --from earliest --apply --yes").await;
+    assert_eq!(repair.code, Some(4), "{repair}");
+    assert!(repair.stdout.contains("because their keys are erased: 2"), "{repair}");
+    assert_eq!(count_of(&broker, "bob").await, ["2"]);
+}
+
+#[tokio::test]
+async fn a_repair_that_was_previewed_before_the_erasure_does_not_bring_the_key_back() {
+    let (broker, _client) = start().await;
+    let repair = broker.prepare_repair("s").await;
+    broker.run("erase ada --topic * --yes").await.ok();
+
+    broker.replay_reaches(repair, ReplayState::Ready).await;
+    broker.confirm_repair(repair).await;
+    broker.replay_reaches(repair, ReplayState::Done).await;
+    assert_eq!(count_of(&broker, "ada").await, [""; 0]);
+    assert_eq!(broker.corrected("out").await, ["bob ada=elm-street", "bob n=1", "bob n=2"]);
+}
+
+#[tokio::test]
+async fn only_an_administrator_may_replay_erased_records_and_nobody_once_they_are_removed() {
+    let (broker, _client) = start().await;
+    let developer =
+        broker.with_token("developer", "--allow deploy --allow consume --allow read-state").await;
+    let earlier = developer.prepare_repair("s").await;
+    broker.run("erase ada --topic * --yes").await.ok();
+    broker.replay_reaches(earlier, ReplayState::Failed).await;
+    developer.run("replay s --from earliest").await.rejected(1, "needs the right `admin`");
+
+    deploy_script(&broker, "s", "--state-history 1s --yes").await;
+    let admin = broker.admin().await;
+    until("the state history has passed", async || {
+        admin.erasure(ErasureId(1)).await.unwrap().waiting.is_none().then_some(())
+    })
+    .await;
+    broker.run("clean").await.ok();
+    let repair = broker.run("replay s --from earliest --apply --yes").await;
+    assert_eq!(repair.code, Some(1), "{repair}");
+    assert_eq!(count_of(&broker, "bob").await, ["4"]);
+}
