@@ -171,15 +171,21 @@ fn all_keys_are_compacted_although_few_fit_in_memory() {
 
 #[test]
 fn a_purge_covers_a_topic_whose_settings_change_meanwhile() {
-    let storage = FaultyStorage::new();
-    let mut broker = planted(&storage);
-    let log = broker.log.clone();
-    let _purging = Log::purge(&log, Purge::new(everything()));
-    assert!(broker.clean_once().unwrap());
+    // The first steps seal the journal and scan the keys.
+    for steps_before in 1..=4 {
+        let storage = FaultyStorage::new();
+        let mut broker = planted(&storage);
+        broker.history.times.min_lag_ms = 100 * HOUR_MS;
+        let log = broker.log.clone();
+        let _purging = Log::purge(&log, Purge::new(everything()));
+        for _ in 0..steps_before {
+            assert!(broker.clean_once().unwrap());
+        }
 
-    broker.history.times.min_lag_ms = 1;
-    broker.clean().unwrap();
-    assert_eq!(remaining(&storage), [""; 0]);
+        broker.history.times.min_lag_ms = 1;
+        broker.clean().unwrap();
+        assert_eq!(remaining(&storage), [""; 0], "after {steps_before} steps");
+    }
 }
 
 #[test]
