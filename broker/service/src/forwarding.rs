@@ -9,7 +9,7 @@
 //! retries with whichever broker owns the shard. **After that it never retries**, since the request
 //! may have run: the outcome of a lost stream is unknown.
 //!
-//! The stream then carries either a [`Tunnel`] with the client's own bytes, or one decoded
+//! The stream then carries either a [`ForwardedStream`] with the client's own bytes, or one decoded
 //! [call](calls). In both cases the receiver authenticates and authorizes the client itself, and
 //! trusts the sender only for the client's [`Origin`].
 
@@ -34,7 +34,7 @@ use subtle::ConstantTimeEq as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::links::{InFlight, LinkStream, Links, Origin, Route, Tunnel};
+use crate::links::{ForwardedStream, InFlight, LinkStream, Links, Origin, Route};
 use crate::service::Service;
 use crate::shard::Shard;
 use crate::token::hash_token;
@@ -80,9 +80,9 @@ impl Service {
         self.forwarding.links.get_or_init(|| links);
     }
 
-    /// Registers the channel on which a protocol's listener receives the tunnels that other brokers
+    /// Registers the channel on which a protocol's listener receives the forwarded streams that other brokers
     /// open for that protocol.
-    pub fn accept_tunnels(&self, protocol: Protocol, listener: mpsc::Sender<Tunnel>) {
+    pub fn accept_forwarded(&self, protocol: Protocol, listener: mpsc::Sender<ForwardedStream>) {
         self.forwarding.listeners.lock().push((protocol, listener));
     }
 
@@ -101,7 +101,7 @@ impl Service {
         self.forwarding.in_flight.closed().await;
     }
 
-    /// Finds the broker that serves a resource, and opens a tunnel to it unless it is this broker.
+    /// Finds the broker that serves a resource, and opens a forwarded stream to it unless it is this broker.
     /// Waits up to [`OWNER_WAIT`](limits::OWNER_WAIT) during a failover.
     ///
     /// # Errors
@@ -113,7 +113,7 @@ impl Service {
         origin: Origin,
     ) -> Result<Route> {
         let origin = Origin { hops: origin.hops.saturating_add(1), ..origin };
-        let purpose = Purpose::Tunnel(origin);
+        let purpose = Purpose::ForwardedStream(origin);
         if origin.hops > DIRECT_HOPS_MAX && self.shard(self.shard_for(resource)).is_none() {
             if origin.hops > HOPS_MAX {
                 let text = "the brokers disagree on the shard of this name, as they may briefly after it was created or deleted; try again";
@@ -125,7 +125,7 @@ impl Service {
         Ok(match self.reach(resource, protocol, purpose).await? {
             Reached::Local(shard) => Route::Local(shard),
             Reached::Remote(stream, in_flight) => {
-                Route::Remote(Tunnel { stream, origin, in_flight })
+                Route::Remote(ForwardedStream { stream, origin, in_flight })
             }
         })
     }

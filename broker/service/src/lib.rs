@@ -73,7 +73,9 @@ pub use handles::topology::Topology;
 pub use handles::transaction::{Transaction, Transactions};
 pub use handles::writer::{Storing, TopicWriter, WriteOrder};
 pub use identity::Identity;
-pub use links::{InFlight, LinkStream, Links, OpeningStream, Origin, Route, Traffic, Tunnel};
+pub use links::{
+    ForwardedStream, InFlight, LinkStream, Links, OpeningStream, Origin, Route, Traffic,
+};
 pub use logmill_engine::{
     Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup, Command,
     CommittedOffset, Credit, DeclaredTopics, Endpoints, EssentialTasks, Isolation, Join, Joined,

@@ -1,7 +1,7 @@
 //! The limits and timeouts that the protocols share.
 //!
 //! A *shard* is a log with one owning broker. A *link* is a connection between two brokers, and a
-//! *tunnel* carries a client's connection over a link.
+//! *forwarded stream* carries a client's connection over a link.
 
 use std::time::Duration;
 
@@ -38,8 +38,8 @@ pub const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
 /// learns of it from the broker's next start.
 pub const CLOSE_DEADLINE: Duration = Duration::from_millis(100);
 
-/// Maximum tunnels from other brokers that wait for a listener to take them.
-pub const TUNNELS_QUEUED_MAX: usize = 64;
+/// Maximum forwarded streams from other brokers that wait for a listener to take them.
+pub const FORWARDED_STREAMS_QUEUED_MAX: usize = 64;
 /// The default limit of client connections, on a machine that has the memory and the file descriptors.
 pub const CONNECTIONS_DEFAULT: usize = 16_000;
 /// The bytes of the machine's memory that the default limit of connections requires for each

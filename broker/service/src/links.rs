@@ -1,7 +1,7 @@
 //! The streams between the brokers of a cluster, and the state that forwarding keeps about them.
 //!
 //! A *link* is a mutually authenticated connection between two brokers, and each forwarded request
-//! takes one of its streams. A *tunnel* is a stream that carries a client's own bytes. A *call* is a
+//! takes one of its streams. A *forwarded stream* carries a client's own bytes. A *call* is a
 //! request that a broker has decoded, and sends on for its client. A *shard* is a log with one
 //! owning broker.
 
@@ -33,7 +33,7 @@ pub type OpeningStream<'a> =
 /// never queue behind those for clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Traffic {
-    /// Tunnels and calls for clients. Their receiver may stop reading for any length of time.
+    /// Forwarded streams and calls for clients. Their receiver may stop reading for any length of time.
     Clients,
     /// The requests between shards, which their receiver reads at once.
     Shards,
@@ -61,10 +61,10 @@ pub struct Origin {
 }
 
 /// A stream that carries a client's HTTP request or TCP connection between two brokers.
-pub struct Tunnel {
+pub struct ForwardedStream {
     /// The stream to the other broker.
     pub stream: Box<dyn LinkStream>,
-    /// The client whose bytes the tunnel carries.
+    /// The client whose bytes the forwarded stream carries.
     pub origin: Origin,
     /// A guard that delays a shutdown. Keep it until the response has been delivered.
     pub in_flight: InFlight,
@@ -80,8 +80,8 @@ pub struct InFlight(
 pub enum Route {
     /// This broker serves the request, in this shard.
     Local(Arc<Shard>),
-    /// Another broker serves the request, and waits for it on this tunnel.
-    Remote(Tunnel),
+    /// Another broker serves the request, and waits for it on this forwarded stream.
+    Remote(ForwardedStream),
 }
 
 /// The state that a broker needs to forward requests, and to serve forwarded ones.
@@ -91,8 +91,8 @@ pub(crate) struct Forwarding {
     pub(crate) links: OnceLock<Arc<dyn Links>>,
     /// The source of the metrics that the consoles of other brokers request. Unset during startup.
     pub(crate) history: OnceLock<HistorySource>,
-    /// The channel to each protocol's listener, which serves the incoming tunnels of that protocol.
-    pub(crate) listeners: Mutex<Vec<(Protocol, mpsc::Sender<Tunnel>)>>,
+    /// The channel to each protocol's listener, which serves the incoming forwarded streams of that protocol.
+    pub(crate) listeners: Mutex<Vec<(Protocol, mpsc::Sender<ForwardedStream>)>>,
     /// Tracks the forwarded requests in flight: each [`InFlight`] guard is a receiver of this
     /// channel.
     pub(crate) in_flight: watch::Sender<()>,
@@ -103,7 +103,7 @@ pub(crate) struct Forwarding {
 pub(crate) type HistorySource = Box<dyn Fn(Option<&DeploymentName>) -> Bytes + Send + Sync>;
 
 impl Forwarding {
-    pub(crate) fn listener(&self, protocol: Protocol) -> Option<mpsc::Sender<Tunnel>> {
+    pub(crate) fn listener(&self, protocol: Protocol) -> Option<mpsc::Sender<ForwardedStream>> {
         let listeners = self.listeners.lock();
         listeners
             .iter()

@@ -3,7 +3,7 @@
 //! TLS is optional on loopback and required elsewhere, unless the operator allows plaintext. A new
 //! connection holds a *handshake slot*: it has a deadline to authenticate, and newer connections
 //! can *displace* it. Once authenticated, it is *admitted* to a *connection slot*, and shares those
-//! slots and memory with the clients of other protocols. A *tunnel* carries the connection of a
+//! slots and memory with the clients of other protocols. A *forwarded stream* carries the connection of a
 //! client that has connected to another broker.
 
 mod relay;
@@ -28,7 +28,7 @@ use tokio_rustls::TlsAcceptor;
 use tracing::{Instrument as _, debug_span, info};
 
 use crate::admission::{self, Account, ConnectionLimit, ConnectionPermit, Handshake, Handshakes};
-use crate::{LinkStream, MemoryBudget, Origin, Service, TransferDeadline, Tunnel, limits};
+use crate::{ForwardedStream, LinkStream, MemoryBudget, Origin, Service, TransferDeadline, limits};
 
 pub use relay::serve_at_controller;
 
@@ -42,7 +42,7 @@ const STALL_TIME: Duration = Duration::from_secs(1);
 /// Describes the protocol that a listener serves.
 #[derive(Debug, Clone, Copy)]
 pub struct TcpProtocol {
-    /// The protocol, which selects the tunnels that the listener serves.
+    /// The protocol, which selects the forwarded streams that the listener serves.
     pub protocol: Protocol,
     /// The protocol's name in log messages.
     pub name: &'static str,
@@ -65,7 +65,7 @@ pub struct TcpClient {
     /// The connection's slot, and its deadline to authenticate.
     pub visitor: Visitor,
     /// The broker's address that the client has connected to, or `None` if the client comes through
-    /// a tunnel.
+    /// a forwarded stream.
     pub local: Option<SocketAddr>,
 }
 
@@ -186,7 +186,7 @@ impl Visitor {
 /// connection that sends nothing.
 type Accepting = Pin<Box<dyn Future<Output = Result<Option<TcpClient>, AdmissionError>> + Send>>;
 
-/// Accepts connections, and the tunnels of other brokers, until the process stops. Runs `serve` for
+/// Accepts connections, and the forwarded streams of other brokers, until the process stops. Runs `serve` for
 /// each on its own task, and logs the errors that it returns.
 pub async fn listen<S, F, E>(
     service: Arc<Service>,
@@ -203,8 +203,8 @@ pub async fn listen<S, F, E>(
     let listener = Acceptor::new(listener, name);
     let mut clients = JoinSet::new();
     let handshakes = Handshakes::default();
-    let (sender, mut tunnels) = mpsc::channel(limits::TUNNELS_QUEUED_MAX);
-    service.accept_tunnels(protocol, sender);
+    let (sender, mut forwarded_streams) = mpsc::channel(limits::FORWARDED_STREAMS_QUEUED_MAX);
+    service.accept_forwarded(protocol, sender);
 
     loop {
         let (visitor, accepting): (Visitor, Accepting) = tokio::select! {
@@ -215,9 +215,9 @@ pub async fn listen<S, F, E>(
                 let acceptor = tls_acceptor(&tls.borrow(), alpn);
                 (visitor.clone(), Box::pin(accept(Arc::clone(&service), stream, visitor, acceptor)) as Accepting)
             }
-            Some(tunnel) = tunnels.recv() => {
+            Some(forwarded) = forwarded_streams.recv() => {
                 // A connection may last for hours, so a shutdown does not wait for it.
-                let Tunnel { stream, origin, .. } = tunnel;
+                let ForwardedStream { stream, origin, .. } = forwarded;
                 let visitor = Visitor::new(&handshakes, origin.address);
                 let service = Arc::clone(&service);
                 let client = TcpClient { service, stream, origin, visitor, local: None };
@@ -262,7 +262,7 @@ fn tls_acceptor(config: &Arc<rustls::ServerConfig>, alpn: Option<&[u8]>) -> TlsA
 }
 
 /// Whether a client must be rejected for its lack of TLS, before it sends credentials. This also
-/// applies to tunneled clients.
+/// applies to relayed clients.
 fn lacks_required_tls(origin: Origin, allows_plaintext: bool) -> bool {
     !origin.is_tls && !origin.is_loopback && !allows_plaintext
 }

@@ -3,7 +3,7 @@
 //!
 //! | Concern | File |
 //! |---|---|
-//! | sockets and tunnels | `listener.rs` |
+//! | sockets and forwarded streams | `listener.rs` |
 //! | frames, and their buffers | `frame.rs`, `send_buffer.rs` |
 //! | authentication and tuning | `handshake.rs` |
 //! | the state of a connection and its channels | `connection.rs`, `connection/` |

@@ -1,7 +1,7 @@
 //! Accepts AMQP connections.
 //!
 //! Only the broker that owns the controller shard serves AMQP. Any other broker of a cluster
-//! *relays* the connection to that *owner* through a tunnel.
+//! *relays* the connection to that *owner* through a forwarded stream.
 
 use std::io::{self, ErrorKind};
 use std::pin::pin;
@@ -14,7 +14,7 @@ use bytes::BytesMut;
 use futures_util::future::BoxFuture;
 use logmill_service::admission::Account;
 use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
-use logmill_service::{LinkStream, Origin, Peer, Resource, Route, Service, Shard, Tunnel};
+use logmill_service::{ForwardedStream, LinkStream, Origin, Peer, Resource, Route, Service, Shard};
 use logmill_wire::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -87,7 +87,7 @@ pub async fn serve_client(client: TcpClient) -> Result<(), Closed> {
             let peer = service.peer(Protocol::Amqp, origin.address);
             serve_here(&peer, &shard, stream, origin, visitor).await
         }
-        Route::Remote(Tunnel { stream: owner, in_flight, .. }) => {
+        Route::Remote(ForwardedStream { stream: owner, in_flight, .. }) => {
             // A connection may last for hours, so a shutdown does not wait for it.
             drop(in_flight);
             Box::pin(relay(&service, stream, owner, origin, visitor)).await
@@ -216,7 +216,7 @@ fn is_connection_close(payload: &Payload) -> bool {
 
 /// Relays a connection between a `client` and the `owner` of the controller shard, which
 /// authenticates it. The owner's frames are forwarded whole, so that this broker can add a
-/// `connection.close` when the tunnel closes, or when it has no connection slot for the client.
+/// `connection.close` when the forwarded stream closes, or when it has no connection slot for the client.
 async fn relay(
     service: &Service,
     client: Box<dyn LinkStream>,
@@ -319,7 +319,7 @@ mod tests {
         let account = Account::Token("t".parse().unwrap());
         let _only_slot = service.admission.admit(&account).unwrap();
         let (mut client, accepted) = duplex(4096);
-        let (mut owner, tunnel) = duplex(4096);
+        let (mut owner, forwarded) = duplex(4096);
         let mut open_ok = frame::encode_account(&account);
         frame::put_method(&mut open_ok, 0, AMQPClass::Connection(AMQPMethod::OpenOk(OpenOk {})));
         owner.write_all(&open_ok).await.unwrap();
@@ -327,7 +327,7 @@ mod tests {
 
         let visitor = Visitor::new(&handshakes, address);
         let relaying =
-            Box::pin(relay(&service, Box::new(accepted), Box::new(tunnel), origin, visitor));
+            Box::pin(relay(&service, Box::new(accepted), Box::new(forwarded), origin, visitor));
         let closed = timeout(limits::AUTHENTICATION_DEADLINE, relaying).await.unwrap().unwrap_err();
 
         let first = Frames::new(client, usize::MAX).next().await.unwrap();

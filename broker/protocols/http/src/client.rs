@@ -106,7 +106,7 @@ impl Visitor {
         Ok(self.peer.service.local_shard(topic)?)
     }
 
-    /// Returns the route to `resource`: a local shard, or a tunnel to the broker that serves it.
+    /// Returns the route to `resource`: a local shard, or a forwarded stream to the broker that serves it.
     pub(crate) async fn locate(&self, resource: &Resource) -> Result<Route, Fault> {
         self.peer.service.locate(resource, Protocol::Http, self.connection.origin).await
     }

@@ -9,7 +9,7 @@
 //! An *account* is the credential to which connections are charged, such as a token or a topic's
 //! webhook secret.
 
-pub(super) mod tunnel;
+pub(super) mod incoming;
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -27,7 +27,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use logmill_service::admission::{self, Account, ConnectionPermit, Handshake, Handshakes};
 use logmill_service::tcp::Acceptor;
-use logmill_service::{Origin, Peer, Service, Tunnel};
+use logmill_service::{ForwardedStream, Origin, Peer, Service};
 use logmill_wire::{Fault, Protocol};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -114,11 +114,11 @@ impl Connection {
     }
 }
 
-/// Accepts connections, and tunnels from other brokers, until `stop` is canceled. Then waits for
+/// Accepts connections, and forwarded streams from other brokers, until `stop` is canceled. Then waits for
 /// in-flight responses.
 pub(super) async fn accept(
     listener: TcpListener,
-    mut tunnels: mpsc::Receiver<Tunnel>,
+    mut forwarded_streams: mpsc::Receiver<ForwardedStream>,
     endpoint: Arc<Endpoint>,
     routes: Router,
     stop: CancellationToken,
@@ -136,9 +136,9 @@ pub(super) async fn accept(
                 let served = serve(stream, address, Arc::clone(&slot), endpoint, routes.clone(), stop.clone());
                 (address, Some(socket), served.boxed())
             }
-            Some(tunnel) = tunnels.recv() => {
-                let address = tunnel.origin.address;
-                (address, None, tunnel::serve(tunnel, Arc::clone(&slot), routes.clone(), stop.clone()).boxed())
+            Some(forwarded) = forwarded_streams.recv() => {
+                let address = forwarded.origin.address;
+                (address, None, incoming::serve(forwarded, Arc::clone(&slot), routes.clone(), stop.clone()).boxed())
             }
         };
 

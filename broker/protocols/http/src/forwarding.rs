@@ -1,6 +1,6 @@
 //! Serves a request on the broker of a cluster that owns its topic or deployment.
 //!
-//! The request and its response pass through a [`Tunnel`] unchanged, as HTTP/1.1, so the owner verifies tokens
+//! The request and its response pass through a [`ForwardedStream`] unchanged, as HTTP/1.1, so the owner verifies tokens
 //! and signatures itself. Bodies are streamed, and their framing reveals a truncation.
 
 use std::error::Error as _;
@@ -18,12 +18,12 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use logmill_service::admission::Account;
-use logmill_service::{Fault, InFlight, Resource, Route, Tunnel, unknown_outcome};
+use logmill_service::{Fault, ForwardedStream, InFlight, Resource, Route, unknown_outcome};
 use percent_encoding::percent_decode_str;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::Visitor;
-use crate::connections::tunnel::ACCOUNT;
+use crate::connections::incoming::ACCOUNT;
 use crate::console::session::session_broker;
 use crate::{Endpoint, Failure, body, limits};
 
@@ -41,7 +41,7 @@ pub(super) async fn route(
         .unwrap_or(Resource::Any);
     let response = match visitor.locate(&resource).await {
         Ok(Route::Local(_)) => return next.run(request).await,
-        Ok(Route::Remote(tunnel)) => forward(&visitor, tunnel, request).await,
+        Ok(Route::Remote(forwarded)) => forward(&visitor, forwarded, request).await,
         Err(fault) => Err(fault),
     };
     response.unwrap_or_else(|fault| Failure::from(fault).into_response())
@@ -73,13 +73,13 @@ fn with_partition(resource: Resource, query: Option<&str>) -> Resource {
     }
 }
 
-/// Sends a request through a tunnel to another broker, and returns that broker's response.
+/// Sends a request through a stream to another broker, and returns that broker's response.
 ///
 /// # Errors
 /// `BadRequest` if the client's body is incomplete; `Unknown` if the response does not arrive.
 pub(super) async fn forward(
     visitor: &Visitor,
-    tunnel: Tunnel,
+    forwarded: ForwardedStream,
     mut request: Request,
 ) -> Result<Response, Fault> {
     // This broker sends `100 Continue` when it reads the body.
@@ -105,20 +105,20 @@ pub(super) async fn forward(
     let mut http = http1::Builder::new();
     http.max_buf_size(limits::HTTP_BUFFER_BYTES);
     let (mut sender, connection) =
-        http.handshake(TokioIo::new(tunnel.stream)).await.map_err(failed)?;
+        http.handshake(TokioIo::new(forwarded.stream)).await.map_err(failed)?;
     // The connection's errors also fail the response or its body, so they can be ignored here.
     let connection = AbortOnDropHandle::new(tokio::spawn(async { drop(connection.await) }));
 
     let response = sender.send_request(request).await.map_err(failed)?;
-    let held = (connection, tunnel.in_flight);
+    let held = (connection, forwarded.in_flight);
     Ok(response.map(|body| Body::new(ForwardedBody { body, _held: held })))
 }
 
-/// The body of the response to a forwarded request. Dropping the body closes the tunnel, which
+/// The body of the response to a forwarded request. Dropping the body closes the forwarded stream, which
 /// cancels the request.
 struct ForwardedBody {
     body: Incoming,
-    /// Keeps the tunnel's connection task running, and the request counted as in flight.
+    /// Keeps the forwarded stream's connection task running, and the request counted as in flight.
     _held: (AbortOnDropHandle<()>, InFlight),
 }
 

@@ -60,7 +60,7 @@ use axum::middleware::from_fn_with_state;
 use axum::{Extension, Router};
 use logmill_console::{History, SAMPLE_INTERVAL};
 use logmill_service::{
-    EssentialTasks, Phase, SecretsKey, Service, Tunnel, clock, metrics, spawn_logged,
+    EssentialTasks, ForwardedStream, Phase, SecretsKey, Service, clock, metrics, spawn_logged,
 };
 use logmill_sqs::NotificationRenderer;
 use logmill_wire::{Fault, Protocol};
@@ -91,8 +91,8 @@ pub struct HttpServer {
     serving: JoinHandle<()>,
     /// The task that samples metrics for the console's charts.
     sampling: AbortOnDropHandle<()>,
-    /// Passes the tunnels in which other brokers forward requests to the `serving` task.
-    tunnels: mpsc::Sender<Tunnel>,
+    /// Passes the streams in which other brokers forward requests to the `serving` task.
+    forwarded_streams: mpsc::Sender<ForwardedStream>,
     /// Tells the `serving` task to stop when dropped.
     stop: DropGuard,
 }
@@ -191,19 +191,26 @@ impl HttpServer {
         let stop = CancellationToken::new();
         let routes = public(&endpoint).merge(guarded(&endpoint, renderer));
         let routes = routes.fallback(|| async { no_such_path() });
-        let (tunnels, incoming) = mpsc::channel(limits::TUNNELS_QUEUED_MAX);
+        let (forwarded_streams, incoming) = mpsc::channel(limits::FORWARDED_STREAMS_QUEUED_MAX);
         let accepting =
             connections::accept(listener, incoming, Arc::clone(&endpoint), routes, stop.clone());
         let serving = tasks.spawn("HTTP listener", accepting);
 
         let history = Arc::clone(&endpoint).sample_metrics();
         let sampling = AbortOnDropHandle::new(spawn_logged("metrics sampling", history));
-        Ok(Self { address, endpoint, serving, sampling, tunnels, stop: stop.drop_guard() })
+        Ok(Self {
+            address,
+            endpoint,
+            serving,
+            sampling,
+            forwarded_streams,
+            stop: stop.drop_guard(),
+        })
     }
 
     /// Enables the guarded routes, once the log is open. Call this only once.
     pub fn start(&self, started: Started) {
-        started.service.accept_tunnels(Protocol::Http, self.tunnels.clone());
+        started.service.accept_forwarded(Protocol::Http, self.forwarded_streams.clone());
 
         // A weak reference, because the endpoint owns the service.
         let endpoint = Arc::downgrade(&self.endpoint);

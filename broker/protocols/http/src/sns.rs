@@ -74,7 +74,7 @@ async fn handle(
 ) -> Result<Response, Error> {
     let shard = match visitor.locate(&Resource::Controller).await? {
         Route::Local(shard) => shard,
-        Route::Remote(tunnel) => return Ok(forward(visitor, tunnel, request).await?),
+        Route::Remote(forwarded) => return Ok(forward(visitor, forwarded, request).await?),
     };
 
     let (head, body) = request.into_parts();
@@ -117,8 +117,8 @@ async fn find_certificate(
     renderer: &NotificationRenderer,
     request: Request,
 ) -> Result<Response, Error> {
-    if let Route::Remote(tunnel) = visitor.locate(&Resource::Any).await? {
-        return Ok(forward(visitor, tunnel, request).await?);
+    if let Route::Remote(forwarded) = visitor.locate(&Resource::Any).await? {
+        return Ok(forward(visitor, forwarded, request).await?);
     }
     let name = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
     match renderer.certificate().await?.filter(|found| found.file_name == name) {

@@ -11,7 +11,9 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
 use bytes::Bytes;
-use logmill_service::{Caller, MemoryPermit, Resource, Route, Shard, Tunnel, random_token};
+use logmill_service::{
+    Caller, ForwardedStream, MemoryPermit, Resource, Route, Shard, random_token,
+};
 use logmill_sqs::{Api, Client, Error, Kind, NotificationRenderer, Signature};
 use logmill_wire::Protocol;
 
@@ -99,8 +101,12 @@ enum Handled {
 }
 
 impl Handled {
-    async fn forward(visitor: &Visitor, tunnel: Tunnel, request: Request) -> Result<Self, Error> {
-        Ok(Self::Forwarded(forward(visitor, tunnel, request).await?))
+    async fn forward(
+        visitor: &Visitor,
+        forwarded: ForwardedStream,
+        request: Request,
+    ) -> Result<Self, Error> {
+        Ok(Self::Forwarded(forward(visitor, forwarded, request).await?))
     }
 }
 
@@ -121,7 +127,7 @@ async fn handle(
     // unread.
     let shard = match visitor.locate(&Resource::Any).await? {
         Route::Local(shard) => shard,
-        Route::Remote(tunnel) => return Handled::forward(visitor, tunnel, request).await,
+        Route::Remote(forwarded) => return Handled::forward(visitor, forwarded, request).await,
     };
 
     let (head, body) = request.into_parts();
@@ -130,9 +136,9 @@ async fn handle(
 
     if visitor.peer.service.is_clustered()
         && let Some(resource) = Api::resource(operation, &body)
-        && let Route::Remote(tunnel) = visitor.locate(&resource).await?
+        && let Route::Remote(forwarded) = visitor.locate(&resource).await?
     {
-        return Handled::forward(visitor, tunnel, Request::from_parts(head, Body::from(body)))
+        return Handled::forward(visitor, forwarded, Request::from_parts(head, Body::from(body)))
             .await;
     }
 

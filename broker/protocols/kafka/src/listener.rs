@@ -12,8 +12,8 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
 use logmill_service::{
-    Caller, Fault, MemoryBudget, MemoryPermit, Peer, Resource, Route, Service, TransferDeadline,
-    Tunnel,
+    Caller, Fault, ForwardedStream, MemoryBudget, MemoryPermit, Peer, Resource, Route, Service,
+    TransferDeadline,
 };
 use logmill_wire::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
@@ -98,10 +98,10 @@ async fn route(client: TcpClient, advertised: Advertised) -> Result<(), Closed> 
             let peer = service.peer(Protocol::Kafka, origin.address);
             return serve_client(Session::new(peer, shard, address), stream, visitor).await;
         }
-        Route::Remote(Tunnel { stream, .. }) => stream,
+        Route::Remote(ForwardedStream { stream, .. }) => stream,
     };
 
-    // The owner authenticates the client, and closes the tunnel if that fails.
+    // The owner authenticates the client, and closes the forwarded stream if that fails.
     let (mut from_client, mut to_client) = tokio::io::split(&mut stream);
     let (mut from_owner, mut to_owner) = tokio::io::split(&mut owner);
     let requests = async {

@@ -1,7 +1,7 @@
 //! Serves the streams that other brokers open to this one.
 //!
 //! A stream begins with a header that states its purpose, which this broker accepts or declines. It
-//! then carries a *tunnel* with a client's own bytes, one *call* that runs for a client, or one
+//! then carries a *forwarded stream* with a client's own bytes, one *call* that runs for a client, or one
 //! request of another shard. A *probe* carries nothing. A *shard* is a log with one owning broker.
 
 use std::io;
@@ -19,7 +19,7 @@ use super::peers;
 use super::requests::{ForwardedRequest, Outcome, reserve_reply_memory};
 use crate::caller::Caller;
 use crate::credential::Proof;
-use crate::links::{InFlight, LinkStream, Origin, Tunnel};
+use crate::links::{ForwardedStream, InFlight, LinkStream, Origin};
 use crate::service::Service;
 use crate::shard::Shard;
 use crate::{Result, limits};
@@ -27,7 +27,7 @@ use crate::{Result, limits};
 /// The purpose of a stream that this broker has accepted, with what it needs to serve it.
 enum Accepted {
     /// A client's connection, with a reserved place in the queue of its protocol's listener.
-    Tunnel(mpsc::OwnedPermit<Tunnel>, Origin),
+    ForwardedStream(mpsc::OwnedPermit<ForwardedStream>, Origin),
     /// A call, with the client that it runs for.
     Call(Caller),
     /// A request of another shard to this local one.
@@ -50,8 +50,8 @@ impl Service {
                 messages::write(&mut stream, &Receipt(receipt)).await?;
 
                 match accepted {
-                    Ok(Accepted::Tunnel(listener, origin)) => {
-                        listener.send(Tunnel { stream, origin, in_flight });
+                    Ok(Accepted::ForwardedStream(listener, origin)) => {
+                        listener.send(ForwardedStream { stream, origin, in_flight });
                         Ok(())
                     }
                     Ok(Accepted::Call(caller)) => serve_call(&caller, stream).await,
@@ -88,7 +88,7 @@ impl Service {
             }
             Purpose::Peer => Ok(Accepted::Peer(served_shard()?)),
             Purpose::Probe { sender } => self.accept_probe(sender).map(|()| Accepted::Probe),
-            Purpose::Tunnel(origin) => {
+            Purpose::ForwardedStream(origin) => {
                 let shard = served_shard()?;
                 let listener = self.forwarding.listener(protocol).ok_or_else(|| {
                     let text =
@@ -96,7 +96,7 @@ impl Service {
                     Fault::bad_request(text)
                 })?;
                 let permit = listener.reserve_owned().await.map_err(|_| Fault::shutting_down())?;
-                Ok(Accepted::Tunnel(permit, origin))
+                Ok(Accepted::ForwardedStream(permit, origin))
             }
         }
     }

@@ -31,7 +31,7 @@ pub(super) struct Header {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Purpose {
     /// The raw bytes of this client's connection or HTTP request.
-    Tunnel(Origin),
+    ForwardedStream(Origin),
     /// One decoded request that runs with the rights of this client.
     Call(Client),
     /// A request that one shard makes of another, for no client.
@@ -44,7 +44,7 @@ pub(super) enum Purpose {
 impl Purpose {
     pub(super) fn traffic(&self) -> Traffic {
         match self {
-            Self::Tunnel(_) | Self::Call(_) => Traffic::Clients,
+            Self::ForwardedStream(_) | Self::Call(_) => Traffic::Clients,
             Self::Peer | Self::Probe { .. } => Traffic::Shards,
         }
     }

@@ -2,7 +2,7 @@
 //! accepted it.
 //!
 //! The *controller* shard is the log that has all definitions, and its broker is called the *owner*
-//! here. Any other broker *relays* the connection through a *tunnel*, a stream between the two
+//! here. Any other broker *relays* the connection through a *forwarded stream*, a stream between the two
 //! brokers. The client's bytes reach the owner unchanged. Only the owner can authenticate the
 //! client, so it sends back frames of two kinds: the bytes for the client, and the account to which
 //! the relaying broker charges the connection.
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::{AdmissionError, TcpClient, Visitor};
 use crate::admission::Account;
-use crate::{LinkStream, Resource, Route, Service, Shard, Tunnel, limits};
+use crate::{ForwardedStream, LinkStream, Resource, Route, Service, Shard, limits};
 
 /// The kind of a frame that has bytes for the client.
 const BYTES: u8 = 0;
@@ -56,12 +56,13 @@ where
         Route::Local(shard) => {
             let visitor = visitor.clone();
             let (inner, outer) = tokio::io::duplex(CHUNK_BYTES);
-            let tunnel = client.stream;
+            let forwarded = client.stream;
             let served = serve(TcpClient { stream: Box::new(inner), ..client }, shard);
-            let (result, ()) = tokio::join!(served, Box::pin(send_frames(outer, tunnel, &visitor)));
+            let (result, ()) =
+                tokio::join!(served, Box::pin(send_frames(outer, forwarded, &visitor)));
             result
         }
-        Route::Remote(Tunnel { stream: owner, in_flight, .. }) if origin.hops == 0 => {
+        Route::Remote(ForwardedStream { stream: owner, in_flight, .. }) if origin.hops == 0 => {
             // A connection may last for hours, so a shutdown does not wait for it.
             drop(in_flight);
             let TcpClient { service, stream, visitor, .. } = client;
@@ -80,12 +81,12 @@ async fn copy_requests(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite
     std::future::pending().await
 }
 
-/// Runs on the owner, between the protocol's `server` and the `tunnel` from the relaying broker.
+/// Runs on the owner, between the protocol's `server` and the `forwarded` from the relaying broker.
 /// Passes the client's bytes to the server, and wraps the server's bytes in frames, preceded by the
 /// client's account whenever that has changed.
-async fn send_frames(server: impl LinkStream, tunnel: Box<dyn LinkStream>, visitor: &Visitor) {
+async fn send_frames(server: impl LinkStream, forwarded: Box<dyn LinkStream>, visitor: &Visitor) {
     let (mut from_server, to_server) = split(server);
-    let (from_tunnel, mut to_tunnel) = split(tunnel);
+    let (from_relay, mut to_relay) = split(forwarded);
     let responses = async {
         let mut sent = None;
         let mut chunk = vec![0; CHUNK_BYTES];
@@ -103,12 +104,12 @@ async fn send_frames(server: impl LinkStream, tunnel: Box<dyn LinkStream>, visit
                 put(ACCOUNT, sent.insert(account).encode().as_bytes());
             }
             put(BYTES, &chunk[..length]);
-            to_tunnel.write_all(&frames).await?;
+            to_relay.write_all(&frames).await?;
         }
-        to_tunnel.shutdown().await
+        to_relay.shutdown().await
     };
     tokio::select! {
-        () = copy_requests(from_tunnel, to_server) => {}
+        () = copy_requests(from_relay, to_server) => {}
         // After an error, the server finds its stream closed.
         _ = responses => {}
     }

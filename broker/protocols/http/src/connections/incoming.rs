@@ -1,11 +1,11 @@
 //! Serves the HTTP requests that another broker [forwards](crate::forwarding) to this one.
 //!
-//! A *tunnel* is a byte stream between two brokers that carries one request and its response.
+//! A *forwarded stream* is a byte stream between two brokers that carries one request and its response.
 
 use std::sync::Arc;
 
 use axum::Router;
-use logmill_service::Tunnel;
+use logmill_service::ForwardedStream;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -21,9 +21,14 @@ use crate::limits;
 /// it is not closed to make room for new ones during a long poll.
 pub(crate) const ACCOUNT: &str = "logmill-account";
 
-/// Serves the request in a tunnel from another broker.
-pub(super) async fn serve(tunnel: Tunnel, slot: Slot, routes: Router, stop: CancellationToken) {
-    let Tunnel { stream, origin, in_flight: _in_flight } = tunnel;
+/// Serves the request in a stream from another broker.
+pub(super) async fn serve(
+    forwarded: ForwardedStream,
+    slot: Slot,
+    routes: Router,
+    stop: CancellationToken,
+) {
+    let ForwardedStream { stream, origin, in_flight: _in_flight } = forwarded;
     let (mut requests, mut responses) = tokio::io::split(stream);
     let (written, unsent) = tokio::io::duplex(limits::HTTP_BUFFER_BYTES);
     let connection = Arc::new(Connection::new(origin, Arc::clone(&slot)));
@@ -53,6 +58,6 @@ pub(super) async fn serve(tunnel: Tunnel, slot: Slot, routes: Router, stop: Canc
     };
 
     if let Err(error) = tokio::try_join!(serving, sending) {
-        tracing::debug!(address = %origin.address, %error, "HTTP tunnel closed");
+        tracing::debug!(address = %origin.address, %error, "forwarded HTTP stream closed");
     }
 }
