@@ -105,6 +105,8 @@ pub struct Reloader {
     pub(crate) current: Mutex<Credentials>,
     /// The TLS configuration for TCP clients.
     pub(crate) tls: watch::Sender<Arc<rustls::ServerConfig>>,
+    /// The fingerprint of the certificate in use, which is announced to clients in a tunnel.
+    pub(crate) fingerprint: watch::Sender<String>,
 }
 
 impl Reloader {
@@ -124,7 +126,7 @@ impl Reloader {
     fn reload_tokens(&self) -> Result<(), Error> {
         let mut current = self.current.lock();
         (current.tokens, current.token) = read_tokens(&self.settings)?;
-        self.service.set_operator_tokens(current.tokens.hashes.clone());
+        self.service.set_operator_tokens(current.tokens.tokens.clone());
         self.publish(&current);
         Ok(())
     }
@@ -150,6 +152,7 @@ impl Reloader {
             .map_err(|cause| Error::create("QUIC configuration", cause))?;
         self.endpoint.set_server_config(Some(config));
         self.tls.send_replace(tcp_tls);
+        self.fingerprint.send_replace(identity.fingerprint());
         current.identity = identity;
         self.publish(&current);
         info!(expires = current.identity.validity.not_after.to_rfc3339(), "certificate renewed");

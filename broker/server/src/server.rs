@@ -13,7 +13,7 @@ use std::sync::Arc;
 use logmill_engine::{
     Cluster, Engine, EssentialTasks, HttpClient, LogStore, Options, SecretsKey, Tracer,
 };
-use logmill_http::{Exposure, HttpServer, Started};
+use logmill_http::{Exposure, HttpServer, Started, TunnelSettings};
 use logmill_model::{ClusterId, ShardId};
 use logmill_quic::{LinkAcceptor, QuicLinks, transport};
 use logmill_service::{Fault, Phase, Service, Shard};
@@ -146,7 +146,11 @@ async fn serve_shards(
 
     let service = Arc::clone(&server.reloader.service);
     let link = server.reloader.link.as_ref().map(LinkIdentity::credential);
-    let address = server.connection().advertised(&server.reloader.settings, link);
+    let address = server.connection().advertised(
+        &server.reloader.settings,
+        link,
+        options.secrets_key.as_deref(),
+    );
     let tasks = server.tasks.clone();
     tokio::select! {
         () = Arc::clone(&cluster).join(address, &tasks) => {}
@@ -244,7 +248,7 @@ impl Bound {
             }
         };
 
-        let Reloader { settings, endpoint, service, tls, .. } = &reloader;
+        let Reloader { settings, endpoint, service, tls, fingerprint, .. } = &reloader;
         http_server.start(Started {
             service: Arc::clone(service),
             tls: tls.subscribe(),
@@ -255,6 +259,11 @@ impl Bound {
             },
             console: settings.console,
             session_key,
+            tunnel: TunnelSettings {
+                is_enabled: settings.http_tunnel,
+                quic: reachable(address),
+                fingerprint: fingerprint.subscribe(),
+            },
         });
 
         let windows = transport::WindowBudget::new(settings.half_memory());
@@ -332,15 +341,25 @@ fn listen(
         );
     }
     let service = Arc::new(service);
-    service.set_operator_tokens(credentials.tokens.hashes.clone());
+    service.set_operator_tokens(credentials.tokens.tokens.clone());
     if let Some(link) = &link {
         service.set_links(Arc::new(QuicLinks::new(endpoint.clone(), link.secret.clone())));
     }
 
     let tls = watch::Sender::new(tcp_tls);
+    let fingerprint = watch::Sender::new(credentials.identity.fingerprint());
     let current = Mutex::new(credentials);
-    let reloader =
-        Reloader { settings, endpoint, service, connection, link, cluster, current, tls };
+    let reloader = Reloader {
+        settings,
+        endpoint,
+        service,
+        connection,
+        link,
+        cluster,
+        current,
+        tls,
+        fingerprint,
+    };
     Ok(Listening { reloader, address, links })
 }
 

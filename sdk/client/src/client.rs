@@ -18,7 +18,8 @@ use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::link::{FIRST_RESPONSE_TIMEOUT, Link};
+use crate::handshake::FIRST_RESPONSE_TIMEOUT;
+use crate::link::Link;
 use crate::retry::Retry;
 use crate::{
     Admin, ConnectOptions, DeadLetterReader, Error, Producer, ProducerOptions, SubscribeOptions,
@@ -77,9 +78,11 @@ impl Client {
     /// - [`Error::Fingerprint`] if the broker's certificate is not the pinned one.
     /// - [`Error::Options`] if the options are invalid.
     /// - [`Error::Rejected`] if the token is invalid.
-    pub async fn connect(options: ConnectOptions) -> Result<Self, Error> {
+    pub async fn connect(mut options: ConnectOptions) -> Result<Self, Error> {
         let (link, welcome) =
             Link::await_owner(&options, options.timeout, options.retry_for).await?;
+        // Trying both transports on each later connection would slow down every failover.
+        options.transport = link.transport;
         Ok(Self::new(options, link, welcome, Arc::default(), None))
     }
 

@@ -11,8 +11,7 @@ use crate::{Error, Fingerprint, Trust};
 /// The most bytes that are read from a connection file.
 const BYTES_MAX: u64 = 64 * 1024;
 /// The advice in the error for a path that leads to no connection file.
-const PATH_HINT: &str =
-    "specify a broker's data directory, the connection.json in it, or quic://HOST:PORT";
+const PATH_HINT: &str = "specify a broker's data directory, the connection.json in it, quic://HOST:PORT, or the URL of its HTTP port";
 
 fn unusable(path: &Path, what: String) -> Error {
     Error::ConnectionFile { path: path.display().to_string(), what }

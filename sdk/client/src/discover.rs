@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use crate::runtime_dir::{connection_files, may_listen, runtime_dir};
+use crate::tunnel::is_url;
 use crate::{ConnectOptions, ConnectionFile, Error, Fingerprint, Trust};
 
 // The names of the environment variables.
@@ -11,6 +12,7 @@ const CONNECT: &str = "LOGMILL_CONNECT";
 const TOKEN: &str = "LOGMILL_TOKEN";
 const CA: &str = "LOGMILL_CA";
 const FINGERPRINT: &str = "LOGMILL_FINGERPRINT";
+const SERVER_NAME: &str = "LOGMILL_SERVER_NAME";
 const SCHEME: &str = "quic://";
 
 /// Explicit settings for [`ConnectOptions::discover_with`]. A field that is `None` is taken from
@@ -30,7 +32,8 @@ const SCHEME: &str = "quic://";
 /// ```
 #[derive(derive_more::Debug, Clone, Default)]
 pub struct ConnectTarget {
-    /// A connection file, a broker's data directory, or `quic://HOST:PORT`, in place of `LOGMILL_CONNECT`.
+    /// A connection file, a broker's data directory, `quic://HOST:PORT`, or the URL of a broker's
+    /// HTTP port, in place of `LOGMILL_CONNECT`.
     pub connect: Option<String>,
     /// The token, in place of `LOGMILL_TOKEN` and of the one in a connection file.
     #[debug(skip)]
@@ -55,7 +58,8 @@ struct Discovery<'a> {
 impl ConnectOptions {
     /// Finds a broker, and returns the options for connecting to it. The first of these applies:
     ///
-    /// 1. `connect`, which is a connection file, a broker's data directory, or `quic://HOST:PORT`.
+    /// 1. `connect`, which is a connection file, a broker's data directory, `quic://HOST:PORT`, or the
+    ///    URL of a broker's HTTP port, which needs no UDP; see [`new`](Self::new).
     /// 2. The environment variable `LOGMILL_CONNECT`, with the same forms.
     /// 3. The nearest `.logmill/connection.json`, from the current directory upward.
     /// 4. The broker that this user runs. Its connection file is in `$XDG_RUNTIME_DIR/logmill`, or
@@ -63,7 +67,8 @@ impl ConnectOptions {
     ///
     /// If no connection file has the token, it comes from `LOGMILL_TOKEN`. Unless a connection file
     /// pins the broker's certificate, that must have the fingerprint `LOGMILL_FINGERPRINT`, or be
-    /// signed by an authority that this machine trusts or that is in the PEM file `LOGMILL_CA`.
+    /// signed by an authority that this machine trusts or that is in the PEM file `LOGMILL_CA`. It must
+    /// then be valid for the host of the address, or for `LOGMILL_SERVER_NAME` if that is set.
     ///
     /// # Errors
     /// - [`Error::NoBroker`] if no broker is found.
@@ -150,14 +155,17 @@ impl Discovery<'_> {
         }
     }
 
-    /// Returns the options for a path or a `quic://` address. `origin` names the flag or variable
+    /// Returns the options for a path, a `quic://` address or a URL. `origin` names the flag or variable
     /// that the target comes from, for error messages.
     fn resolve_target(&self, target: &str, origin: &str) -> Result<ConnectOptions, Error> {
-        let Some(address) = target.strip_prefix(SCHEME) else {
-            return self.resolve_file(ConnectionFile::load(target.as_ref())?);
+        let address = match target.strip_prefix(SCHEME) {
+            Some(address) => address.trim_end_matches('/'),
+            None if is_url(target) => target,
+            None => return self.resolve_file(ConnectionFile::load(target.as_ref())?),
         };
-        let address = address.trim_end_matches('/');
-        if address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
+        let has_port =
+            address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        if !has_port && !is_url(target) {
             return Err(Error::Options(format!("{target} has no port; use quic://HOST:PORT")));
         }
 
@@ -170,7 +178,9 @@ impl Discovery<'_> {
             Some(fingerprint) => Trust::Fingerprint(fingerprint.parse()?),
             None => Trust::System,
         };
-        Ok(ConnectOptions::new(address, trust, token).origin(origin))
+        let mut options = ConnectOptions::new(address, trust, token).origin(origin);
+        options.server_name = (self.variable)(SERVER_NAME);
+        Ok(options)
     }
 
     /// Returns the options for a connection file. The token is the explicit one, else the file's,

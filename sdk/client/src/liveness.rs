@@ -5,7 +5,7 @@ use std::time::Duration;
 use quinn::{Connection, VarInt};
 use tokio::task::JoinSet;
 
-use crate::transport::{KEEP_ALIVE, WINDOW_BYTES};
+use crate::transport::{KEEP_ALIVE, Lost, WINDOW_BYTES};
 
 /// How often the watcher checks whether packets have arrived from the broker.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -19,17 +19,20 @@ const SILENCE_ROUND_TRIPS: u32 = 32;
 
 const _: () = assert!(KEEP_ALIVE.as_millis() * 2 <= SILENCE_MAX.as_millis());
 
-/// Starts a task that closes the connection once no packet has arrived for too long. Dropping the
-/// returned set stops the task.
-pub(crate) fn watch(connection: Connection) -> JoinSet<()> {
+/// Starts a task that closes the connection once no packet has arrived for too long, or its path is
+/// `lost`. Dropping the returned set stops the task.
+pub(crate) fn watch(connection: Connection, lost: Lost) -> JoinSet<()> {
     let mut task = JoinSet::new();
     task.spawn(async move {
         let mut received = 0;
         let mut silent = Duration::ZERO;
         let mut window = WINDOW_BYTES;
         while silent < SILENCE_MAX.max(connection.rtt() * SILENCE_ROUND_TRIPS) {
-            if tokio::time::timeout(CHECK_INTERVAL, connection.closed()).await.is_ok() {
-                return;
+            tokio::select! {
+                biased;
+                _ = connection.closed() => return,
+                _ = lost.wait() => break,
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
 
             let datagrams = connection.stats().udp_rx.datagrams;

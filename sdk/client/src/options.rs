@@ -9,6 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use logmill_model::ShardId;
 use logmill_wire::BrokerName;
 
+use crate::tunnel::{TunnelOptions, is_url};
 use crate::{ConnectionFile, Error, Fingerprint};
 
 /// The default of [`ConnectOptions::connect_timeout`].
@@ -59,6 +60,16 @@ impl Trust {
     }
 }
 
+/// How a client's datagrams reach a broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Transport {
+    Udp,
+    /// The tunnel on the broker's HTTP port.
+    Tunnel,
+    /// UDP if the broker responds to that, and otherwise the tunnel.
+    UdpOrTunnel,
+}
+
 /// The address, credentials and timeouts with which a [`Client`](crate::Client) connects.
 ///
 /// ```no_run
@@ -73,7 +84,14 @@ impl Trust {
 /// ```
 #[derive(Clone)]
 pub struct ConnectOptions {
+    /// The broker's QUIC address as `HOST:PORT`, or the URL of its HTTP port.
     pub(crate) address: String,
+    pub(crate) transport: Transport,
+    /// If the address was advertised by another broker, the tunnel through which that broker can be
+    /// reached. It also leads to this one.
+    shared_tunnel: Option<TunnelOptions>,
+    /// The authorities for the certificate of an `https` URL, if `trust` is a fingerprint.
+    https_trust: Trust,
     /// The name to expect in the broker's certificate, or `None` for the host of the address.
     pub(crate) server_name: Option<String>,
     pub(crate) trust: Trust,
@@ -96,11 +114,21 @@ pub struct ConnectOptions {
 }
 
 impl ConnectOptions {
-    /// Creates the options for the broker at `address`, which is `HOST:PORT`.
+    /// Creates the options for the broker at `address`. That is either its QUIC address as
+    /// `HOST:PORT`, or the `https://` or `http://` URL of its HTTP port.
+    ///
+    /// A URL needs no UDP, since it selects the *tunnel*: a WebSocket that carries the QUIC connection.
+    /// With `http://`, the token is sent without encryption. With `https://`, `trust` applies to the
+    /// certificate of the URL, which may be a proxy's. The broker's own certificate is then checked
+    /// only if `trust` is a fingerprint, or a [server name](Self::server_name) is set.
     #[must_use]
     pub fn new(address: impl Into<String>, trust: Trust, token: impl Into<String>) -> Self {
+        let address = address.into();
         Self {
-            address: address.into(),
+            transport: if is_url(&address) { Transport::Tunnel } else { Transport::Udp },
+            address,
+            shared_tunnel: None,
+            https_trust: Trust::System,
             server_name: None,
             trust,
             token: token.into(),
@@ -122,6 +150,13 @@ impl ConnectOptions {
         Self { client_name: name.into(), ..self }
     }
 
+    /// Sets the name to expect in the broker's certificate, if it differs from the host of the
+    /// address, as it may behind a proxy or a forwarded port.
+    #[must_use]
+    pub fn server_name(self, name: impl Into<String>) -> Self {
+        Self { server_name: Some(name.into()), ..self }
+    }
+
     /// Sets the time limit for connecting, including authentication. The default is 5 s. If there
     /// is no broker at the address, connecting takes this long to fail.
     #[must_use]
@@ -131,7 +166,7 @@ impl ConnectOptions {
 
     /// Trusts the authorities in a PEM file instead of the machine's. The file is ignored, with a
     /// warning, if a connection file pins the broker's self-signed certificate. Fails if a
-    /// fingerprint was set explicitly.
+    /// fingerprint was set explicitly, unless the file can apply to an `https` URL.
     pub(crate) fn trust_ca_file(self, path: &Path) -> Result<Self, Error> {
         let bad = |reason: String| {
             Error::Options(format!("cannot use the CA file {}: {reason}", path.display()))
@@ -145,6 +180,9 @@ impl ConnectOptions {
             return Ok(self);
         }
         if self.file.is_none() && matches!(self.trust, Trust::Fingerprint(_)) {
+            if self.address.starts_with("https://") {
+                return Ok(Self { https_trust: trust, ..self });
+            }
             return Err(bad("a fingerprint is also set; choose one".to_owned()));
         }
         Ok(Self { trust, ..self })
@@ -160,7 +198,7 @@ impl ConnectOptions {
         Self { retry_for: limit, ..self }
     }
 
-    /// Returns the broker's address, as `HOST:PORT`.
+    /// Returns the broker's address, as `HOST:PORT` or as a URL.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
@@ -179,21 +217,20 @@ impl ConnectOptions {
         self.file.as_deref()
     }
 
-    /// Returns a link that signs in to the broker's web console, or `None` if no connection file
-    /// has given the broker's HTTP address. The token is in the URL fragment, which browsers do not
-    /// send.
+    /// Returns a link that signs in to the broker's web console, or `None` if neither a URL nor a
+    /// connection file has given the broker's HTTP address. The token is in the URL fragment, which
+    /// browsers do not send.
     #[must_use]
     pub fn console_link(&self) -> Option<String> {
-        let http = self.http.as_ref()?;
-        // A browser would not trust the self-signed certificate, and loopback needs no TLS.
-        let scheme = if self.server_name.is_some() { "https" } else { "http" };
-        let host = match (&self.server_name, http.rsplit_once(':')) {
-            (Some(name), Some((_, port))) => format!("{name}:{port}"),
-            _ => http.clone(),
+        let base = match (&self.http, &self.server_name) {
+            _ if is_url(&self.address) => self.address.trim_end_matches('/').to_owned(),
+            (Some(http), Some(name)) => format!("https://{name}:{}", http.rsplit(':').next()?),
+            // A browser would not trust the self-signed certificate, and loopback needs no TLS.
+            (http, _) => format!("http://{}", http.as_ref()?),
         };
         Some(match self.token.as_str() {
-            "" => format!("{scheme}://{host}/"),
-            token => format!("{scheme}://{host}/sign-in#{token}"),
+            "" => format!("{base}/"),
+            token => format!("{base}/sign-in#{token}"),
         })
     }
 
@@ -212,8 +249,56 @@ impl ConnectOptions {
             Some(token) if !self.has_own_token => token,
             _ => self.token.clone(),
         };
-        let ConnectionFile { address, server_name, .. } = file;
-        Self { address, server_name, trust, token, ..self.clone() }
+        let ConnectionFile { address, server_name, http, .. } = file;
+        Self { address, server_name, http, trust, token, ..self.clone() }
+    }
+
+    /// Returns the tunnel through which the broker can be reached, or `None` if only its QUIC
+    /// address is known.
+    pub(crate) fn tunnel(&self) -> Option<TunnelOptions> {
+        if let Some(shared) = &self.shared_tunnel {
+            return Some(shared.clone());
+        }
+        if is_url(&self.address) {
+            return Some(self.tunnel_at_url());
+        }
+
+        // The HTTP port has the same certificate. The user has not asked for a tunnel, so the token
+        // is sent only after that certificate is verified.
+        Some(TunnelOptions {
+            url: format!("https://{}", self.http.as_ref()?),
+            trust: vec![self.trust.clone()],
+            server_name: self.server_name.clone(),
+            broker: None,
+            trusts_announced_certificate: false,
+        })
+    }
+
+    fn tunnel_at_url(&self) -> TunnelOptions {
+        let mut trust = vec![self.trust.clone()];
+        let applies_to_broker = match self.trust {
+            Trust::Fingerprint(_) => {
+                // The URL is served by the pinned broker itself, or by a proxy.
+                trust.push(self.https_trust.clone());
+                true
+            }
+            // Without an outer certificate, the authorities can only be meant for the broker's.
+            Trust::Roots(_) => self.server_name.is_some() || self.address.starts_with("http://"),
+            Trust::System => self.server_name.is_some(),
+        };
+        TunnelOptions {
+            url: self.address.clone(),
+            trust,
+            server_name: None,
+            broker: None,
+            trusts_announced_certificate: !applies_to_broker,
+        }
+    }
+
+    /// Returns the error for an attempt to connect that has failed for a `reason` that may pass.
+    pub(crate) fn connect_failed(&self, reason: String) -> Error {
+        let (address, origin) = (self.address.clone(), self.origin.clone());
+        Error::Connect { address, origin, reason, is_rejected: false }
     }
 
     /// Returns a copy of these options for connecting to another broker, which the cluster has
@@ -225,7 +310,17 @@ impl ConnectOptions {
         };
         let address = broker.address.clone();
         let origin = "advertised by another broker".to_owned();
-        Self { address, server_name: None, trust, origin, file: None, ..self.clone() }
+        let shared_tunnel =
+            self.tunnel().map(|tunnel| TunnelOptions { broker: Some(address.clone()), ..tunnel });
+        Self {
+            address,
+            shared_tunnel,
+            server_name: None,
+            trust,
+            origin,
+            file: None,
+            ..self.clone()
+        }
     }
 
     /// Returns the pinned fingerprint of the broker's certificate, or `None` if the options trust
@@ -242,12 +337,14 @@ impl ConnectOptions {
 
 impl From<ConnectionFile> for ConnectOptions {
     /// Creates the options for the broker of a connection file. The token is empty if the file has
-    /// none.
+    /// none. If the broker does not respond over UDP within 1.5 s, the client also tries the tunnel on
+    /// its HTTP port, with TLS, and then keeps using whichever has worked.
     fn from(file: ConnectionFile) -> Self {
         let trust = file.trust();
         let ConnectionFile { address, token, server_name, http, data, path, .. } = file;
         let options = Self::new(address, trust, token.unwrap_or_default()).origin(&path);
-        Self { server_name, http, data, file: Some(path.into()), ..options }
+        let transport = Transport::UdpOrTunnel;
+        Self { transport, server_name, http, data, file: Some(path.into()), ..options }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use quinn::{Connection, Endpoint, VarInt};
 
-use crate::link::handshake;
+use crate::handshake::{Connected, handshake};
 use crate::{ConnectOptions, Error};
 
 /// A QUIC connection with the settings of a [`Client`](crate::Client) and no protocol, to benchmark
@@ -19,8 +19,8 @@ impl RawConnection {
     /// # Errors
     /// The errors of [`Client::connect`](crate::Client::connect).
     pub async fn open(options: &ConnectOptions) -> Result<Self, Error> {
-        let (endpoint, connection) = handshake(options, options.timeout).await?;
-        Ok(Self { endpoint, connection })
+        let Connected { path, connection } = handshake(options, options.timeout).await?;
+        Ok(Self { endpoint: path.endpoint, connection })
     }
 
     /// Returns the underlying QUIC connection.

@@ -1,4 +1,4 @@
-//! The client's TLS 1.3 configuration, which verifies the broker's certificate by a pinned
+//! The client's TLS configurations, which verify the broker's certificate by a pinned
 //! fingerprint or by certificate authorities.
 
 use std::sync::{Arc, OnceLock};
@@ -10,6 +10,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    SupportedProtocolVersion,
 };
 
 use crate::{Error, Fingerprint, Trust};
@@ -24,26 +25,43 @@ pub(crate) struct Mismatch {
 /// The place where a handshake's verifier records a [`Mismatch`], which the TLS error cannot carry.
 pub(crate) type MismatchSlot = Arc<OnceLock<Mismatch>>;
 
-/// Creates the TLS configuration for one handshake. If the broker's certificate is not the pinned one,
-/// the verifier records that in `mismatch`.
+/// Creates the TLS configuration for one QUIC handshake. If the broker's certificate is not the pinned
+/// one, the verifier records that in `mismatch`.
 pub(crate) fn client_config(trust: &Trust, mismatch: &MismatchSlot) -> Result<ClientConfig, Error> {
-    let bad = |error: rustls::Error| Error::Options(format!("cannot configure TLS: {error}"));
+    config(std::slice::from_ref(trust), mismatch, &[&rustls::version::TLS13], logmill_wire::ALPN)
+}
+
+/// Creates the TLS configuration for the HTTP request that opens a tunnel. The certificate must
+/// satisfy one element of `trust`.
+#[cfg(feature = "tunnel")]
+pub(crate) fn https_config(trust: &[Trust]) -> Result<ClientConfig, Error> {
+    config(trust, &MismatchSlot::default(), rustls::ALL_VERSIONS, b"http/1.1")
+}
+
+fn config(
+    trust: &[Trust],
+    mismatch: &MismatchSlot,
+    versions: &[&'static SupportedProtocolVersion],
+    protocol: &[u8],
+) -> Result<ClientConfig, Error> {
     let provider = Arc::new(ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(bad)?;
-    let trusted = match trust {
-        Trust::Fingerprint(expected) => Trusted::Certificate(*expected, Arc::clone(mismatch)),
-        Trust::Roots(roots) => Trusted::signed_by(roots.clone(), &provider)?,
-        // Unreadable certificates are skipped: others may work.
-        Trust::System => {
-            Trusted::signed_by(rustls_native_certs::load_native_certs().certs, &provider)?
+    let mut alternatives = Vec::new();
+    for trust in trust {
+        match Trusted::new(trust, mismatch, &provider) {
+            Ok(trusted) => alternatives.push(trusted),
+            Err(error) if alternatives.is_empty() => return Err(error),
+            // A pinned certificate needs no authorities.
+            Err(_) => {}
         }
-    };
-    let verifier = Arc::new(Verifier { trusted, provider });
-    let mut config =
-        builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
-    config.alpn_protocols = vec![logmill_wire::ALPN.to_vec()];
+    }
+
+    let mut config = ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_protocol_versions(versions)
+        .map_err(|error| Error::Options(format!("cannot configure TLS: {error}")))?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Verifier { alternatives, provider }))
+        .with_no_client_auth();
+    config.alpn_protocols = vec![protocol.to_vec()];
     Ok(config)
 }
 
@@ -57,6 +75,21 @@ enum Trusted {
 }
 
 impl Trusted {
+    fn new(
+        trust: &Trust,
+        mismatch: &MismatchSlot,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Self, Error> {
+        match trust {
+            Trust::Fingerprint(expected) => Ok(Self::Certificate(*expected, Arc::clone(mismatch))),
+            Trust::Roots(roots) => Self::signed_by(roots.clone(), provider),
+            // Unreadable certificates are skipped: others may work.
+            Trust::System => {
+                Self::signed_by(rustls_native_certs::load_native_certs().certs, provider)
+            }
+        }
+    }
+
     fn signed_by(
         authorities: Vec<CertificateDer<'static>>,
         provider: &Arc<CryptoProvider>,
@@ -71,18 +104,9 @@ impl Trusted {
         })?;
         Ok(Self::SignedBy(authorities, verifier))
     }
-}
 
-/// Verifies that the broker's certificate is trusted, and by the signature in the handshake that
-/// the broker has its private key.
-#[derive(Debug)]
-struct Verifier {
-    trusted: Trusted,
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
+    /// Verifies a certificate, with the parameters of [`ServerCertVerifier::verify_server_cert`].
+    fn verify(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -90,9 +114,9 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let (authorities, verifier) = match &self.trusted {
-            Trusted::SignedBy(authorities, verifier) => (authorities, verifier),
-            Trusted::Certificate(expected, mismatch) => {
+        let (authorities, verifier) = match self {
+            Self::SignedBy(authorities, verifier) => (authorities, verifier),
+            Self::Certificate(expected, mismatch) => {
                 let found = Fingerprint::from_certificate(end_entity);
                 if found == *expected {
                     return Ok(ServerCertVerified::assertion());
@@ -122,14 +146,44 @@ impl ServerCertVerifier for Verifier {
             verified => verified,
         }
     }
+}
+
+/// Verifies that the broker's certificate is trusted, and by the signature in the handshake that
+/// the broker has its private key.
+#[derive(Debug)]
+struct Verifier {
+    /// The certificate must be accepted by one of these.
+    alternatives: Vec<Trusted>,
+    provider: Arc<CryptoProvider>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let mut result = Err(CertificateError::UnknownIssuer.into());
+        for trusted in &self.alternatives {
+            result = trusted.verify(end_entity, intermediates, server_name, ocsp_response, now);
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
 
     fn verify_tls12_signature(
         &self,
-        _message: &[u8],
-        _certificate: &CertificateDer<'_>,
-        _signature: &DigitallySignedStruct,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("QUIC does not support TLS 1.2".to_owned()))
+        let algorithms = &self.provider.signature_verification_algorithms;
+        rustls::crypto::verify_tls12_signature(message, certificate, signature, algorithms)
     }
 
     fn verify_tls13_signature(

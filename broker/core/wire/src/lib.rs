@@ -27,6 +27,7 @@ mod open;
 mod operation;
 pub mod ops;
 mod request_table;
+pub mod tunnel;
 mod types;
 
 pub use cbor::Message;
@@ -49,5 +50,8 @@ pub use types::*;
 
 /// The ALPN protocol ID for the TLS handshake.
 pub const ALPN: &[u8] = b"logmill/1";
-/// The protocol version that this crate implements, sent in the [`Hello`].
+/// The newest protocol version that this crate implements, sent in the [`Hello`]. A connection uses the
+/// lower of the client's and the broker's. New operations and optional fields need no new version.
 pub const VERSION: u32 = 11;
+/// The earliest protocol version that this crate implements. **It never rises within a major release.**
+pub const VERSION_MIN: u32 = 11;

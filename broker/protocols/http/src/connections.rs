@@ -19,7 +19,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::http::header::CONNECTION;
-use axum::http::{HeaderMap, HeaderValue, Request};
+use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
@@ -211,10 +211,10 @@ async fn serve(
     }
 }
 
-/// Serves HTTP/1.1 requests until the client disconnects, the idle timeout expires, or `stop` is
-/// canceled.
+/// Serves HTTP/1.1 requests until the client disconnects, the idle timeout expires, `stop` is
+/// canceled, or a route takes the stream over for a WebSocket.
 pub(super) async fn serve_requests(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     peer: Arc<Connection>,
     routes: Router,
     stop: CancellationToken,
@@ -225,7 +225,9 @@ pub(super) async fn serve_requests(
         Request::extensions_mut(&mut request).insert(Arc::clone(&peer));
         let peer = Arc::clone(&peer);
         routes.call(request.map(Body::new)).map_ok(move |mut response| {
-            peer.close_if_expired(response.headers_mut(), Instant::now());
+            if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                peer.close_if_expired(response.headers_mut(), Instant::now());
+            }
             response
         })
     });
@@ -234,7 +236,7 @@ pub(super) async fn serve_requests(
     http.timer(TokioTimer::new()).header_read_timeout(limits::HTTP_IDLE_TIMEOUT);
     http.max_buf_size(limits::HTTP_BUFFER_BYTES);
     let stream = TokioIo::new(WriteTimeout::new(stream, limits::REPLY_DEADLINE));
-    let mut served = pin!(http.serve_connection(stream, service));
+    let mut served = pin!(http.serve_connection(stream, service).with_upgrades());
 
     let end = tokio::select! {
         end = &mut served => end,

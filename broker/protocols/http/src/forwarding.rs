@@ -4,6 +4,7 @@
 //! and signatures itself. Bodies are streamed, and their framing reveals a truncation.
 
 use std::error::Error as _;
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -11,15 +12,20 @@ use std::task::{Context, Poll};
 use axum::Extension;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{Request, State};
+use axum::http::StatusCode;
 use axum::http::header::EXPECT;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::client::conn::http1;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use logmill_service::admission::Account;
-use logmill_service::{Fault, ForwardedStream, InFlight, Resource, Route, unknown_outcome};
+use logmill_service::{
+    Fault, ForwardedStream, InFlight, Resource, Route, spawn_logged, unknown_outcome,
+};
 use percent_encoding::percent_decode_str;
+use tokio::io::{AsyncWriteExt as _, copy, split};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::Visitor;
@@ -73,7 +79,8 @@ fn with_partition(resource: Resource, query: Option<&str>) -> Resource {
     }
 }
 
-/// Sends a request through a stream to another broker, and returns that broker's response.
+/// Sends a request through a stream to another broker, and returns that broker's response. If that
+/// upgrades the connection to a WebSocket, all further bytes are passed on as well.
 ///
 /// # Errors
 /// `BadRequest` if the client's body is incomplete; `Unknown` if the response does not arrive.
@@ -85,6 +92,7 @@ pub(super) async fn forward(
     // This broker sends `100 Continue` when it reads the body.
     request.headers_mut().remove(EXPECT);
     let _extension = visitor.connection.extend_visit();
+    let client_upgrade = request.extensions_mut().remove::<OnUpgrade>();
 
     let client = visitor.clone();
     hyper::ext::on_informational(&mut request, move |response| {
@@ -107,11 +115,40 @@ pub(super) async fn forward(
     let (mut sender, connection) =
         http.handshake(TokioIo::new(forwarded.stream)).await.map_err(failed)?;
     // The connection's errors also fail the response or its body, so they can be ignored here.
+    let connection = connection.with_upgrades();
     let connection = AbortOnDropHandle::new(tokio::spawn(async { drop(connection.await) }));
 
-    let response = sender.send_request(request).await.map_err(failed)?;
+    let mut response = sender.send_request(request).await.map_err(failed)?;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS
+        && let Some(client_upgrade) = client_upgrade
+    {
+        let owner_upgrade = hyper::upgrade::on(&mut response);
+        // A WebSocket may last for hours, so a shutdown does not wait for it.
+        drop(forwarded.in_flight);
+        // The connection keeps its slot as long as the task has its visitor.
+        let held = (connection, visitor.clone());
+        spawn_logged("forwarded WebSocket", async move {
+            if let Err(error) = connect_upgraded(client_upgrade, owner_upgrade).await {
+                tracing::debug!(%error, "forwarded WebSocket closed");
+            }
+            drop(held);
+        });
+        return Ok(response.map(|_| Body::empty()));
+    }
     let held = (connection, forwarded.in_flight);
     Ok(response.map(|body| Body::new(ForwardedBody { body, _held: held })))
+}
+
+/// Copies bytes between two upgraded connections, until either is closed.
+async fn connect_upgraded(client: OnUpgrade, owner: OnUpgrade) -> io::Result<()> {
+    let (client, owner) = tokio::try_join!(client, owner).map_err(io::Error::other)?;
+    let (mut from_client, mut to_client) = split(TokioIo::new(client));
+    let (mut from_owner, mut to_owner) = split(TokioIo::new(owner));
+    tokio::select! {
+        copied = copy(&mut from_client, &mut to_owner) => copied?,
+        copied = copy(&mut from_owner, &mut to_client) => copied?,
+    };
+    to_owner.shutdown().await
 }
 
 /// The body of the response to a forwarded request. Dropping the body closes the forwarded stream, which

@@ -13,6 +13,7 @@
 //! | web console | `console.rs` |
 //! | webhook signatures | `signature.rs` |
 //! | Amazon SQS and SNS APIs | `sqs.rs`, `sns.rs` |
+//! | QUIC in a WebSocket | `tunnel.rs` |
 //! | TLS, host and origin checks | `guard.rs` |
 //! | authentication | `client.rs` |
 //! | forwarding to the owner in a cluster | `forwarding.rs` |
@@ -50,6 +51,7 @@ mod signature;
 mod sns;
 mod sqs;
 mod state;
+mod tunnel;
 mod warnings;
 mod write_timeout;
 
@@ -79,6 +81,7 @@ pub use guard::Exposure;
 pub use openapi::document::openapi;
 #[doc(hidden)]
 pub use records::fuzzing;
+pub use tunnel::TunnelSettings;
 pub use warnings::add_warning;
 
 /// The broker's HTTP server. It opens before the log is recovered, so that health checks work
@@ -108,6 +111,9 @@ pub(crate) struct Endpoint {
     /// One permit for each console page that may receive live updates. The number is limited to
     /// leave connections for other clients on the same host.
     live_pages: Arc<Semaphore>,
+    tunnel_handshakes: tunnel::Handshakes,
+    /// Canceled when the server closes.
+    stop: CancellationToken,
 }
 
 impl Endpoint {
@@ -162,6 +168,8 @@ pub struct Started {
     pub console: Option<ConsoleMode>,
     /// The key that encrypts the session cookies of the console.
     pub session_key: Arc<SecretsKey>,
+    /// Who may open a tunnel for QUIC, and where it leads.
+    pub tunnel: TunnelSettings,
 }
 
 impl HttpServer {
@@ -181,14 +189,16 @@ impl HttpServer {
         let address = listener.local_addr()?;
         metrics::install();
 
+        let stop = CancellationToken::new();
         let endpoint = Arc::new(Endpoint {
             started: OnceLock::new(),
             phase,
             history: Mutex::default(),
             live_pages: Arc::new(Semaphore::new(limits::LIVE_PAGES_MAX)),
+            tunnel_handshakes: tunnel::Handshakes::default(),
+            stop: stop.clone(),
         });
 
-        let stop = CancellationToken::new();
         let routes = public(&endpoint).merge(guarded(&endpoint, renderer));
         let routes = routes.fallback(|| async { no_such_path() });
         let (forwarded_streams, incoming) = mpsc::channel(limits::FORWARDED_STREAMS_QUEUED_MAX);
@@ -246,7 +256,9 @@ fn guarded(endpoint: &Arc<Endpoint>, renderer: NotificationRenderer) -> Router {
         .merge(state::routes().into_router())
         .route_layer(from_fn_with_state(Arc::clone(endpoint), forwarding::route))
         // These forward their requests themselves: the console after it has applied its mode, SQS
-        // after it has found the queue in the body, and SNS always to shard 0.
+        // after it has found the queue in the body, SNS always to shard 0, and the tunnel if it is
+        // enabled.
+        .merge(tunnel::routes(endpoint))
         .merge(console::routes(endpoint))
         .merge(sns::routes(sqs::routes()).route_layer(Extension(renderer)));
     all.route_layer(from_fn_with_state(Arc::clone(endpoint), guard::check))

@@ -25,5 +25,11 @@ pub(crate) const HTTP_RESPONSE_RECORDS_MAX: usize = 10_000;
 pub(crate) const HTTP_RESPONSE_RECORDS_DEFAULT: usize = 1000;
 /// How long a request may wait for records.
 pub(crate) const HTTP_WAIT_MAX: Duration = Duration::from_secs(60);
+/// Maximum tunnels of one token whose QUIC handshake is not complete.
+pub(crate) const TUNNEL_HANDSHAKES_MAX: usize = 32;
+/// How long a tunnel stays open without a datagram from the broker, which sends one at least every
+/// 10 s on a live connection.
+pub(crate) const TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
+const _: () = assert!(TUNNEL_HANDSHAKES_MAX * 4 <= HANDSHAKES_MAX);
 const _: () = assert!(HTTP_RECORDS_BYTES_MAX <= COMMIT_BYTES / 2);

@@ -7,7 +7,7 @@ use figment::{Metadata, Profile, Provider};
 const PREFIX: &str = "LOGMILL_";
 /// The environment variables that begin with `LOGMILL_` but are not settings of the server. They
 /// belong to other commands or to tests.
-pub(super) const NOT_SETTINGS: [&str; 11] = [
+pub(super) const NOT_SETTINGS: [&str; 12] = [
     "LOGMILL_BLESS",
     "LOGMILL_CA",
     "LOGMILL_CONNECT",
@@ -17,6 +17,7 @@ pub(super) const NOT_SETTINGS: [&str; 11] = [
     "LOGMILL_NO_INSTALL",
     "LOGMILL_NO_PROGRESS",
     "LOGMILL_SEED",
+    "LOGMILL_SERVER_NAME",
     "LOGMILL_SOAK",
     "LOGMILL_TOKEN",
 ];

@@ -14,7 +14,7 @@ use logmill_wire::{ErrorCode, Fault, Hello};
 use super::*;
 use crate::Trust;
 use crate::fake_broker::{FakeBroker, Identity, Peer, TOKEN, record, soon, tls_builder, welcome};
-use crate::link::host_of;
+use crate::handshake::host_of;
 
 /// Accepts one hello.
 async fn serve_hello(broker: &FakeBroker) -> (Peer, Hello) {

@@ -2,11 +2,18 @@
 //!
 //! A *forwarded stream* is a byte stream between two brokers that carries one request and its response.
 
+use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use axum::Router;
-use logmill_service::ForwardedStream;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use futures_util::FutureExt as _;
+use logmill_service::{ForwardedStream, LinkStream};
+use parking_lot::Mutex;
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader, ReadBuf, ReadHalf,
+};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -29,18 +36,15 @@ pub(super) async fn serve(
     stop: CancellationToken,
 ) {
     let ForwardedStream { stream, origin, in_flight: _in_flight } = forwarded;
-    let (mut requests, mut responses) = tokio::io::split(stream);
+    let (requests, mut responses) = tokio::io::split(stream);
+    let mut requests = SharedReader(Arc::new(Mutex::new(requests)));
     let (written, unsent) = tokio::io::duplex(limits::HTTP_BUFFER_BYTES);
     let connection = Arc::new(Connection::new(origin, Arc::clone(&slot)));
 
-    let serving = async {
-        serve_requests(tokio::io::join(&mut requests, written), connection, routes, stop).await;
-        // Closing the stream while the rest of a rejected body arrives would fail the response.
-        let mut sink = tokio::io::sink();
-        timeout(limits::HELLO_DEADLINE, tokio::io::copy(&mut requests, &mut sink)).await??;
-        Ok(())
-    };
+    let served = tokio::io::join(requests.clone(), written);
+    let serving = serve_requests(served, connection, routes, stop).map(Ok);
 
+    // After an upgrade to a WebSocket, this continues although `serving` has ended.
     let sending = async {
         let mut unsent = BufReader::with_capacity(limits::HTTP_BUFFER_BYTES, unsent);
         // Hold the response back until it is known whether an interim response must precede it.
@@ -57,7 +61,28 @@ pub(super) async fn serve(
         responses.shutdown().await
     };
 
-    if let Err(error) = tokio::try_join!(serving, sending) {
+    let exchange = async {
+        tokio::try_join!(serving, sending)?;
+        // Closing the stream while the rest of a rejected body arrives would fail the response.
+        let mut sink = tokio::io::sink();
+        timeout(limits::HELLO_DEADLINE, tokio::io::copy(&mut requests, &mut sink)).await?
+    };
+    if let Err(error) = exchange.await {
         tracing::debug!(address = %origin.address, %error, "forwarded HTTP stream closed");
+    }
+}
+
+/// The receiving half of a forwarded stream. The HTTP server owns one clone, and the other can read
+/// what the server has left.
+#[derive(Clone)]
+struct SharedReader(Arc<Mutex<ReadHalf<Box<dyn LinkStream>>>>);
+
+impl AsyncRead for SharedReader {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_read(cx, buffer)
     }
 }

@@ -25,8 +25,8 @@ const INTRODUCTION: &str = "\
     status 404, and an unsupported method 405.\n\n\
     An `application/x-ndjson` body has one JSON object on each line. Its schema is an array, of \
     which each line is one item.\n\n\
-    The same port serves the web console at `/` and the Amazon SQS API at `/sqs`, which are not \
-    described here. Use an AWS SDK for the latter.";
+    The same port serves the web console at `/`, the Amazon SQS API at `/sqs`, and the tunnel \
+    of native clients at `/tunnel`. Those are not described here.";
 
 const TAGS: [(&str, &str); 4] = [
     (records::TAG, "Append records to a topic, and read them by position."),
