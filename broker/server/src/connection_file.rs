@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use logmill_engine::BrokerAddress;
+use logmill_engine::{BrokerAddress, SecretsKey};
 use logmill_model::ModuleDigest;
 use logmill_service::{LinkCredential, hash_token};
 use logmill_wire::Protocol;
@@ -66,6 +66,7 @@ impl ConnectionFile {
         &self,
         settings: &Settings,
         link: Option<LinkCredential>,
+        secrets_key: Option<&SecretsKey>,
     ) -> BrokerAddress {
         let at = |address: SocketAddr| match &settings.advertise {
             Some(host) => format!("{host}:{}", address.port()),
@@ -80,6 +81,7 @@ impl ConnectionFile {
             fingerprint: self.fingerprint.clone(),
             token: self.token.as_deref().map(|token| ModuleDigest(hash_token(token)).to_string()),
             link,
+            secrets_key: secrets_key.map(|key| key.id().to_owned()),
         }
     }
 }

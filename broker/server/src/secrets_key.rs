@@ -2,6 +2,8 @@
 //!
 //! A standalone broker creates it. The brokers of a cluster share a log, so the operator must give
 //! them all the same key.
+//!
+//! The file has one key per line, and `#` begins a comment. The first key encrypts, and all decrypt.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -51,11 +53,11 @@ impl SecretsKeyFile {
             }
         };
 
-        let key = parse(text.trim()).ok_or_else(|| {
-            let problem = "must contain a secrets key of 64 hexadecimal digits; restore the file, since the stored secrets cannot be read without it";
+        let key = parse(&text).ok_or_else(|| {
+            let problem = "must contain a secrets key of 64 hexadecimal digits on each line; restore the file, since the stored secrets cannot be read without it";
             Error::content(&path, problem)
         })?;
-        Ok(Self { key: Some(Arc::new(SecretsKey::new(&key))), new })
+        Ok(Self { key: Some(Arc::new(key)), new })
     }
 
     /// Generates a random key that is never stored.
@@ -80,10 +82,24 @@ impl SecretsKeyFile {
     }
 }
 
-fn parse(text: &str) -> Option<[u8; SecretsKey::BYTES]> {
-    let mut key = [0; SecretsKey::BYTES];
-    hex::decode_to_slice(text, &mut key).ok()?;
-    Some(key)
+/// Returns the first key in the text of a file, with the others. Returns `None` if there is no key,
+/// or a line is invalid.
+fn parse(text: &str) -> Option<SecretsKey> {
+    let mut keys: Vec<[u8; SecretsKey::BYTES]> = Vec::new();
+    for line in text.lines() {
+        let content = line.split('#').next().unwrap_or_default().trim();
+        if content.is_empty() {
+            continue;
+        }
+        let mut key = [0; SecretsKey::BYTES];
+        hex::decode_to_slice(content, &mut key).ok()?;
+        if !keys.contains(&key) {
+            keys.push(key);
+        }
+    }
+
+    let mut keys = keys.iter().map(SecretsKey::new);
+    Some(keys.next()?.with_others(keys))
 }
 
 #[cfg(test)]

@@ -75,10 +75,8 @@ impl Peer {
         // A new token takes a moment to reach the other shards.
         let deadline = Instant::now() + limits::TOKEN_WAIT;
         loop {
-            if let Some(hash) = hash
-                && self.service.accepts(&hash)
-            {
-                return Ok(Caller::new(self, shard, Credential::Operator(hash)));
+            if let Some(token) = hash.and_then(|hash| self.service.operator_token(&hash)) {
+                return Ok(Caller::new(self, shard, Credential::Operator(token)));
             }
             if let Some(token) = shard.engine.tokens().grant(hash.as_ref())
                 && name.is_none_or(|name| name == token.name().as_str())

@@ -7,19 +7,19 @@ use logmill_engine::{Principal, Token};
 use logmill_model::TopicName;
 use logmill_wire::{ErrorCode, Fault};
 use serde::{Deserialize, Serialize};
-use subtle::{Choice, ConstantTimeEq as _};
+use subtle::ConstantTimeEq as _;
 
 use crate::Result;
 use crate::admission::Account;
 use crate::service::Service;
 use crate::shard::Shard;
-use crate::token::TokenHash;
+use crate::token::{OperatorToken, TokenHash};
 
 /// The credential with which a client has authenticated.
 #[derive(Clone)]
 pub(crate) enum Credential {
     /// An operator token, which is configured on a broker and has all rights.
-    Operator(TokenHash),
+    Operator(OperatorToken),
     /// A stored token, or anonymous access.
     Token(Token),
     /// A verified signature, which is valid for one request to this topic. The token is not stored,
@@ -35,9 +35,17 @@ impl Credential {
         }
     }
 
+    /// Returns the name under which the client's requests are audited.
+    pub(crate) fn name(&self) -> &str {
+        match self {
+            Self::Operator(token) => token.principal(),
+            Self::Token(token) | Self::Signature(token, _) => token.name().as_str(),
+        }
+    }
+
     pub(crate) fn account(&self) -> Account {
         match self {
-            Self::Operator(hash) => Account::Operator(*hash),
+            Self::Operator(token) => Account::Operator(token.hash),
             Self::Token(token) if token.rights().is_administrator() => {
                 Account::Administrator(token.name().clone())
             }
@@ -48,7 +56,7 @@ impl Credential {
 
     pub(crate) fn proof(&self) -> Proof {
         match self {
-            Self::Operator(hash) => Proof::Token(Some(*hash)),
+            Self::Operator(token) => Proof::Token(Some(token.hash)),
             Self::Token(token) => Proof::Token(token.hash()),
             Self::Signature(_, topic) => Proof::Signature(topic.clone()),
         }
@@ -72,9 +80,11 @@ impl Credential {
     /// resolves for a signature.
     pub(crate) async fn revoked(&self, service: &Service, home: &Shard) -> Fault {
         match self {
-            Self::Operator(hash) => {
+            Self::Operator(token) => {
                 let mut reloads = service.operator_tokens.subscribe();
-                while service.accepts(hash) && reloads.changed().await.is_ok() {}
+                while service.operator_token(&token.hash).is_some()
+                    && reloads.changed().await.is_ok()
+                {}
             }
             Self::Token(token) => home.engine.tokens().token_invalidated(token).await,
             Self::Signature(..) => std::future::pending().await,
@@ -102,14 +112,17 @@ pub(crate) enum Proof {
 }
 
 impl Service {
-    /// Whether `hash` belongs to an operator token of any broker of the cluster. Compares in
-    /// constant time.
-    pub(crate) fn accepts(&self, hash: &TokenHash) -> bool {
-        let found = self
-            .operator_tokens
-            .borrow()
-            .iter()
-            .fold(Choice::from(0), |found, known| found | known.ct_eq(hash));
-        found.into() || self.cluster.as_ref().is_some_and(|cluster| cluster.accepts(hash))
+    /// Returns the operator token with this hash, if any broker of the cluster has it. Compares the
+    /// hashes in constant time.
+    pub(crate) fn operator_token(&self, hash: &TokenHash) -> Option<OperatorToken> {
+        let own = self.operator_tokens.borrow();
+        if let Some(token) = own.iter().find(|token| token.hash.ct_eq(hash).into()) {
+            return Some(token.clone());
+        }
+        drop(own);
+
+        // The other brokers share only the tokens that they have created, which have no names.
+        let is_shared = self.cluster.as_ref().is_some_and(|cluster| cluster.accepts(hash));
+        is_shared.then(|| OperatorToken::from(*hash))
     }
 }

@@ -64,6 +64,11 @@ impl Identity {
         &self.principal
     }
 
+    /// The name under which the client's requests are audited: that of its token, or `operator:NAME`.
+    pub fn name(&self) -> &str {
+        self.credential.name()
+    }
+
     /// The account to which the client's connections and memory are charged.
     pub fn account(&self) -> &Account {
         &self.account
@@ -97,7 +102,7 @@ impl Identity {
     pub async fn revoked(&self) -> Fault {
         let fault = self.credential.revoked(&self.peer.service, &self.home).await;
         if fault.code == ErrorCode::Unauthenticated {
-            audit::deny_authentication(&self.peer, &self.home, self.principal.name(), None);
+            audit::deny_authentication(&self.peer, &self.home, self.name(), None);
         }
         fault
     }
@@ -160,7 +165,7 @@ impl Identity {
 
     /// Prepares an entry in a shard's audit log for an operation of this client. Writes nothing yet.
     pub(crate) fn audit(&self, shard: &Arc<Shard>, operation: &str, resource: String) -> Audit {
-        Audit::new(&self.peer, shard, self.principal.name(), operation, resource)
+        Audit::new(&self.peer, shard, self.name(), operation, resource)
     }
 
     /// Counts a request in the metrics by its result, and returns that result unchanged.

@@ -98,7 +98,7 @@ pub use quota::Meter;
 pub use scram::{ScramExchange, ScramHash};
 pub use service::{NotReady, Service};
 pub use shard::{Phase, Shard};
-pub use token::{TokenHash, hash_token, random_token};
+pub use token::{OperatorToken, TokenHash, hash_token, random_token};
 pub use transfer::TransferDeadline;
 
 /// The operations for [`Caller::call`]: those of the native protocol's control streams, and those

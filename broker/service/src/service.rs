@@ -25,7 +25,7 @@ use crate::memory::Memory;
 use crate::metrics::lags::LagMeter;
 use crate::quota::Throttles;
 use crate::shard::{Phase, Shard};
-use crate::token::TokenHash;
+use crate::token::OperatorToken;
 use crate::{Result, limits};
 
 /// The reason that the broker reports itself as not ready for requests.
@@ -55,9 +55,9 @@ pub struct Service {
     /// Whether TCP clients may connect without TLS on any address, and not only on loopback. False
     /// by default.
     pub allows_plaintext: bool,
-    /// The hashes of this broker's operator tokens. Connections watch it to notice that theirs was
+    /// This broker's operator tokens. Connections watch it to notice that theirs was
     /// removed.
-    pub(crate) operator_tokens: watch::Sender<Vec<TokenHash>>,
+    pub(crate) operator_tokens: watch::Sender<Vec<OperatorToken>>,
     pub(crate) validator: BatchValidator,
     /// The permits that limit how many modules are compiled at once.
     pub(crate) compiling: Semaphore,
@@ -129,9 +129,9 @@ impl Service {
         }
     }
 
-    /// Replaces the hashes of the operator tokens. The clients of removed tokens are disconnected.
-    pub fn set_operator_tokens(&self, tokens: Vec<TokenHash>) {
-        self.operator_tokens.send_replace(tokens);
+    /// Replaces the operator tokens. The clients of removed tokens are disconnected.
+    pub fn set_operator_tokens(&self, tokens: Vec<impl Into<OperatorToken>>) {
+        self.operator_tokens.send_replace(tokens.into_iter().map(Into::into).collect());
     }
 
     /// Returns the local shard that has a topic. Without a topic or such a shard, returns the first

@@ -18,6 +18,7 @@ pub mod expiry;
 mod impacts;
 mod observed;
 pub mod private;
+pub mod secrets;
 mod shards;
 pub mod split;
 pub mod tokens;

@@ -17,6 +17,8 @@ mod private;
 mod registry;
 
 use std::collections::BTreeSet;
+mod secrets;
+
 use std::num::NonZeroU16;
 use std::sync::Arc;
 

@@ -121,7 +121,7 @@ async fn find_certificate(
         return Ok(forward(visitor, forwarded, request).await?);
     }
     let name = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
-    match renderer.certificate().await?.filter(|found| found.file_name == name) {
+    match renderer.find_certificate(&name).await? {
         Some(found) => Ok(([(CONTENT_TYPE, "application/x-pem-file")], found.pem).into_response()),
         None => Err(Error::new(
             Kind::NotFound,

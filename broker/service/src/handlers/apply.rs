@@ -276,6 +276,7 @@ impl Context {
             Command::Expect(_)
             | Command::CreateToken(_)
             | Command::Maintain(..)
+            | Command::Reencrypt(_)
             | Command::EndExpiredTopic(..) => {
                 (ops::CatalogApply::NAME, Permission::Administrator, String::new())
             }

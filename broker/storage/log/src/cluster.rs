@@ -145,6 +145,8 @@ pub struct BrokerAddress {
     /// The credential with which the broker authenticates its connections (links) to other brokers;
     /// `None` for a standalone broker.
     pub link: Option<LinkCredential>,
+    /// The ID of the key with which the broker encrypts secrets; `None` if it has no such key.
+    pub secrets_key: Option<String>,
 }
 
 /// The public half of the credentials with which a broker process authenticates to other brokers.

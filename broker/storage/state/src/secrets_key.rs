@@ -9,6 +9,9 @@
 //!
 //! Each secret has a *purpose*, a text that names the resource it belongs to. The purpose is
 //! authenticated too, so a secret that was sealed for one topic cannot be used for another.
+//!
+//! A broker encrypts with one key. It may have *other keys*, which only decrypt: earlier ones, and
+//! the next one while a cluster is rotating to it.
 
 use std::sync::Arc;
 
@@ -34,7 +37,7 @@ pub enum SecretsKeyError {
     Missing,
     /// The secret was encrypted with another key than the broker's.
     #[error(
-        "cannot decrypt secret: it was encrypted with secrets key {sealed}, and this broker has {own}; start it with the `--secrets-key FILE` that belongs to this log, or set the secret again"
+        "cannot decrypt secret: it was encrypted with secrets key {sealed}, and this broker has {own}; add the key that belongs to this log to its `--secrets-key FILE`, or set the secret again"
     )]
     Other {
         /// The ID of the key that the secret was encrypted with.
@@ -58,6 +61,8 @@ pub struct SecretsKey {
     key: LessSafeKey,
     /// The key for [`derive`](Self::derive), which is itself derived from the same bytes as `key`.
     derivation: hmac::Key,
+    /// The keys that only decrypt.
+    others: Vec<Arc<Self>>,
 }
 
 impl SecretsKey {
@@ -75,7 +80,19 @@ impl SecretsKey {
         let key = UnboundKey::new(&CHACHA20_POLY1305, bytes).expect("the length is that of a key");
         let extracted = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, DERIVATION_DOMAIN), bytes);
         let derivation = hmac::Key::new(hmac::HMAC_SHA256, extracted.as_ref());
-        Self { id, key: LessSafeKey::new(key), derivation }
+        Self { id, key: LessSafeKey::new(key), derivation, others: Vec::new() }
+    }
+
+    /// Returns this key with `others`, whose secrets it then also decrypts.
+    #[must_use]
+    pub fn with_others(self, others: impl IntoIterator<Item = Self>) -> Self {
+        Self { others: others.into_iter().map(Arc::new).collect(), ..self }
+    }
+
+    /// Returns the keys that only decrypt.
+    #[must_use]
+    pub fn others(&self) -> &[Arc<Self>] {
+        &self.others
     }
 
     /// Returns a short hash, in hexadecimal, that identifies the key without revealing it.
@@ -111,9 +128,12 @@ impl SecretsKey {
     /// Decrypts a secret that was sealed for this purpose.
     ///
     /// # Errors
-    /// [`SecretsKeyError::Other`] if it was sealed with another key; [`SecretsKeyError::Damaged`]
+    /// [`SecretsKeyError::Other`] if it was sealed with an unknown key; [`SecretsKeyError::Damaged`]
     /// if it was modified, or sealed for another purpose.
     pub fn open(&self, purpose: &str, secret: &SealedSecret) -> Result<Secret, SecretsKeyError> {
+        if let Some(other) = self.others.iter().find(|other| other.id == secret.key_id) {
+            return other.open(purpose, secret);
+        }
         if secret.key_id != self.id {
             let sealed = secret.key_id.clone();
             let own = self.id.clone();
@@ -156,6 +176,13 @@ impl Secrets {
         self.key()?.open(purpose, secret)
     }
 
+    /// Returns the ID of the key that encrypts, and then those of the keys that only decrypt.
+    #[must_use]
+    pub fn ids(&self) -> Vec<String> {
+        let keys = self.0.iter().flat_map(|key| std::iter::once(key).chain(key.others()));
+        keys.map(|key| key.id.clone()).collect()
+    }
+
     /// Returns the broker's secrets key.
     ///
     /// # Errors
@@ -181,6 +208,16 @@ mod tests {
         let text = error.to_string();
         assert!(text.contains(key.id()) && text.contains(other.id()), "{text}");
         assert!(text.contains("--secrets-key"), "{text}");
+    }
+
+    #[test]
+    fn other_keys_only_decrypt() {
+        let old = SecretsKey::new(&[7; 32]);
+        let secret = Secret::new("whsec");
+        let sealed = old.seal("p", &secret).unwrap();
+        let new = SecretsKey::new(&[8; 32]).with_others([old]);
+        assert_eq!(new.open("p", &sealed).unwrap(), secret);
+        assert_eq!(new.seal("p", &secret).unwrap().key_id, new.id());
     }
 
     #[test]

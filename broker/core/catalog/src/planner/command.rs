@@ -16,6 +16,7 @@ use crate::planner::declarations::{
     Binding, BindingEnds, DeclaredTopics, QueueDeclaration, RemoveIf,
 };
 use crate::planner::expiry::TopicExpiry;
+use crate::planner::secrets::SecretHolder;
 use crate::planner::tokens::{AccessKeyChange, NewToken};
 use crate::planner::{Condition, Observed, Planner};
 use crate::settings::MANUAL_PAUSE_REASON;
@@ -76,6 +77,8 @@ pub enum Command {
     /// Makes a change to a deployment that the broker has decided on by itself. It has no effect if
     /// the deployment does not exist.
     Maintain(DeploymentName, Maintenance),
+    /// Encrypts the secrets of a resource with the current secrets key.
+    Reencrypt(SecretHolder),
 }
 
 /// A change of a deployment that the broker makes without a request from a client.
@@ -109,6 +112,7 @@ impl Command {
     pub fn store(&self) -> PartitionId {
         match self {
             Self::CreateToken(_)
+            | Self::Reencrypt(SecretHolder::Token(_))
             | Self::Change(
                 Change::TokenAlter(_) | Change::TokenDefine(_) | Change::TokenRevoke(_),
             ) => PartitionId::TOKENS,
@@ -192,6 +196,7 @@ impl Planner<'_> {
             | Command::Rebind(binding, ends, connection) => self.bind(binding, ends, *connection),
             Command::Unbind(name, connection) => self.unbind(name, *connection),
             Command::Maintain(name, what) => self.maintain(name, what),
+            Command::Reencrypt(holder) => self.reencrypt(holder),
         }
     }
 

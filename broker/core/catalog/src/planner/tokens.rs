@@ -66,7 +66,7 @@ impl Planner<'_> {
     }
 
     /// Returns a copy of an existing token, and reports that it exists. Fails if there is none.
-    fn token(&mut self, name: &TokenName) -> Result<TokenRecord, Error> {
+    pub(super) fn token(&mut self, name: &TokenName) -> Result<TokenRecord, Error> {
         self.report().exists = true;
         let unknown = || {
             Error::InvalidChange(format!(
@@ -77,7 +77,7 @@ impl Planner<'_> {
     }
 
     /// Validates a token's rights, and stores the token in the current step.
-    fn put_token(&mut self, name: &TokenName, token: TokenRecord) -> Result<(), Error> {
+    pub(super) fn put_token(&mut self, name: &TokenName, token: TokenRecord) -> Result<(), Error> {
         check(&token.rights)?;
         self.tokens().insert(name.clone(), Arc::new(token.clone()));
         self.step.token = Some((name.clone(), Some(token)));

@@ -63,7 +63,7 @@ pub(super) async fn require(
     };
 
     let person = Person {
-        name: client.identity().principal().name().to_owned(),
+        name: client.identity().name().to_owned(),
         is_read_only: headers.contains_key(READ_ONLY),
         has_session: token.is_some(),
         is_administrator: client.identity().principal().is_administrator(),

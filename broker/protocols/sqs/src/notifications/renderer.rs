@@ -38,6 +38,9 @@ const CACHED_SIGNATURES_MAX: usize = 32_768;
 pub struct NotificationRenderer {
     /// `None` if the broker has no secrets key. Messages then have no signature.
     signing: Option<Arc<Signing>>,
+    /// The signing state for each secrets key that only decrypts. Receivers may still ask for its
+    /// certificate, for a message from before a rotation or from another broker.
+    others: Arc<[Arc<Signing>]>,
 }
 
 /// The state that signs envelopes.
@@ -134,11 +137,26 @@ impl NotificationRenderer {
     /// are not signed.
     #[must_use]
     pub fn new(secrets_key: Option<Arc<SecretsKey>>) -> Self {
-        let signing = secrets_key.map(|secrets_key| {
-            let cache = Cache::new(CACHED_SIGNATURES_MAX);
+        let signing = |secrets_key: &Arc<SecretsKey>| {
+            let (secrets_key, cache) = (Arc::clone(secrets_key), Cache::new(CACHED_SIGNATURES_MAX));
             Arc::new(Signing { secrets_key, signer: OnceLock::new(), cache })
-        });
-        Self { signing }
+        };
+        let others = secrets_key.iter().flat_map(|key| key.others()).map(signing).collect();
+        Self { signing: secrets_key.as_ref().map(signing), others }
+    }
+
+    /// Returns the certificate with this file name, if one of the broker's secrets keys has it.
+    ///
+    /// # Errors
+    /// Internal, if a key cannot be generated.
+    pub async fn find_certificate(&self, name: &str) -> Result<Option<SigningCertificate>, Fault> {
+        for signing in self.signing.iter().chain(self.others.iter()) {
+            let certificate = signing.with_signer(|signer| Ok(signer.certificate.clone())).await?;
+            if certificate.file_name == name {
+                return Ok(Some(certificate));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the certificate that verifies signatures, or `None` if the broker has no secrets
