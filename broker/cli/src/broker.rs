@@ -1,19 +1,22 @@
 //! Runs a broker in this process: for `serve` and `dev`, and for `bench` when none is running.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use logmill_backup::{Location, Repository};
 use logmill_client::{ConnectOptions, ConnectionFile};
 use logmill_engine::clock::Clock;
-use logmill_engine::{Budgets, Options, StateBudget};
+use logmill_engine::{BackupOptions, Budgets, Options, StateBudget};
 use logmill_log::storage::{DiskStorage, Storage};
 use logmill_log::{CLUSTER_FILE, JournalStore, LogStore};
 use logmill_server::{Server, Settings};
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::repository::{Unpacked, require_no_repository, with_repository};
 use crate::{Hooks, Output, Result, cluster, usage};
 
 /// The warning that performance-sensitive commands print in a debug build; `None` in a release
@@ -58,27 +61,39 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
     let storage = DiskStorage::open(&data_dir)
         .with_context(|| format!("cannot use the data directory {}", data_dir.display()))?;
     logmill_log::require_format(&storage)?;
+    require_no_repository(&data_dir)?;
     if logmill_log::backup::ClusterBackup::is_in(&data_dir) {
         bail!(
             "{} is the backup of a cluster with several shards; restore it with `logmill serve --store URL --restore-from DIR`",
             data_dir.display()
         );
     }
+    let backups = BackupOptions {
+        to: settings.backup_location()?,
+        every: settings.backup_every.0,
+        keep: settings.backup_keep,
+        connect: cluster::CONNECT_STORE,
+        home: home_of_log(settings.store.as_deref(), &data_dir)?,
+    };
 
     if let Some(store) = &settings.store {
-        let restore_from = settings.restore_from.as_deref();
-        let interval = settings.store_write_interval_ms.map(Duration::from_millis);
-        let cluster = Box::pin(cluster::join(
-            store,
-            &data_dir,
+        let unpacked = match &settings.restore_from {
+            Some(from) if Repository::is_in(from) => Some(unpack_newest(from, &data_dir).await?),
+            _ => None,
+        };
+        let restore_from =
+            unpacked.as_ref().map(Unpacked::path).or(settings.restore_from.as_deref());
+        let join = cluster::Join {
             restore_from,
-            false,
-            interval,
-            settings.shards,
-            logmill_wasm::list_imports,
-        ))
-        .await?;
-        let options = |settings: &Settings, log| engine_options(settings, log, mode, hooks);
+            must_be_new: false,
+            write_interval: settings.store_write_interval_ms.map(Duration::from_millis),
+            shard_count: settings.shards,
+            upgrades_format: settings.upgrade_format,
+        };
+        let cluster = join.run(store, &data_dir).await?;
+        drop(unpacked);
+        let options =
+            |settings: &Settings, log| engine_options(settings, log, backups, mode, hooks);
         return Ok(logmill_server::serve_cluster(settings, options, cluster).await?);
     }
 
@@ -90,7 +105,7 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
     }
     if settings.restore_from.is_some() {
         return Err(usage(
-            "only a cluster can be restored this way: `logmill serve --store URL --restore-from DIR`; to restore a standalone broker, run `logmill serve --data DIR` on a copy of the backup",
+            "only a cluster can be restored this way: `logmill serve --store URL --restore-from DIR`; for a standalone broker, run `logmill restore BACKUP --data DIR` first",
         ));
     }
 
@@ -100,6 +115,7 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
         segment_bytes: settings.segment_bytes.as_u64(),
         cleaner_bytes_per_second: settings.cleaner_bytes_per_second.as_u64(),
         scrub_bytes_per_second: settings.scrub_bytes_per_second.as_u64(),
+        upgrades_format: settings.upgrade_format,
         ..hooks.log.clone().unwrap_or_default()
     };
     let storage: Arc<dyn Storage> = Arc::new(storage);
@@ -108,19 +124,40 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
         None => storage,
     };
     let log = Arc::new(JournalStore::new(storage, log_settings));
-    let options = engine_options(&settings, log, mode, hooks);
+    let options = engine_options(&settings, log, backups, mode, hooks);
     Ok(logmill_server::serve(settings, options).await?)
+}
+
+/// Returns a text that differs between a log and any copy of its files: the URL of its store, or the
+/// path and the inode of its data directory.
+fn home_of_log(store: Option<&str>, data_dir: &Path) -> Result<String> {
+    if let Some(url) = store {
+        return Ok(url.trim_end_matches('/').to_owned());
+    }
+    let (path, inode) = (data_dir.canonicalize()?, data_dir.metadata()?.ino());
+    Ok(format!("{} (inode {inode})", path.display()))
+}
+
+/// Unpacks the newest generation of the repository in the directory `from`, below `data_dir`.
+async fn unpack_newest(from: &Path, data_dir: &Path) -> Result<Unpacked> {
+    let from = Location::Directory(std::path::absolute(from)?);
+    let newest = with_repository(&from, |repository| repository.find(None)).await;
+    let newest =
+        newest.context("--restore-from has no single newest backup; use `logmill restore`")?;
+    Unpacked::new(&from, &newest, data_dir).await
 }
 
 /// Returns the options with which the engine opens `log`.
 fn engine_options(
     settings: &Settings,
     log: Arc<dyn LogStore>,
+    backups: BackupOptions,
     mode: Mode,
     hooks: &Hooks,
 ) -> Options {
     Options {
         log,
+        backups,
         data_dir: settings.data.clone(),
         create_topics: settings.create_topics,
         default_partitions: settings.default_partitions,

@@ -9,8 +9,8 @@ use clap::{Args, Command, CommandFactory as _, FromArgMatches as _, Parser, Subc
 
 use crate::commands::{
     apply, audit, backup, bench, binding, clean, clock, cluster, completions, console, consume,
-    cron, demo, dev, dlq, erase, export, group, inspect, module, produce, queue, replay, schedule,
-    serve, status, timeline, token, top, topic, trace, webhook,
+    cron, demo, dev, dlq, erase, export, group, inspect, module, produce, queue, replay, restore,
+    schedule, secrets, serve, status, timeline, token, top, topic, trace, webhook,
 };
 use crate::output::OutputFormat;
 use crate::{Failure, Hooks, Output, Result, Session, help, logging, usage};
@@ -37,12 +37,14 @@ struct Global {
     /// Output format: text, or one JSON object per line
     #[arg(short, long, global = true, value_enum, default_value_t, value_name = "FORMAT")]
     output: OutputFormat,
-    /// Broker to connect to: a data directory, a connection file, or quic://HOST:PORT
+    /// Broker to connect to: a data directory, a connection file, quic://HOST:PORT, or an HTTP URL
+    ///
+    /// With the https:// or http:// URL of the broker's HTTP port, no UDP is needed.
     ///
     /// Default: LOGMILL_CONNECT, then the nearest .logmill/connection.json in this directory or
     /// above, then the broker that this user runs. LOGMILL_TOKEN sets the token if no connection
     /// file has one.
-    #[arg(long, global = true, value_name = "FILE|quic://HOST:PORT")]
+    #[arg(long, global = true, value_name = "FILE|URL")]
     connect: Option<String>,
     /// Trust the certificate authorities in this PEM file
     ///
@@ -83,6 +85,7 @@ enum Commands {
     #[command(after_help = "Example:\n  logmill console")]
     Console,
     Backup(backup::Args),
+    Restore(restore::Args),
     Erase(erase::Args),
     /// Remove deleted and expired data from the disk or the bucket now
     ///
@@ -94,6 +97,8 @@ enum Commands {
     Audit(audit::Args),
     #[command(subcommand)]
     Clock(clock::Commands),
+    #[command(subcommand)]
+    Secrets(secrets::Commands),
     #[command(subcommand)]
     Cluster(cluster::Commands),
     #[command(subcommand)]
@@ -215,6 +220,8 @@ impl Commands {
             Self::Erase(args) => args.run(session).await,
             Self::Clean => clean::run(session).await,
             Self::Audit(args) => args.run(session).await,
+            Self::Secrets(command) => command.run(session).await,
+            Self::Restore(args) => args.run(session).await,
             Self::Clock(command) => command.run(session).await,
             Self::Cluster(command) => command.run(session).await,
             Self::Topic(command) => command.run(session).await,

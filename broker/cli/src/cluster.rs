@@ -1,9 +1,21 @@
 //! Joins a cluster. This is the only module that depends on the `cluster` feature.
 
-#[cfg(feature = "cluster")]
-pub(crate) use logmill_cluster::join;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_log::Cluster;
 
 use crate::Result;
+
+/// Connects to the object store of a backup repository; `None` in a build without object stores.
+pub(crate) const CONNECT_STORE: Option<logmill_backup::ConnectStore> = {
+    #[cfg(feature = "cluster")]
+    let connect = Some(logmill_cluster::connect_backup_store as _);
+    #[cfg(not(feature = "cluster"))]
+    let connect = None;
+    connect
+};
 
 const UNSUPPORTED: &str =
     "this binary was built without the cluster feature; rebuild it with the default features";
@@ -14,16 +26,36 @@ pub(crate) fn ensure_supported() -> Result<()> {
     Ok(())
 }
 
-/// Stands in for `logmill_cluster::join` in a build without cluster support, and always fails.
-#[cfg(not(feature = "cluster"))]
-pub(crate) async fn join(
-    _url: &str,
-    _data: &std::path::Path,
-    _restore_from: Option<&std::path::Path>,
-    _is_backup: bool,
-    _write_interval: Option<std::time::Duration>,
-    _shard_count: Option<u16>,
-    _list_imports: logmill_engine::split::ListImports,
-) -> Result<std::sync::Arc<dyn logmill_log::Cluster>> {
-    anyhow::bail!(UNSUPPORTED)
+/// How a broker joins a cluster; see `logmill_cluster::JoinOptions`, which a build without clusters lacks.
+#[derive(Default)]
+#[cfg_attr(not(feature = "cluster"), expect(dead_code, reason = "no cluster is joined"))]
+pub(crate) struct Join<'a> {
+    pub(crate) restore_from: Option<&'a Path>,
+    pub(crate) must_be_new: bool,
+    pub(crate) write_interval: Option<Duration>,
+    pub(crate) shard_count: Option<u16>,
+    pub(crate) upgrades_format: bool,
+}
+
+impl Join<'_> {
+    /// Opens or creates the cluster at `url`, for a broker with the data directory `data`.
+    #[cfg(feature = "cluster")]
+    pub(crate) async fn run(self, url: &str, data: &Path) -> Result<Arc<dyn Cluster>> {
+        let Self { restore_from, must_be_new, write_interval, shard_count, upgrades_format } = self;
+        let options = logmill_cluster::JoinOptions {
+            restore_from,
+            must_be_new,
+            write_interval,
+            shard_count,
+            upgrades_format,
+            list_imports: logmill_wasm::list_imports,
+        };
+        Ok(Box::pin(logmill_cluster::join(url, data, options)).await?)
+    }
+
+    /// Fails, since this build has no clusters.
+    #[cfg(not(feature = "cluster"))]
+    pub(crate) async fn run(self, _url: &str, _data: &Path) -> Result<Arc<dyn Cluster>> {
+        anyhow::bail!(UNSUPPORTED)
+    }
 }

@@ -18,7 +18,10 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Investigate", &["trace", "timeline", "top", "console", "audit"]),
     (
         "Operate",
-        &["serve", "token", "backup", "erase", "clean", "cluster", "clock", "inspect", "bench"],
+        &[
+            "serve", "token", "secrets", "backup", "restore", "erase", "clean", "cluster", "clock",
+            "inspect", "bench",
+        ],
     ),
 ];
 
@@ -84,7 +87,8 @@ mod tests {
         fn check(command: &mut Command) {
             let help = command.render_help().to_string();
             assert!(help.lines().count() <= 40, "{help}");
-            command.get_subcommands_mut().for_each(check);
+            // The built-in command `help` has no `-h`.
+            command.get_subcommands_mut().filter(|sub| sub.get_name() != "help").for_each(check);
         }
         let mut root = crate::command().term_width(100);
         root.build();

@@ -28,6 +28,7 @@ mod project;
 mod quantity;
 mod record_json;
 mod record_text;
+mod repository;
 mod secret_source;
 mod session;
 mod terminal;

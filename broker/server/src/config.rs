@@ -21,11 +21,12 @@ use bytesize::ByteSize;
 use figment::Figment;
 use figment::providers::{Format, Serialized, Toml};
 use figment::value::{Dict, Value};
-use logmill_engine::{Budgets, StateBudget};
+use logmill_backup::Location;
+use logmill_engine::{BackupOptions, Budgets, StateBudget};
 use logmill_http::ConsoleMode;
 use logmill_kafka::split_host;
 use logmill_model::limits::{PARTITIONS_MAX, SHARDS_MAX};
-use logmill_model::{BudgetKind, as_ms, format_duration, parse_duration};
+use logmill_model::{BackupRetention, BudgetKind, as_ms, format_duration, parse_duration};
 use logmill_platform::MemoryUse;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
@@ -63,6 +64,10 @@ pub struct Config {
     /// Whether a TLS-terminating proxy is in front of the HTTP address. If true, requests need no
     /// TLS and may name any host.
     pub http_behind_proxy: bool,
+    /// Whether native clients may connect through a WebSocket at the HTTP address, for networks without
+    /// UDP. That exposes administration wherever HTTP is reachable. If unset, only connections from this
+    /// machine may, which includes forwarded ports, and none with `http_behind_proxy`.
+    pub http_tunnel: Option<bool>,
     /// Whether all TCP listeners accept clients without TLS on any address. Only for a private network, such as that of
     /// a Compose file: anyone who can read its traffic gets tokens and records. Clients still authenticate.
     pub allow_plaintext: bool,
@@ -102,9 +107,24 @@ pub struct Config {
     /// `restore_from`, it must be a multiple of the backup's, which is the only way to change it. If
     /// unset, it is that of the existing cluster or the backup, or else 1.
     pub shards: Option<u16>,
-    /// A backup, or a stopped broker's data directory, that seeds an empty `store`. The broker does
-    /// not start if `store` has a log that was not restored from it.
+    /// A stopped broker's data directory, or a directory with backups of which the newest is used, that
+    /// seeds an empty `store`. The broker does not start if `store` has a log that was not restored from it.
+    /// Remove this setting after the restore. `logmill restore` needs no setting, and can choose a generation.
     pub restore_from: Option<PathBuf>,
+    /// The repository for scheduled backups: the absolute path of a directory, or `s3://BUCKET/PREFIX`, the
+    /// same with `gs` or `az`. If unset, backups are made only by `logmill backup`.
+    pub backup_to: Option<String>,
+    /// The time between two backups to `backup_to`; at least 1s. Without `backup_to`, it is the interval that the
+    /// alert on the age of backups expects.
+    #[schemars(schema_with = "duration_schema")]
+    pub backup_every: Period,
+    /// The retention of the backups in `backup_to`: a number of generations, or a duration such as `30d`. The
+    /// newest is always kept. If unset, it stays as it was, and is 14 days at first.
+    #[schemars(schema_with = "retention_schema")]
+    pub backup_keep: Option<BackupRetention>,
+    /// Whether data of an earlier format is upgraded at startup. Earlier versions then cannot read it, so make a
+    /// backup first. In a cluster, all other brokers must be stopped.
+    pub upgrade_format: bool,
     /// Whether deploys and Kafka clients create missing topics. If false, a deploy with a missing
     /// source, output or dead-letter topic is rejected.
     pub create_topics: bool,
@@ -118,14 +138,14 @@ pub struct Config {
     /// The file with the private key of the certificate (PEM). It must be readable only by its
     /// owner, or also by its group if root owns it. It is reloaded with the certificate.
     pub tls_key: Option<PathBuf>,
-    /// The file of accepted operator tokens: one hexadecimal SHA-256 hash per line, as printed by
-    /// `printf %s "$TOKEN" | sha256sum`. Text after the hash and lines that begin with `#` are
-    /// ignored. If unset, a broker on loopback creates a token. SIGHUP reloads the file.
+    /// The file of accepted operator tokens. Each line has a hexadecimal SHA-256 hash, as printed by
+    /// `printf %s "$TOKEN" | sha256sum`, and then the name under which that operator is audited. `#`
+    /// begins a comment. If unset, a broker on loopback creates a token. SIGHUP reloads the file.
     pub token_file: Option<PathBuf>,
-    /// The file with the key that encrypts secrets in the log: 64 hexadecimal digits. It must be
-    /// readable only by its owner, or also by its group if root owns it. If unset, a standalone
-    /// broker creates one in its data directory. All brokers of a cluster must use the same key.
-    /// Backups exclude the key, so keep a copy.
+    /// The file with the keys for the secrets in the log, one per line, each of 64 hexadecimal digits.
+    /// The first encrypts, and all decrypt. The file must be readable only by its owner, or also by
+    /// its group if root owns it. If unset, a standalone broker creates one in its data directory.
+    /// All brokers of a cluster must use the same keys. Backups exclude them, so keep a copy.
     pub secrets_key: Option<PathBuf>,
     /// The maximum number of client connections of all protocols. A token gets at most four fifths
     /// of those that other tokens do not use, and another 1% (at least 8 connections) is reserved
@@ -229,6 +249,7 @@ impl Config {
             http: address(7461),
             console: None,
             http_behind_proxy: false,
+            http_tunnel: None,
             allow_plaintext: false,
             kafka: ListenAddress::At(address(7462)),
             kafka_advertise: None,
@@ -242,6 +263,10 @@ impl Config {
             store_write_interval_ms: None,
             shards: None,
             restore_from: None,
+            backup_to: None,
+            backup_every: Period(BackupOptions::EVERY),
+            backup_keep: None,
+            upgrade_format: false,
             create_topics: true,
             default_partitions: 1,
             tls_cert: None,
@@ -347,6 +372,27 @@ impl Config {
         )))
     }
 
+    /// Returns the repository of the scheduled backups, if there is a schedule.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if a setting for backups is invalid.
+    pub fn backup_location(&self) -> Result<Option<Location>, Error> {
+        if self.backup_every.0 < Duration::from_secs(1) {
+            return Err(Error::Config(
+                "backup_every is too small; set it to 1s or more".to_owned(),
+            ));
+        }
+        match &self.backup_to {
+            Some(to) => Location::parse(to)
+                .map(Some)
+                .map_err(|error| Error::Config(format!("backup_to: {error}"))),
+            None if self.backup_keep.is_some() => Err(Error::Config(
+                "backup_keep applies only to scheduled backups; also set backup_to".to_owned(),
+            )),
+            None => Ok(None),
+        }
+    }
+
     /// Checks the settings that apply only to a cluster.
     fn check_store(&self) -> Result<(), Error> {
         let text = match (&self.store, self.store_write_interval_ms) {
@@ -405,6 +451,11 @@ enum Transport {
 /// The JSON Schema of a size: a number of bytes, or a string with a unit.
 fn size_schema(_: &mut SchemaGenerator) -> Schema {
     schemars::json_schema!({"type": ["integer", "string"], "format": "size"})
+}
+
+/// The JSON Schema of a retention: a count, or a duration with a unit.
+fn retention_schema(_: &mut SchemaGenerator) -> Schema {
+    schemars::json_schema!({"type": ["integer", "string"]})
 }
 
 fn duration_schema(_: &mut SchemaGenerator) -> Schema {
@@ -528,6 +579,7 @@ impl Settings {
         config.check_default_partitions()?;
         config.proxy()?;
         config.check_store()?;
+        config.backup_location()?;
         config.check_public_listeners()?;
 
         let too_small = |key: &str, min: &dyn Display| {

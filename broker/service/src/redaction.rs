@@ -57,6 +57,10 @@ impl<'a> Redactor<'a> {
 
         // Only administrators may list tokens, and see paths.
         status.unreadable_access_keys.clear();
+        if let Some(failure) = status.backups.as_mut().and_then(|backups| backups.failure.as_mut())
+        {
+            "the reason requires an administrator's token".clone_into(failure);
+        }
         for corruption in &mut status.corrupt {
             "a file of the log".clone_into(&mut corruption.file);
         }

@@ -109,16 +109,35 @@ impl Admin {
         self.call(ops::ClockAccept { mode }).await
     }
 
-    /// Copies all durable data to the directory `to`, an absolute path on the broker's machine, and
-    /// returns when the copy is complete. [`status`](Self::status) shows the progress. In a
-    /// cluster, this copies all shards to an empty directory on the machine of the controller
-    /// shard's owner.
+    /// Adds a generation with all durable data to the backup repository `to`, and returns when it is
+    /// complete. `to` is an absolute path on the broker's machine, or the URL of an object store. In
+    /// a cluster, the owner of the controller shard copies all shards. [`status`](Self::status)
+    /// shows the progress, and [`ops::Backup`] has further options.
     ///
     /// # Errors
-    /// [`Error::Rejected`] as a bad request if the directory is neither empty nor a backup of this
-    /// broker, and as an internal error if it cannot be written or a log file is corrupt.
+    /// [`Error::Rejected`] if `to` is neither empty nor a repository, it cannot be written, or a log
+    /// file is corrupt.
     pub async fn backup(&self, to: String) -> Result<BackupReport, Error> {
-        self.call(ops::Backup { to }).await
+        self.call(ops::Backup { to: Some(to), keep: None, verify_all: false }).await
+    }
+
+    /// Describes the keys that encrypt the secrets in the broker's log, in the order of its key
+    /// file, and then those that it lacks although secrets need them.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] unless the token is an administrator's.
+    pub async fn secrets_keys(&self) -> Result<Vec<logmill_wire::SecretsKeyUse>, Error> {
+        self.call(ops::SecretsStatus).await
+    }
+
+    /// Encrypts all secrets that the broker can read with its first key, and then describes the
+    /// keys like [`secrets_keys`](Self::secrets_keys).
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if the broker has no key, or the brokers of a cluster have different
+    /// first keys.
+    pub async fn reencrypt_secrets(&self) -> Result<Vec<logmill_wire::SecretsKeyUse>, Error> {
+        self.call(ops::SecretsReencrypt).await
     }
 
     /// Uploads a module: a WebAssembly component. Uploading the same bytes again has no effect.

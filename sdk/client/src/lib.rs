@@ -48,6 +48,7 @@ mod error;
 #[cfg(test)]
 mod fake_broker;
 mod fingerprint;
+mod handshake;
 mod link;
 mod liveness;
 mod options;
@@ -59,6 +60,7 @@ mod stream;
 mod subscriber;
 mod tls;
 mod transport;
+mod tunnel;
 mod worker;
 
 /// Compiles the example in the README.
@@ -78,19 +80,20 @@ pub use fingerprint::Fingerprint;
 /// All domain types. The commonly used ones are also at the root of this crate.
 pub use logmill_model as model;
 pub use logmill_model::{
-    Backoff, BackupReport, BatchBuilder, BudgetKind, Compression, ConsumerSpec, CorruptOffsets,
-    CorruptionDescription, Counts, CronName, Csn, DeadLetter, DedupeWindow, DeliverAt,
-    DeliverySpec, DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
-    DiskLevel, DiskUsage, Envelope, EnvironmentName, Epoch, EventTime, FailureReason,
-    FilterPolicyScope, Grant, GroupName, Header, HeaderRole, HttpGrants, Idempotency,
-    IdempotencyScope, KafkaChange, KafkaCleanup, KafkaSettings, LabelChange, LaneId, LimitsChange,
-    LogLevel, MisplacedKeys, ModuleDescription, ModuleDigest, ModuleLimits, Offset, OnExpired,
-    OnFull, Order, OutputGrant, Owner, PartitionId, Placement, PlacementRequest, PlainBatch,
-    Pointer, PolicyChange, ProducerName, ProducerStamp, ProjectName, Quotas, Record, RecordBatch,
-    RecordConditions, RecordSelection, RecordSize, RecordSource, ResourceKind, RetentionLimit,
-    Right, Rights, ScheduleId, SealedSecret, Secret, SecretHeader, ShardId, StartPosition,
-    StreamSpec, Timestamp, TokenDescription, TokenName, TopicId, TopicLabels, TopicName,
-    TopicPattern, TopicPolicy, Unrouted, WebhookKey, WebhookScheme, WebhookSettings, World,
+    Backoff, BackupReport, BackupRetention, BatchBuilder, BudgetKind, Compression, ConsumerSpec,
+    CorruptOffsets, CorruptionDescription, Counts, CronName, Csn, DeadLetter, DedupeWindow,
+    DeliverAt, DeliverySpec, DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch,
+    DeploymentSpec, DiskLevel, DiskUsage, Envelope, EnvironmentName, Epoch, EventTime,
+    FailureReason, FilterPolicyScope, Grant, GroupName, Header, HeaderRole, HttpGrants,
+    Idempotency, IdempotencyScope, KafkaChange, KafkaCleanup, KafkaSettings, LabelChange, LaneId,
+    LimitsChange, LogLevel, MisplacedKeys, ModuleDescription, ModuleDigest, ModuleLimits, Offset,
+    OnExpired, OnFull, Order, OutputGrant, Owner, PartitionId, Placement, PlacementRequest,
+    PlainBatch, Pointer, PolicyChange, ProducerName, ProducerStamp, ProjectName, Quotas, Record,
+    RecordBatch, RecordConditions, RecordSelection, RecordSize, RecordSource, ResourceKind,
+    RetentionLimit, Right, Rights, ScheduleId, SealedSecret, Secret, SecretHeader, ShardId,
+    StartPosition, StreamSpec, Timestamp, TokenDescription, TokenName, TopicId, TopicLabels,
+    TopicName, TopicPattern, TopicPolicy, Unrouted, WebhookKey, WebhookScheme, WebhookSettings,
+    World,
 };
 /// All types of the protocol. The commonly used ones are also at the root of this crate.
 pub use logmill_wire as wire;

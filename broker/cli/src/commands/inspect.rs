@@ -138,6 +138,7 @@ impl Directory {
         let storage =
             opened.with_context(|| format!("cannot open data directory {}", dir.display()))?;
         logmill_log::require_format(&storage)?;
+        crate::repository::require_no_repository(dir)?;
         let journal = dir.join("journal");
         let entries = std::fs::read_dir(&journal);
         if entries.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {

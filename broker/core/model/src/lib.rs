@@ -42,6 +42,7 @@ pub mod limits;
 mod message;
 mod module;
 mod names;
+pub mod newer;
 mod offset_set;
 mod outgoing_webhook;
 mod owner;
@@ -91,7 +92,7 @@ pub use deployment::{
     InapplicableSetting, LimitsChange, ModuleLimits, OnFailure, Order, OutputGrant, Overflow,
     QueueLifetime, QueueSpec, Reference, RouteTarget, Unrouted, Update,
 };
-pub use disk::{BackupReport, CommitClass, DiskLevel, DiskUsage};
+pub use disk::{BackupReport, BackupRetention, CommitClass, DiskLevel, DiskUsage};
 pub use duration::{as_ms, format_duration, parse_duration};
 pub use envelope::{BatchOrigin, ENVELOPE_BYTES, Envelope, ProducerStamp};
 pub use error::Error;

@@ -20,9 +20,9 @@
 
 use crate::{Change, ChangeReport, Mode};
 use logmill_model::{
-    BackupReport, CronName, DeploymentName, Exchange, GroupName, Idempotency, KafkaChange,
-    LabelChange, ModuleDescription, ModuleDigest, Offset, Owner, PlacementRequest, PolicyChange,
-    ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, ShardId, Timestamp,
+    BackupReport, BackupRetention, CronName, DeploymentName, Exchange, GroupName, Idempotency,
+    KafkaChange, LabelChange, ModuleDescription, ModuleDigest, Offset, Owner, PlacementRequest,
+    PolicyChange, ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, ShardId, Timestamp,
     TokenDescription, TokenName, TopicLabels, TopicName, TopicPolicy, WebhookScheme,
 };
 use serde::{Deserialize, Serialize};
@@ -35,9 +35,46 @@ use crate::{
     ErasureId, ErasureReport, ErasureRequest, ErasureStatus, GroupAssignment, GroupDescription,
     ModuleLogLine, MovedLane, MovedOffset, OpenTransaction, QueueReply, RepairChoices,
     ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ResetRequest,
-    ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane,
+    ScheduleDescription, ScheduleRequest, SchedulesPage, SecretsKeyUse, SettingChange, SkippedLane,
     TopicDescription, TopicPartition, VersionDescription, WebhookHeader, WebhookSecret,
 };
+
+/// The operations that keep working for the clients of every earlier release with the same major
+/// version, as do the streams for producing and subscribing. The others may need a client or a
+/// command line of the broker's own minor release.
+///
+/// Their requests gain only optional fields. Their responses may gain fields, and cases of the enums
+/// that have a variant `Unlisted`. Any other enum in them never changes: a new kind of setting gets a
+/// field of its own.
+pub const STABLE: [&str; 27] = [
+    "topic.ls",
+    "topic.describe",
+    "producer.register",
+    "module.describe",
+    "group.poll",
+    "group.commit",
+    "group.leave",
+    "group.ls",
+    "group.describe",
+    "queue.poll",
+    "queue.pending",
+    "queue.release",
+    "state.read",
+    "state.wait",
+    "dlq.ls",
+    "dlq.redrive",
+    "dlq.purge",
+    "replay.start",
+    "replay.stages",
+    "replay.ls",
+    "replay.show",
+    "replay.set",
+    "replay.confirm",
+    "erasure.start",
+    "erasure.ls",
+    "schedule.create",
+    "schedule.cancel",
+];
 
 operations! {
     /// Makes several changes of definitions, each after those that it depends on, and returns a
@@ -152,12 +189,22 @@ operations! {
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
     } -> (), Admin, unless |op| op.mode == Mode::DryRun => Read;
-    /// Copies all durable data to a directory on the broker's machine. If there are several shards,
-    /// each gets a subdirectory.
+    /// Adds a generation with all durable data to a backup repository, and prunes earlier ones.
     "backup" Backup {
-        /// The absolute path of the directory.
-        pub to: String,
+        /// The repository: the absolute path of a directory on the broker's machine, or the URL of an
+        /// object store. If absent, it is that of the broker's schedule.
+        pub to: Option<String>,
+        /// The retention from now on. If absent, it stays as it is.
+        pub keep: Option<BackupRetention>,
+        /// Whether to read back the data that an object store already has, and replace what is
+        /// damaged. A directory is always checked in this way.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub verify_all: bool,
     } -> BackupReport, Admin;
+    /// Describes the broker's secrets keys, and those that it lacks although secrets need them.
+    "secrets.status" SecretsStatus -> Vec<SecretsKeyUse>, Read;
+    /// Encrypts all secrets with the broker's first secrets key, and then describes the keys.
+    "secrets.reencrypt" SecretsReencrypt -> Vec<SecretsKeyUse>, Admin;
     /// Starts a full pass in each shard, which removes all deleted, expired and superseded data from
     /// its storage. Returns at once; repeat the request with `passes` to follow the progress.
     "clean" Clean {
@@ -606,6 +653,8 @@ responses! {
     Status(BrokerStatus) in Box,
     /// The report of a finished backup.
     Backup(BackupReport),
+    /// The secrets keys, in the order of the key file.
+    Secrets(Vec<SecretsKeyUse>),
     /// The progress of a requested full pass, in each shard.
     Clean(Vec<CleanProgress>),
     /// What an erasure removes and leaves.
@@ -882,6 +931,7 @@ impl Sharded for Status {
 
         all.corrupt.extend(more.corrupt);
         all.unreadable_webhook_secrets.extend(more.unreadable_webhook_secrets);
+        all.backups = all.backups.take().or(more.backups);
 
         // Every shard has a copy of the tokens.
         all.unreadable_access_keys.extend(more.unreadable_access_keys);
@@ -916,5 +966,17 @@ impl Sharded for AuditLs {
         // Keep the newest entries.
         let excess = all.len().saturating_sub(self.0.max as usize);
         all.drain(..excess);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_stable_operation_is_renamed_or_removed() {
+        for name in STABLE {
+            assert!(Request::NAMES.contains(&name), "{name}");
+        }
     }
 }

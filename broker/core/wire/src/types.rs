@@ -18,6 +18,7 @@ mod record_json;
 mod replay;
 mod reset;
 mod schedule;
+mod secrets;
 mod timeline;
 mod trace;
 mod version;
@@ -30,11 +31,11 @@ pub use dead_letter_status::{
 };
 pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOffset};
 pub use describe::{
-    BackupProgress, BrokerStatus, BudgetUsage, CallsDescription, ClockJump, DeploymentDescription,
-    DeploymentStatus, ExpressionFailures, ForwardingQueue, HistoryHold, LaneDescription, LaneState,
-    LostOffsets, ModuleLogLine, OpenTransaction, PartitionDescription, RequestsDescription,
-    SkippedLane, StreamLaneDescription, TaskPanics, TopicDescription, UnconfirmedClock,
-    WaitingCall, WaitingReplay,
+    BackupProgress, BackupStatus, BrokerStatus, BudgetUsage, CallsDescription, ClockJump,
+    DeploymentDescription, DeploymentStatus, ExpressionFailures, ForwardingQueue, HistoryHold,
+    LaneDescription, LaneState, LostOffsets, ModuleLogLine, OpenTransaction, PartitionDescription,
+    RequestsDescription, SkippedLane, StreamLaneDescription, TaskPanics, TopicDescription,
+    UnconfirmedClock, WaitingCall, WaitingReplay,
 };
 pub use erasure::{
     CleanProgress, CompletedPass, DeletionStatus, ErasedModule, ErasedTopic, ErasureId,
@@ -66,6 +67,7 @@ pub use reset::{MovedLane, ResetRequest};
 pub use schedule::{
     CronDescription, CronEntry, DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage,
 };
+pub use secrets::SecretsKeyUse;
 pub use timeline::{
     TimelineCause, TimelineChange, TimelineEvent, TimelineFailure, TimelineKind, TimelineOmission,
     TimelinePage, TimelineQuery, TimelineValue, TimelineWriter,

@@ -38,6 +38,7 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
+use crate::backup::BackupContext;
 use crate::components::Components;
 use crate::deployments::Reports;
 use crate::deployments::reset::Cursors;
@@ -165,7 +166,8 @@ impl Engine {
         let supervisor = Supervisor::new(Arc::clone(&db), Arc::new(modules), workers, lanes);
 
         let options = Arc::new(options);
-        let (topics, cursors) = topics_and_cursors(&supervisor, &options);
+        let (topics, cursors) =
+            topics_and_cursors(&supervisor, &options, &objects, recovered.cluster);
         let groups = Arc::clone(&topics.executor.groups);
         let transactions =
             Transactions::new(topics.clone(), Arc::clone(&groups), recovered.cluster);
@@ -311,6 +313,8 @@ impl Engine {
         self.supervise_cancelable("erasures", move || erasures.clone().coordinate());
         let deletion = self.deletion().clone();
         self.supervise_cancelable("full passes", move || deletion.clone().run_passes(interval));
+        let backups = Arc::clone(self.backups());
+        self.supervise_cancelable("backups", move || Arc::clone(&backups).run_schedule());
 
         let maintain = maintenance.attach(self.0.db.clone());
         self.supervise("log maintenance", move |_, stop| maintain(stop));
@@ -698,6 +702,7 @@ impl Engine {
             history_holds: self.replays().holds(),
             panics: self.0.db.tasks.recent_panics(),
             backup: self.backups().progress(),
+            backups: self.backups().status(),
             deletion: vec![self.deletion().status()],
             open_dead_letters: self.dead_letters().count_open(),
             topics: self.topics().list(),
@@ -787,14 +792,25 @@ impl Engine {
 
 /// Builds the handles for topics and cursors, together with the executor and the other handles that
 /// those contain.
-fn topics_and_cursors(supervisor: &Arc<Supervisor>, options: &Arc<Options>) -> (Topics, Cursors) {
+fn topics_and_cursors(
+    supervisor: &Arc<Supervisor>,
+    options: &Arc<Options>,
+    objects: &Arc<dyn logmill_log::Objects>,
+    cluster: logmill_model::ClusterId,
+) -> (Topics, Cursors) {
     let db = || Arc::clone(&supervisor.db);
     let supervisor = || Arc::clone(supervisor);
     let secrets = Secrets(options.secrets_key.clone());
     let replays = Arc::new(Replays::new(supervisor(), options.create_topics));
     let reconciler = Reconciler { db: db(), supervisor: supervisor(), replays };
     let dead_letters = DeadLetters { db: db(), supervisor: supervisor(), shared: Arc::default() };
-    let backups = Arc::new(Backups::new(db(), supervisor().stopping.clone()));
+    let context = BackupContext {
+        options: options.backups.clone(),
+        objects: Arc::clone(objects),
+        cluster,
+        data_dir: options.data_dir.clone(),
+    };
+    let backups = Arc::new(Backups::new(db(), supervisor().stopping.clone(), context));
     let executor = Executor {
         db: db(),
         supervisor: supervisor(),

@@ -55,6 +55,8 @@ pub struct Options {
     pub state_history: Duration,
     /// The time within which deleted, expired and superseded data must leave the log's storage.
     pub deletion_deadline: Duration,
+    /// The schedule of backups, and their access to object stores.
+    pub backups: crate::BackupOptions,
     /// The memory limit for module state, and the threshold at which that state is written to disk.
     /// All shards of a process share it.
     pub state_budget: Arc<StateBudget>,
@@ -104,6 +106,7 @@ impl Options {
             retention_interval: Duration::from_secs(1),
             state_history: Duration::from_secs(3600),
             deletion_deadline: Self::DELETION_DEADLINE,
+            backups: crate::BackupOptions::default(),
             state_budget: StateBudget::new(
                 StateBudget::default_memory_bytes(),
                 StateBudget::CHECKPOINT_BYTES,

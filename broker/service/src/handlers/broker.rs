@@ -82,7 +82,39 @@ impl Handler for ops::Backup {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().backups().create(self.to.into()).await
+        cx.engine().backups().create(self).await
+    }
+}
+
+impl Handler for ops::SecretsStatus {
+    const SCOPE: Scope = Scope::Controller;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Administrator
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        Ok(cx.engine().executor().secrets_keys())
+    }
+}
+
+impl Handler for ops::SecretsReencrypt {
+    const SCOPE: Scope = Scope::Controller;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Administrator
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let executor = cx.engine().executor();
+        executor.reencrypt_secrets().await?;
+        // Each shard stores its own copy of the secrets. This also waits for those of an earlier request.
+        let holders = executor.secret_holders();
+        cx.wait_for_replicas(
+            holders.iter().flat_map(|name| cx.affected_shards(Some(name))).collect(),
+        )
+        .await?;
+        Ok(executor.secrets_keys())
     }
 }
 

@@ -24,11 +24,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use logmill_log::storage::is_volume_entry;
-use logmill_log::{CLUSTER_FILE, FORMAT_VERSION, require_json_format};
+use logmill_log::{CLUSTER_FILE, FORMAT_VERSION, UpgradeRequired, require_json_format};
 use logmill_model::limits::SHARDS_MAX;
 use logmill_model::{ClusterId, ShardId};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload};
+use object_store::{
+    ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload, UpdateVersion,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
@@ -78,6 +80,18 @@ struct Cluster {
     /// The cluster ID, in hexadecimal.
     cluster: String,
     shard_count: u16,
+}
+
+impl Cluster {
+    /// Decodes the `cluster.json` of the bucket at `url`. Fails if this broker cannot read its format.
+    fn parse(json: &[u8], url: &str) -> Result<Self, Error> {
+        require_json_format(json)
+            .map_err(|mismatch| Error::Format { place: url.to_owned(), mismatch })?;
+        serde_json::from_slice(json).map_err(|error| Error::Foreign {
+            url: url.to_owned(),
+            what: format!("failed to parse {CLUSTER_FILE}: {error}"),
+        })
+    }
 }
 
 impl Bucket {
@@ -147,11 +161,8 @@ impl Bucket {
             },
         };
 
-        require_json_format(&found)
-            .map_err(|mismatch| Error::Format { place: url.to_owned(), mismatch })?;
+        let found = Cluster::parse(&found, url)?;
         let bad = |what: String| Error::Foreign { url: url.to_owned(), what };
-        let found: Cluster = serde_json::from_slice(&found)
-            .map_err(|error| bad(format!("failed to parse {CLUSTER_FILE}: {error}")))?;
         let cluster =
             found.cluster.parse().map_err(|error| bad(format!("{CLUSTER_FILE}: {error}")))?;
         let shard_count = found.shard_count;
@@ -182,6 +193,50 @@ impl Bucket {
             is_local,
             write_interval,
         })
+    }
+
+    /// Reads `cluster.json` as it is now, with the version of the object.
+    async fn read_cluster(&self) -> Result<(Cluster, UpdateVersion), Error> {
+        let failed = |error| Error::store(&self.url, error);
+        let found = self.store.get(&self.path(CLUSTER_FILE)).await.map_err(failed)?;
+        let version =
+            UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
+        Ok((Cluster::parse(&found.bytes().await.map_err(failed)?, &self.url)?, version))
+    }
+
+    /// Fails unless the bucket now has the format that this broker writes.
+    pub(crate) async fn require_current_format(&self) -> Result<(), Error> {
+        let (Cluster { format, .. }, _) = self.read_cluster().await?;
+        if format == FORMAT_VERSION {
+            return Ok(());
+        }
+        Err(Error::UpgradeRequired {
+            url: self.url.clone(),
+            required: UpgradeRequired { found: format },
+        })
+    }
+
+    /// Raises the bucket's format to the one that this broker writes, so that no earlier broker opens
+    /// a shard again. It never lowers the format, even if another broker raises it concurrently.
+    pub(crate) async fn upgrade_format(&self) -> Result<(), Error> {
+        let (found, version) = self.read_cluster().await?;
+        if found.format == FORMAT_VERSION {
+            return Ok(());
+        }
+
+        let json = serde_json::to_vec(&Cluster { format: FORMAT_VERSION, ..found });
+        let mode = if self.has_conditional_updates() {
+            PutMode::Update(version)
+        } else {
+            PutMode::Overwrite
+        };
+        let json = json.expect("it has only plain fields");
+        match self.store.put_opts(&self.path(CLUSTER_FILE), json.into(), mode.into()).await {
+            Ok(_) => tracing::info!(format = FORMAT_VERSION, "upgraded the format of the cluster"),
+            Err(object_store::Error::Precondition { .. }) => {}
+            Err(error) => return Err(Error::store(&self.url, error)),
+        }
+        self.require_current_format().await
     }
 
     /// Sets the interval at which a busy log writes small commits. With zero, commits never wait.
@@ -306,7 +361,7 @@ pub(crate) async fn read(
 
 /// Creates a client for the store at `url`, with credentials from the environment. Returns it with
 /// the URL's path prefix. For a `file://` URL, creates the directory.
-fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
+pub(crate) fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
     let bad = |what: String| Error::Url { url: url.to_owned(), what };
     let kinds = "use s3://, gs://, az://, or file:// with an absolute directory path";
     let parsed = reqwest::Url::parse(url).map_err(|_| bad(kinds.to_owned()))?;

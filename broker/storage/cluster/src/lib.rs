@@ -14,6 +14,7 @@
 #![forbid(unsafe_code)]
 
 mod assignment;
+mod backup_store;
 mod bucket;
 mod error;
 mod health;
@@ -23,12 +24,14 @@ mod members;
 mod metered;
 mod objects;
 mod ownership;
+mod release;
 mod restore;
 mod stalls;
 
+pub use backup_store::connect_backup_store;
 pub use bucket::Bucket;
 pub use error::Error;
-pub use join::join;
+pub use join::{JoinOptions, join};
 pub use log::{Sizes, SlateStore};
 pub use members::Members;
 pub use ownership::Ownership;

@@ -1,25 +1,32 @@
-//! Counts the requests to the object store and their bytes, which determine its bill. Also reports
-//! the reads and writes of shards to [`Stalls`], which notices those that are slow or fail.
+//! Counts the requests to the object store and their bytes, which determine its bill, and measures
+//! their errors and latency. Also reports the reads and writes of shards to [`Stalls`], which notices those that are slow or fail.
 //!
 //! The retries of the store's HTTP client happen below this layer, and are not counted.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use logmill_model::ShardId;
-use metrics::counter;
+use metrics::{counter, histogram};
 use object_store::path::Path;
 use object_store::{
     CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta,
     ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
+use tokio::time::Instant;
 
 use crate::stalls::{Class, Stalls, WatchedRequest};
 
 const REQUESTS: &str = "logmill_store_requests_total";
 const BYTES: &str = "logmill_store_bytes_total";
+const ERRORS: &str = "logmill_store_errors_total";
+const SECONDS: &str = "logmill_store_request_seconds";
+/// The time after which a request that its caller gives up counts as an error. An unreachable store
+/// causes no other errors for minutes, since its client keeps retrying.
+const GIVEN_UP_AFTER: Duration = Duration::from_secs(1);
 /// The number of objects that S3 lists per request.
 const PAGE_OBJECTS: usize = 1000;
 
@@ -68,6 +75,61 @@ impl Kind {
     }
 }
 
+/// Records the latency of one request when it is dropped, and whether it has failed.
+struct Measurement {
+    operation: &'static str,
+    begin: Instant,
+    /// Whether the response was an error; `None` while there is no response.
+    has_failed: Option<bool>,
+}
+
+impl Drop for Measurement {
+    fn drop(&mut self) {
+        let elapsed = self.begin.elapsed();
+        histogram!(SECONDS, "op" => self.operation).record(elapsed);
+        // Adding 0 creates the series, without which `rate()` would miss the first error.
+        let has_failed = self.has_failed.unwrap_or(elapsed >= GIVEN_UP_AFTER);
+        counter!(ERRORS, "op" => self.operation).increment(has_failed.into());
+    }
+}
+
+/// Runs a request, and records its latency and whether it has failed.
+async fn measured<T>(
+    operation: &'static str,
+    request: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let mut measurement = Measurement { operation, begin: Instant::now(), has_failed: None };
+    let result = request.await;
+    measurement.has_failed = Some(result.as_ref().is_err_and(is_failure));
+    result
+}
+
+/// Whether an error is a failure of the store, as opposed to an answer that its caller expects.
+fn is_failure(error: &object_store::Error) -> bool {
+    use object_store::Error::{AlreadyExists, NotFound, NotImplemented, NotModified, Precondition};
+    !matches!(
+        error,
+        NotFound { .. }
+            | AlreadyExists { .. }
+            | Precondition { .. }
+            | NotModified { .. }
+            | NotImplemented { .. }
+    )
+}
+
+/// Counts the errors among the results of a listing or a deletion.
+fn count_errors<T: 'static>(
+    operation: &'static str,
+    results: BoxStream<'static, Result<T>>,
+) -> BoxStream<'static, Result<T>> {
+    let count = move |result: &Result<T>| {
+        if result.as_ref().is_err_and(is_failure) {
+            counter!(ERRORS, "op" => operation).increment(1);
+        }
+    };
+    results.inspect(count).boxed()
+}
+
 impl MeteredStore {
     pub(crate) fn new(inner: Arc<dyn ObjectStore>, prefix: Path, stalls: Arc<Stalls>) -> Self {
         Self { inner, prefix, stalls }
@@ -103,7 +165,7 @@ impl MeteredStore {
             }
             object
         };
-        objects.enumerate().map(count).boxed()
+        count_errors("list", objects.enumerate().map(count).boxed())
     }
 }
 
@@ -125,7 +187,7 @@ impl ObjectStore for MeteredStore {
         if let Some(watched) = &watched {
             watched.allow_transfer(payload.content_length() as u64);
         }
-        let result = self.inner.put_opts(path, payload.clone(), options).await;
+        let result = measured("put", self.inner.put_opts(path, payload.clone(), options)).await;
         if let Some(watched) = watched {
             watched.finish(result.as_ref().err());
         }
@@ -144,7 +206,7 @@ impl ObjectStore for MeteredStore {
     ) -> Result<Box<dyn MultipartUpload>> {
         let kind = self.kind(path);
         kind.count_request("put");
-        let inner = self.inner.put_multipart_opts(path, options).await?;
+        let inner = measured("put", self.inner.put_multipart_opts(path, options)).await?;
         Ok(Box::new(MeteredUpload { inner, kind }))
     }
 
@@ -154,7 +216,7 @@ impl ObjectStore for MeteredStore {
         let operation = if is_head { "head" } else { "get" };
         kind.count_request(operation);
         let watched = self.watch(path, operation);
-        match self.inner.get_opts(path, options).await {
+        match measured(operation, self.inner.get_opts(path, options)).await {
             Ok(found) if !is_head => {
                 kind.count_bytes("get", found.range.end - found.range.start);
                 Ok(match watched {
@@ -181,7 +243,7 @@ impl ObjectStore for MeteredStore {
                 Kind::from_path(&prefix, path).count_request("delete");
             }
         };
-        self.inner.delete_stream(paths.inspect(count).boxed())
+        count_errors("delete", self.inner.delete_stream(paths.inspect(count).boxed()))
     }
 
     fn list(&self, dir: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -198,12 +260,12 @@ impl ObjectStore for MeteredStore {
 
     async fn list_with_delimiter(&self, dir: Option<&Path>) -> Result<ListResult> {
         self.kind(dir.unwrap_or(&self.prefix)).count_request("list");
-        self.inner.list_with_delimiter(dir).await
+        measured("list", self.inner.list_with_delimiter(dir)).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
         self.kind(to).count_request("put");
-        self.inner.copy_opts(from, to, options).await
+        measured("put", self.inner.copy_opts(from, to, options)).await
     }
 }
 
@@ -233,12 +295,12 @@ struct MeteredUpload {
 impl MultipartUpload for MeteredUpload {
     fn put_part(&mut self, payload: PutPayload) -> UploadPart {
         self.kind.count_put(&payload);
-        self.inner.put_part(payload)
+        Box::pin(measured("put", self.inner.put_part(payload)))
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
         self.kind.count_request("put");
-        self.inner.complete().await
+        measured("put", self.inner.complete()).await
     }
 
     async fn abort(&mut self) -> Result<()> {

@@ -60,7 +60,7 @@ enum Logs {
 }
 
 impl<'a> Restore<'a> {
-    /// Checks that the backup in `from` is complete and has this broker's format, and locks it.
+    /// Checks that the backup in `from` is complete and has a format that this broker reads, and locks it.
     pub(crate) fn new(
         from: &'a Path,
         scratch: &'a Path,
@@ -286,7 +286,7 @@ fn lock(from: &Path) -> Result<Box<dyn StorageLock>, Error> {
         let cause = "no log found; specify a backup or the data directory of a stopped broker";
         return Err(rejected(from, &cause));
     }
-    let in_use = "a broker is using it: if one is restoring it, start this one afterwards; otherwise stop it, or run `logmill backup` and restore that";
+    let in_use = "a broker is using it: if one is restoring it, start this one afterwards; otherwise stop it, or run `logmill backup` and `logmill restore`";
     storage.lock().map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => rejected(from, &in_use),
         _ => rejected(from, &error),
@@ -309,7 +309,9 @@ impl TemporaryCopy {
         });
         copying.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
         let storage = DiskStorage::open(&copy.0).map_err(failed)?;
-        let journal = JournalStore::new(Arc::new(storage), Settings::default());
+        // Only the copy is upgraded.
+        let settings = Settings { upgrades_format: true, ..Settings::default() };
+        let journal = JournalStore::new(Arc::new(storage), settings);
         Ok((copy, Source::open(&journal).await.map_err(|error| rejected(from, &error))?))
     }
 }

@@ -2,51 +2,65 @@
 //!
 //! [`JournalLog::pin`](crate::JournalLog::pin) *pins* the files that hold all durable entries. The
 //! cleaner may replace them meanwhile, but they stay on disk until the [`PinnedLog`] is dropped.
-//! [`PinnedLog::copy_to`] copies them to the *target* directory, and verifies every entry. The copy
+//! [`PinnedLog::copy_to`] passes them to a [`BackupSink`], and verifies every entry. The copy
 //! of the active file ends with the last pinned entry and a *seal*, the entry that closes a file,
 //! so a broker opens the copy like its own directory after a shutdown.
 //!
-//! While a backup is in progress, the target either contains the file [`INCOMPLETE`], which
-//! prevents opening a log there, or the previous backup. **A target is always a complete backup or
-//! flagged as incomplete.** Identical files that already exist are not copied again, so an
-//! interrupted backup resumes and a later one is incremental. **A backup replaces only an earlier
-//! state of the same log** (`previous.rs`).
-//!
 //! A backup contains the log and the objects, such as modules, that its entries reference. It omits
 //! what a broker regenerates: its certificate, tokens, compiled code and snapshots of its views.
+//!
+//! The crate `logmill-backup` has the sink that stores backups. A restore passes the same files on
+//! to a [`Target`], which writes them to a data directory.
 
 mod copy;
-mod directory;
-mod history;
 mod manifest;
-mod previous;
 mod shards;
 mod source;
 mod target;
 
-use std::io::IoSlice;
-use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
 
-use logmill_model::{BackupReport, ClusterId, Csn, Timestamp, as_ms};
+use logmill_model::{ClusterId, Csn, Timestamp};
 
 use crate::files::{FileSnapshot, LogFile, index_file};
 use crate::format::index_path;
-use crate::read::VisibleLog;
-use crate::{Error, JournalLog};
-
-use crate::error::IoContext as _;
 pub use crate::format::{INCOMPLETE, MANIFEST};
-use crate::storage::{Storage, SyncSite};
+use crate::read::VisibleLog;
 pub use crate::traits::{BackupRequest, Checkpoint};
-use history::BackupHistory;
+use crate::{Error, JournalLog};
 use manifest::Manifest;
 pub use shards::ClusterBackup;
 pub use target::Target;
 
 /// The maximum number of attempts to pin the log's files while the set of them keeps changing.
 const ATTEMPTS_MAX: u32 = 100;
+
+/// The receiver of a backup's files, one after the other. Its methods may block, and their errors
+/// end the backup.
+pub trait BackupSink: Send {
+    /// Takes a file from an earlier backup, if that has it with this `version`, and returns its size.
+    /// Returns `None` if the file must be passed instead.
+    fn reuse(&mut self, _path: &str, _version: &str) -> Option<u64> {
+        None
+    }
+
+    /// Begins the file at `path` in the data directory. If it has a `version`, its content is the
+    /// same whenever it has that version.
+    fn begin_file(&mut self, path: &str, version: Option<&str>) -> Result<(), Error>;
+
+    /// Appends to the current file.
+    fn write(&mut self, bytes: &[u8]) -> Result<(), Error>;
+
+    /// Completes the current file.
+    fn end_file(&mut self) -> Result<(), Error>;
+
+    /// Passes a whole file.
+    fn add_file(&mut self, path: &str, bytes: &[u8]) -> Result<(), Error> {
+        self.begin_file(path, None)?;
+        self.write(bytes)?;
+        self.end_file()
+    }
+}
 
 /// The files of a log up to one commit. They are not removed while this value exists.
 #[derive(Debug)]
@@ -56,48 +70,40 @@ pub struct PinnedLog {
     csn: Csn,
 }
 
-/// The files that a backup consists of.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+/// What a backup of one log consists of.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Copied {
-    /// The path of each file, and its size in bytes.
+    /// The sequence number of its newest commit.
+    pub csn: Csn,
+    /// The path and the size in bytes of each file that a broker needs to start on it.
     pub files: Vec<(String, u64)>,
-    /// The bytes that had to be copied, because the target did not already have them.
-    pub copied_bytes: u64,
+}
+
+impl Copied {
+    /// Returns the total size of the files, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.files.iter().map(|(_, bytes)| bytes).sum()
+    }
 }
 
 impl JournalLog {
-    /// Copies everything that is durable now to the directory that `request` names, and verifies
-    /// the copy. This is the blocking form of [`Log::back_up`](crate::Log::back_up).
+    /// Passes everything that is durable now to the sink of `request`. This is the blocking form of
+    /// [`Log::back_up`](crate::Log::back_up).
     ///
     /// # Errors
     /// Same as the trait method.
-    pub fn back_up(&self, request: &BackupRequest) -> Result<BackupReport, Error> {
-        let started = Instant::now();
-        let storage = self.visible.files.storage();
-        let BackupRequest { to, objects, created, on_progress, .. } = request;
-        let directory = directory::open(to, Path::new(&storage.place()))?;
+    pub fn back_up(&self, request: &BackupRequest) -> Result<Copied, Error> {
         let log = self.pin().ok_or_else(|| {
-            directory::rejected("log files are changing too fast; try again".to_owned())
+            Error::BackupRejected("log files are changing too fast; try again".to_owned())
         })?;
+        let sink = &mut *request.sink.lock();
 
-        let target = Target::begin(Arc::new(directory), log.cluster(), &[objects])?;
-        let mut copied = log.copy_to(&target, &mut |done| on_progress(done, log.bytes()))?;
+        let mut copied = log.copy_to(sink, &mut |done| (request.on_progress)(done, log.bytes()))?;
         // Copied after pinning the log, so that all objects referenced by its entries exist.
-        copy::objects(storage, &target, request, &mut copied)?;
-
-        let manifest = log.manifest(&copied, *created);
-        let paths: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
-        target.finish(&paths, &[objects], &manifest)?;
-        Ok(BackupReport {
-            to: to.display().to_string(),
-            csn: log.csn(),
-            files: copied.files.len() as u64,
-            bytes: copied.files.iter().map(|(_, bytes)| bytes).sum(),
-            copied_bytes: copied.copied_bytes,
-            all_shards: false,
-            elapsed_ms: as_ms(started.elapsed()),
-            warning: None,
-        })
+        copied.files.extend(copy::objects(self.visible.files.storage(), request, sink)?);
+        sink.add_file(MANIFEST, &log.manifest(&copied, request.created))?;
+        Ok(copied)
     }
 
     /// Pins everything that is durable now for copying. Returns `None` if the files are changing
@@ -138,36 +144,32 @@ impl PinnedLog {
         self.files.sealed.iter().map(|file| file.sealed_bytes()).sum()
     }
 
-    /// Copies the log's files to `target`. After each sealed file, `on_progress` receives the bytes
-    /// done so far, including those that the target already had, and returns `false` to cancel.
+    /// Passes the log's files to `sink`. After each sealed file, `on_progress` receives the bytes
+    /// done so far, including those that the sink already had, and returns `false` to cancel.
     ///
     /// # Errors
-    /// [`Error::BackupRejected`] if the target holds a backup that this log is not proven to
-    /// continue.
     /// [`Error::NotAccepted`] for corruption whose loss was not accepted; accepted corruption is
-    /// copied verbatim. [`Error::Interrupted`], or [`Error::Io`] and [`Error::Sync`] from the
-    /// target, after which the backup can be retried.
+    /// copied verbatim. [`Error::Interrupted`], [`Error::Io`], or an error of the sink.
     pub fn copy_to(
         &self,
-        target: &Target,
+        sink: &mut dyn BackupSink,
         on_progress: &mut dyn FnMut(u64) -> bool,
     ) -> Result<Copied, Error> {
         if let Some(corruption) = self.visible.unaccepted_corruptions().into_iter().next() {
             return Err(corruption.not_accepted());
         }
-        previous::require_prefix(self, target)?;
 
-        let mut copied = Copied::default();
-        let storage = self.visible.files.storage();
+        let mut files = Vec::new();
         for path in &self.files.headerless {
-            copy::headerless(storage, path, target, &mut copied)?;
+            files.push((path.clone(), copy::verbatim(self.visible.files.storage(), path, sink)?));
         }
 
         let mut done = 0;
         // Pending segments go first: once one is committed, its source files are not enough.
         for file in self.files.pending.iter().chain(&self.files.sealed) {
-            let bytes = copy::sealed(&self.visible, file, target, &mut copied)?;
-            self.copy_index(file, target)?;
+            let bytes = copy::sealed(&self.visible, file, sink)?;
+            files.push((file.path.clone(), bytes));
+            self.copy_index(file, sink)?;
             done += bytes;
             if !on_progress(done) {
                 return Err(Error::Interrupted);
@@ -176,39 +178,33 @@ impl PinnedLog {
 
         let before = self.files.sealed.last().and_then(|file| file.seal());
         let newest = before.map(|seal| seal.newest).unwrap_or_default();
-        let last =
-            copy::active(&self.visible, &self.files.active, newest, self.csn, target, &mut copied)?;
-        BackupHistory::record(storage, target, last)?;
-        Ok(copied)
+        let active = &self.files.active;
+        files.push((
+            active.path.clone(),
+            copy::active(&self.visible, active, newest, self.csn, sink)?,
+        ));
+        Ok(Copied { csn: self.csn, files })
     }
 
-    /// Encodes the manifest that lists the `copied` files, for [`Target::finish`].
+    /// Encodes the manifest that lists the `copied` files, which is the backup's file [`MANIFEST`].
     #[must_use]
     pub fn manifest(&self, copied: &Copied, created: Timestamp) -> Vec<u8> {
         Manifest::new(self, copied, created).encode()
     }
 
     /// Copies the index of a log file if it is intact, which saves a scan when the backup is first
-    /// opened. The copy keeps a temporary name for as long as that of the log file does, since
-    /// recovery takes an index without a log file as proof that the file is missing.
-    fn copy_index(&self, file: &Arc<LogFile>, target: &Target) -> Result<(), Error> {
+    /// opened.
+    fn copy_index(&self, file: &Arc<LogFile>, sink: &mut dyn BackupSink) -> Result<(), Error> {
         let files = &self.visible.files;
-        let path = index_path(&file.path);
         let opened = files.open(file)?;
-        index_file::remove(target.storage(), &file.path);
-        if index_file::first_bad(files.storage(), &file.path, &file.header, &*opened).is_none() {
-            match copy::verbatim(files.storage(), target.storage(), &path) {
-                Ok(()) => target.add(&path)?,
-                Err(error) => tracing::debug!(%error, path, "failed to copy index"),
-            }
+        if index_file::first_bad(files.storage(), &file.path, &file.header, &*opened).is_some() {
+            return Ok(());
         }
-        Ok(())
+        let path = index_path(&file.path);
+        match files.storage().read_whole(&path, usize::MAX) {
+            Ok(Some(index)) => sink.add_file(&path, &index),
+            // The index is optional, and may be rewritten at any time.
+            Ok(None) | Err(_) => Ok(()),
+        }
     }
-}
-
-/// Writes and syncs a small file, but not its directory entry.
-fn put(storage: &dyn Storage, path: &str, bytes: &[u8]) -> Result<(), Error> {
-    let file = storage.replace(path).context("create", path)?;
-    file.write_at(&[IoSlice::new(bytes)], 0).context("write", path)?;
-    file.sync_as(path, SyncSite::BACKUP)
 }

@@ -62,6 +62,9 @@ pub enum Error {
     /// A file has a storage format that this version does not support. Nothing was changed on disk.
     #[error("cannot open {path}: {mismatch}")]
     Format { path: String, mismatch: FormatMismatch },
+    /// The log has an earlier format, and may not be upgraded. Nothing was changed on disk.
+    #[error("cannot use {place}: {required}")]
+    UpgradeRequired { place: String, required: crate::UpgradeRequired },
     /// A file does not belong to this journal: it is from another cluster or a backup, or was
     /// renamed. Nothing was changed on disk.
     #[error("journal file {path} does not belong to this journal: {what}; move it elsewhere")]
@@ -99,10 +102,8 @@ pub enum Error {
         "the data directory is incomplete: it has {found}, but no journal file; restore it from a backup"
     )]
     JournalMissing { found: String },
-    /// The directory holds an incomplete backup. Nothing was changed on disk.
-    #[error(
-        "the backup in {place} is incomplete; run `logmill backup` to it again, or use another backup"
-    )]
+    /// The restore of a backup into the directory was interrupted. Nothing was changed on disk.
+    #[error("the restore into {place} is incomplete; run `logmill restore` again")]
     IncompleteBackup { place: String },
     /// The directory is a backup, but a file's size differs from when the backup was made. Nothing
     /// was changed on disk.

@@ -19,10 +19,12 @@ pub(crate) use file_header::{
     DecodedFileHeader, FILE_HEADER_BYTES, FileHeader, FileKind, Salt, StartIdentity, random_bytes,
 };
 pub(crate) use file_name::{
-    FOLDER, FileName, INDEX_SUFFIX, PART_SUFFIX, SEGMENT_FOLDER, SEGMENT_SUFFIX, SUFFIX,
-    SegmentName, TORN_SUFFIX, file_name, index_path,
+    FOLDER, FileName, INDEX_SUFFIX, SEGMENT_FOLDER, SEGMENT_SUFFIX, SUFFIX, SegmentName,
+    TORN_SUFFIX, file_name, index_path,
 };
 pub use file_name::{INCOMPLETE, MANIFEST};
 pub(crate) use layout::{array_at, u32_at, u64_at};
 pub(crate) use version::SHARDS_FILE;
-pub use version::{CLUSTER_FILE, FORMAT_VERSION, FormatMismatch, require_json_format};
+pub use version::{
+    CLUSTER_FILE, FORMAT_MIN, FORMAT_VERSION, FormatMismatch, UpgradeRequired, require_json_format,
+};

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use logmill_model::{BackupReport, Csn, DiskLevel, Envelope, Offset, PartitionId, Timestamp};
+use logmill_model::{Csn, DiskLevel, Envelope, Offset, PartitionId, Timestamp};
 use parking_lot::{Condvar, Mutex};
 
+use crate::backup::Copied;
 use crate::read::{ByteLimit, TimeCorrections};
 use crate::traits::{BackupRequest, ready};
 use crate::{
@@ -318,7 +319,7 @@ impl Log for MemoryLog {
         ready(Ok(EnvelopePage { envelopes, up_to: state.durable_csn, is_whole: true }))
     }
 
-    fn back_up(&self, _: BackupRequest) -> LogFuture<'_, BackupReport> {
+    fn back_up(&self, _: BackupRequest) -> LogFuture<'_, Copied> {
         ready(Err(Error::BackupRejected("the log is only in memory".to_owned())))
     }
 

@@ -15,7 +15,7 @@ pub(crate) use files::clear;
 pub use memory::MemoryObjects;
 
 /// The directories that may have objects.
-pub(crate) const OBJECT_DIRS: [&str; 3] = ["checkpoints", "modules", "views"];
+pub(crate) const OBJECT_DIRS: [&str; 4] = ["backups", "checkpoints", "modules", "views"];
 /// The largest size of an object, in bytes.
 pub(crate) const OBJECT_BYTES_MAX: usize = 1 << 30;
 

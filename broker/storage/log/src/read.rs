@@ -21,8 +21,9 @@ pub(crate) use visible_log::VisibleLog;
 use std::ops::Range;
 use std::sync::Arc;
 
-use logmill_model::{BackupReport, Csn, Offset, PartitionId, Timestamp};
+use logmill_model::{Csn, Offset, PartitionId, Timestamp};
 
+use crate::backup::Copied;
 use crate::damage::AcceptedLosses;
 use crate::traits::{BackupRequest, blocking};
 use crate::{
@@ -289,7 +290,7 @@ impl Log for JournalLog {
         blocking(move || log.envelopes_after(csn))
     }
 
-    fn back_up(&self, request: BackupRequest) -> LogFuture<'_, BackupReport> {
+    fn back_up(&self, request: BackupRequest) -> LogFuture<'_, Copied> {
         let log = self.clone();
         blocking(move || log.back_up(&request))
     }

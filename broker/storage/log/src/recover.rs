@@ -41,7 +41,7 @@ use logmill_model::{ClusterId, Epoch};
 use crate::error::IoContext as _;
 use crate::files::{Access, Files};
 use crate::format::{
-    CommitInfo, FOLDER, INCOMPLETE, MANIFEST, PART_SUFFIX, SEGMENT_FOLDER, StartIdentity,
+    FOLDER, FORMAT_VERSION, INCOMPLETE, MANIFEST, SEGMENT_FOLDER, StartIdentity, UpgradeRequired,
 };
 use crate::journal::preallocate::FilePool;
 use crate::journal::{Journal, Preallocator, Queue, Writer, WriterStart, preallocate};
@@ -156,9 +156,20 @@ pub(crate) fn open_as(
 
     let files = Files::new(Arc::clone(&storage), Access::ReadWrite, settings.points_cache_bytes);
     let found = FoundLog::read(files, expected, missing)?;
-    let FoundLog { visible, history, gaps, dead, blank, stray_indexes, cluster, epoch } = found;
+    let FoundLog { visible, history, gaps, dead, blank, stray_indexes, cluster, epoch, format } =
+        found;
+    // The new journal file, which is synced before any commit, completes the upgrade.
+    if format < FORMAT_VERSION && !settings.upgrades_format {
+        return Err(Error::UpgradeRequired {
+            place: storage.place(),
+            required: UpgradeRequired { found: format },
+        });
+    }
 
     // Validation is complete: from here on, the directory is modified.
+    if format < FORMAT_VERSION {
+        tracing::info!(from = format, to = FORMAT_VERSION, "upgrading the format of the log");
+    }
     create_dirs(&*storage)?;
     let is_restored = end_backup(&*storage)?;
     preallocate::clear(&*storage)?;
@@ -210,19 +221,18 @@ pub(crate) fn open_as(
     Ok(Opened { log, journal, cleaner, recovered, repairs, pool })
 }
 
-/// Reads the log as [`open_as`] would find it, without changing or locking the directory. Returns
-/// the log and its newest commit.
+/// Reads the log as [`open_as`] would find it, without changing or locking the directory.
 pub(crate) fn open_read_only(
     storage: &Arc<dyn Storage>,
     expected: &ExpectedState,
     missing: MissingFiles,
-) -> Result<(JournalLog, CommitInfo), Error> {
+) -> Result<JournalLog, Error> {
     reject_incomplete_backup(&**storage)?;
     let files = Files::new(Arc::clone(storage), Access::ReadOnly, 0);
     let FoundLog { visible, history, gaps, .. } = FoundLog::read(files, expected, missing)?;
     history.losses.move_ends(&visible);
     visible.accept(gaps.accepted);
-    Ok((JournalLog::new(visible), history.newest))
+    Ok(JournalLog::new(visible))
 }
 
 /// The result of recovery's first phase: the contents of a directory before anything in it is
@@ -243,6 +253,8 @@ struct FoundLog {
     cluster: Option<ClusterId>,
     /// The newest epoch (broker run) that created a journal file.
     epoch: Epoch,
+    /// The highest format of any file; the current one for a new log.
+    format: u8,
 }
 
 impl FoundLog {
@@ -257,6 +269,7 @@ impl FoundLog {
         let directory = Directory::read(storage)?;
         let last_expected = directory.last_expected(&**storage, expected);
         let cluster = directory.cluster();
+        let format = directory.format();
         let Directory { files, headerless, segments, blank, stray_indexes, epoch } = directory;
 
         // Select the files that neither a recovery nor the cleaner has replaced.
@@ -286,7 +299,7 @@ impl FoundLog {
         let dead =
             dead.into_iter().filter(|path| !gaps.is_of_missing(path)).chain(replaced).collect();
         let visible = Arc::new(visible);
-        Ok(Self { visible, history, gaps, dead, blank, stray_indexes, cluster, epoch })
+        Ok(Self { visible, history, gaps, dead, blank, stray_indexes, cluster, epoch, format })
     }
 }
 
@@ -335,7 +348,7 @@ impl Repairs {
     }
 }
 
-/// Fails if the directory is a backup that was interrupted.
+/// Fails if the restore of a backup into the directory was interrupted.
 fn reject_incomplete_backup(storage: &dyn Storage) -> Result<(), Error> {
     if storage.exists(INCOMPLETE)? {
         return Err(Error::IncompleteBackup { place: storage.place() });
@@ -343,9 +356,8 @@ fn reject_incomplete_backup(storage: &dyn Storage) -> Result<(), Error> {
     Ok(())
 }
 
-/// Turns a backup into a regular data directory by removing its manifest; otherwise, a later backup
-/// could overwrite the data that the broker adds. Also removes the partial files of an interrupted
-/// backup. Returns whether the directory was a backup.
+/// Turns a restored backup into a regular data directory by removing its manifest, which lists the
+/// files as they are now. Returns whether the directory was a backup.
 fn end_backup(storage: &dyn Storage) -> Result<bool, Error> {
     let is_backup = storage.exists(MANIFEST)?;
     if is_backup {
@@ -354,20 +366,7 @@ fn end_backup(storage: &dyn Storage) -> Result<bool, Error> {
         // since.
         storage.sync_names("", SyncSite::ROOT_FOLDER)?;
     }
-    for dir in [FOLDER, SEGMENT_FOLDER] {
-        for name in storage.names(dir)?.iter().filter(|name| name.ends_with(PART_SUFFIX)) {
-            let path = format!("{dir}/{name}");
-            storage.remove(&path).context("remove", &path)?;
-        }
-    }
     Ok(is_backup)
-}
-
-/// Returns the path of a directory's oldest readable journal file, and the cluster ID in its
-/// header. Returns `None` if there is no such file.
-pub(crate) fn cluster_of(storage: &Arc<dyn Storage>) -> Result<Option<(String, ClusterId)>, Error> {
-    let Directory { files, .. } = Directory::read(storage)?;
-    Ok(files.into_iter().next().map(|file| (file.path, file.header.cluster)))
 }
 
 /// Durably creates the directories for journal files and segments, unless they exist.

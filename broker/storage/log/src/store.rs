@@ -15,12 +15,12 @@ use std::sync::Arc;
 
 use logmill_model::internal::SegmentsRecord;
 use logmill_model::{
-    BackupReport, ClusterId, Csn, DiskUsage, Epoch, PartitionId, ShardId, Timestamp, TopicId,
-    TransactionIndex,
+    ClusterId, Csn, DiskUsage, Epoch, PartitionId, ShardId, Timestamp, TopicId, TransactionIndex,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::backup::Copied;
 use crate::traits::{BackupRequest, Checkpoint, not_shared};
 use crate::{ExpectedState, Log, LogFuture, LogWriter, Objects, OnFatal};
 
@@ -54,11 +54,7 @@ pub trait LogStore: fmt::Debug + Send + Sync {
     ///
     /// # Errors
     /// The same as for [`Log::back_up`].
-    fn export(
-        &self,
-        _checkpoint: Checkpoint,
-        _request: BackupRequest,
-    ) -> LogFuture<'_, BackupReport> {
+    fn export(&self, _checkpoint: Checkpoint, _request: BackupRequest) -> LogFuture<'_, Copied> {
         not_shared()
     }
 

@@ -18,7 +18,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{BackupReport, Csn, DiskLevel, Envelope, Offset, PartitionId, Timestamp};
+use crate::backup::{BackupSink, Copied};
+use logmill_model::{Csn, DiskLevel, Envelope, Offset, PartitionId, Timestamp};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -154,14 +156,12 @@ pub trait Log: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Copies everything that is durable now to a backup directory, and verifies the copy.
+    /// Passes everything that is durable now to the sink of `request`, and verifies it on the way.
     ///
     /// # Errors
-    /// [`Error::BackupRejected`], [`Error::ObjectDamaged`], or [`Error::NotAccepted`] for
-    /// corruption whose loss was not accepted. After [`Error::Interrupted`], [`Error::Io`] or
-    /// [`Error::Sync`], the directory either still holds its previous backup or is flagged as
-    /// incomplete, and the next backup reuses the files that were copied.
-    fn back_up(&self, request: BackupRequest) -> LogFuture<'_, BackupReport>;
+    /// [`Error::BackupRejected`], [`Error::ObjectDamaged`], [`Error::NotAccepted`] for corruption
+    /// whose loss was not accepted, [`Error::Interrupted`], [`Error::Io`], or an error of the sink.
+    fn back_up(&self, request: BackupRequest) -> LogFuture<'_, Copied>;
 
     /// Removes data from the log's storage, and waits until its bytes have left the disk or the
     /// object store. The log's maintenance task must be running. Dropping the future cancels the
@@ -318,10 +318,13 @@ fn outside(losses: &[Loss], range: Range<Offset>) -> Vec<Range<Offset>> {
 
 /// Parameters of a backup.
 #[derive(derive_more::Debug)]
-#[debug("BackupRequest({to:?})")]
+#[debug("BackupRequest")]
 pub struct BackupRequest {
-    /// A local directory that is empty or contains an earlier backup.
-    pub to: PathBuf,
+    /// The receiver of the files.
+    pub sink: Arc<Mutex<dyn BackupSink>>,
+    /// An empty local directory, in which a log on object storage is first written as files. The
+    /// caller removes it.
+    pub scratch: PathBuf,
     /// The name of the object directory whose objects, such as modules, the backup includes.
     pub objects: &'static str,
     /// Returns whether the backup includes the object with this name.
@@ -331,7 +334,7 @@ pub struct BackupRequest {
     /// The time that the backup records as its creation time.
     pub created: Timestamp,
     /// Progress callback with the copied and total bytes; returns `false` to cancel.
-    pub on_progress: Box<dyn Fn(u64, u64) -> bool + Send>,
+    pub on_progress: Box<dyn Fn(u64, u64) -> bool + Send + Sync>,
 }
 
 /// The preserved contents of a shared log at one moment, which any broker can read from the object

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use logmill_log::backup::{INCOMPLETE, MANIFEST, Target};
+use logmill_log::backup::{BackupSink as _, INCOMPLETE, MANIFEST, Target};
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::SyncSite;
 use logmill_log::{Cost, Error, Log as _, StoredBatch};
-use logmill_model::{ClusterId, Csn, Offset};
+use logmill_model::{Csn, Offset};
 
 use crate::harness;
-use crate::harness::backups::{back_up, check_backup, cut_a_backup};
+use crate::harness::backups::{back_up, check_backup, copy_pinned, cut_a_backup};
 use crate::harness::rot::{accept, flip, flip_header, reports};
 use crate::harness::{
     Running, entries_of, is_journal, newest_file, restored, settings, snapshot, without_indexes,
@@ -34,10 +34,7 @@ fn a_backup_holds_the_pinned_log_without_later_entries() {
         assert_eq!(cut.csn(), Csn(commits));
         running.run(50, 5);
         let backup = FaultyStorage::new();
-        let target = Target::begin(Arc::new(backup.clone()), cut.cluster(), &[]).unwrap();
-        let copied = cut.copy_to(&target, &mut all).unwrap();
-        let files: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
-        target.finish(&files, &[], &cut.manifest(&copied, logmill_model::Timestamp(0))).unwrap();
+        copy_pinned(&cut, &backup, &mut all).unwrap();
         check_backup(&backup, commits).unwrap();
     }
 }
@@ -75,20 +72,7 @@ fn a_backup_after_restarts_can_be_opened() {
 }
 
 #[test]
-fn a_later_backup_to_the_same_directory_copies_only_new_files() {
-    let (_storage, mut running) = running(200);
-    let backup = FaultyStorage::new();
-    let first = back_up(&running.log, &backup, &mut all).unwrap();
-    assert_eq!(first.copied_bytes, first.files.iter().map(|(_, bytes)| bytes).sum::<u64>());
-    running.run(30, 5);
-    let second = back_up(&running.log, &backup, &mut all).unwrap();
-    assert!(second.files.len() >= first.files.len());
-    assert!(second.copied_bytes < first.copied_bytes / 2, "{second:?}");
-    check_backup(&backup, 230).unwrap();
-}
-
-#[test]
-fn an_interrupted_backup_is_rejected_and_can_resume() {
+fn an_interrupted_restore_is_rejected_and_can_be_repeated() {
     let (_storage, running) = running(200);
     let backup = FaultyStorage::new();
     let mut files = 0;
@@ -103,15 +87,13 @@ fn an_interrupted_backup_is_rejected_and_can_resume() {
         Ok(_) => panic!("a part of a log was opened"),
     }
     assert_eq!(reports(&backup).last().unwrap().findings[0].cost, Cost::Rejected);
-    let rest = back_up(&running.log, &backup, &mut all).unwrap();
-    let whole: u64 = rest.files.iter().map(|(_, bytes)| bytes).sum();
-    assert!(rest.copied_bytes < whole, "{rest:?}");
+    back_up(&running.log, &backup, &mut all).unwrap();
     assert!(!backup.paths().contains(&INCOMPLETE.to_owned()));
     check_backup(&backup, 200).unwrap();
 }
 
 #[test]
-fn a_backup_interrupted_at_any_step_is_marked_incomplete_and_can_be_repeated() {
+fn a_restore_interrupted_at_any_step_is_marked_incomplete_and_can_be_repeated() {
     let (_storage, running) = running(60);
     let operations = {
         let backup = FaultyStorage::new();
@@ -152,7 +134,7 @@ fn corruption_is_reported_and_not_copied() {
         Err(Error::NotAccepted { path: named, .. }) => assert_eq!(named, path),
         other => panic!("{other:?}"),
     }
-    assert!(!backup.paths().contains(&path));
+    assert!(matches!(Running::open(&backup, settings()), Err(Error::IncompleteBackup { .. })));
 }
 
 /// All batches of all partitions, and the losses reported on the way.
@@ -204,18 +186,12 @@ fn accepted_corruption_is_copied_unchanged_and_everything_else_is_verified() {
     drop(running);
     assert_eq!(accept(&bad).len(), 4);
 
-    let mut running = Running::open(&bad, settings()).unwrap();
+    let running = Running::open(&bad, settings()).unwrap();
     let backup = FaultyStorage::new();
     back_up(&running.log, &backup, &mut all).unwrap();
     for path in &paths[..4] {
         assert!(backup.contents(path) == bad.contents(path), "{path} is unchanged");
     }
-    running.run(5, 1);
-    let again = back_up(&running.log, &backup, &mut all).unwrap();
-    assert!(
-        again.copied_bytes < again.files.iter().map(|file| file.1).sum::<u64>() / 2,
-        "{again:?}"
-    );
     let findings: Vec<_> =
         reports(&backup).into_iter().flat_map(|report| report.findings).collect();
     assert_eq!(findings.len(), 4, "{findings:#?}");
@@ -262,140 +238,30 @@ fn a_header_corrupted_while_the_log_is_open_is_intact_in_a_backup() {
     check_backup(&backup, 200).unwrap();
 }
 
-/// A nightly backup to the same directory keeps the previous one until it is complete.
 #[test]
-fn a_failed_backup_leaves_the_previous_one_intact() {
-    let (storage, mut running) = running(60);
-    let backup = FaultyStorage::new();
-    back_up(&running.log, &backup, &mut all).unwrap();
-    running.run(100, 3);
-    let path = snapshot(&storage)
-        .into_keys()
-        .rfind(|path| is_journal(path) && *path != newest_file(&snapshot(&storage)));
-    let path = path.unwrap();
-    let mut bad = storage.contents(&path).unwrap();
-    bad[4096 + 70] ^= 1;
-    storage.set_contents(&path, &bad);
-    let rejected = back_up(&running.log, &backup, &mut all);
-    assert!(matches!(rejected, Err(Error::NotAccepted { .. })), "{rejected:?}");
-    check_backup(&restored(&snapshot(&backup)), 60).unwrap();
-}
-
-#[test]
-fn a_later_backup_interrupted_at_any_step_is_the_previous_one_or_incomplete() {
-    let (_storage, mut running) = running(60);
-    let older = FaultyStorage::new();
-    back_up(&running.log, &older, &mut all).unwrap();
-    running.run(50, 3);
-    let older = snapshot(&older);
-    let operations = {
-        let backup = restored(&older);
-        let before = backup.operations();
-        back_up(&running.log, &backup, &mut all).unwrap();
-        backup.operations() - before
-    };
-    let mut kept = 0;
-    for nth in 1..=operations {
-        let backup = restored(&older);
-        backup.stop_at_operation(nth, nth);
-        let stopped = back_up(&running.log, &backup, &mut all);
-        backup.power_cut(nth);
-        match Running::open(&restored(&snapshot(&backup)), settings()) {
-            Ok(opened) => {
-                let last = opened.recovered.last_csn.0;
-                assert!(last == 110 || (last == 60 && stopped.is_err()), "step {nth}: {last}");
-                opened.check().unwrap();
-                kept += u64::from(last == 60);
-            }
-            Err(Error::IncompleteBackup { .. }) if stopped.is_err() => {}
-            Err(error) => panic!("step {nth}: {error}"),
-        }
-        back_up(&running.log, &backup, &mut all).unwrap_or_else(|error| panic!("{nth}: {error}"));
-        check_backup(&backup, 110).unwrap_or_else(|what| panic!("step {nth}: {what}"));
-    }
-    assert!(kept > operations / 2, "{kept} of {operations}");
-}
-
-#[test]
-fn only_a_backup_is_overwritten() {
+fn a_restore_overwrites_no_log() {
     let (storage, mut running) = running(60);
     let other = FaultyStorage::new();
     Running::open(&other, settings()).unwrap().close().unwrap();
-    let before = snapshot(&other);
-    assert!(matches!(back_up(&running.log, &other, &mut all), Err(Error::Foreign { .. })));
-    assert_eq!(snapshot(&other), before);
+    let restored = FaultyStorage::new();
+    back_up(&running.log, &restored, &mut all).unwrap();
+    for used in [other, restored] {
+        let before = snapshot(&used);
+        assert!(matches!(back_up(&running.log, &used, &mut all), Err(Error::Foreign { .. })));
+        assert_eq!(snapshot(&used), before);
+    }
 
-    // A backup that a broker has since written to.
-    let backup = FaultyStorage::new();
-    back_up(&running.log, &backup, &mut all).unwrap();
-    check_backup(&backup, 60).unwrap();
-    assert!(matches!(back_up(&running.log, &backup, &mut all), Err(Error::Foreign { .. })));
-
-    let own = Target::begin(Arc::new(storage.clone()), running.recovered.cluster, &[]);
-    assert!(matches!(own, Err(Error::Locked { .. })));
+    assert!(matches!(Target::begin(Arc::new(storage.clone())), Err(Error::Locked { .. })));
     running.close().unwrap();
-    let own = Target::begin(Arc::new(storage), ClusterId([1; 16]), &[]);
-    assert!(matches!(own, Err(Error::Foreign { .. })));
-}
-
-/// Asserts that a backup is rejected for this reason, and changes nothing.
-fn assert_rejected(running: &Running, backup: &FaultyStorage, reason: &str) {
-    let before = snapshot(backup);
-    match back_up(&running.log, backup, &mut all) {
-        Err(Error::BackupRejected(why)) => assert!(why.contains(reason), "{why}"),
-        other => unreachable!("{other:?}"),
-    }
-    assert!(snapshot(backup) == before, "the backup was changed");
+    assert!(matches!(Target::begin(Arc::new(storage)), Err(Error::Foreign { .. })));
 }
 
 #[test]
-fn a_backup_is_replaced_only_by_a_log_that_continues_it() {
-    let (_storage, mut original) = running(60);
-    let backup = FaultyStorage::new();
-    back_up(&original.log, &backup, &mut all).unwrap();
-    let mut copy = Running::open(&restored(&snapshot(&backup)), settings()).unwrap();
-    copy.run(5, 1);
-    back_up(&copy.log, &backup, &mut all).unwrap();
-
-    assert_rejected(&original, &backup, "is newer than this log");
-    for commits in [5, 100] {
-        original.run(commits, 3);
-        assert_rejected(&original, &backup, "has diverged from this log");
+fn a_restore_writes_only_where_a_backup_has_files() {
+    let mut target = Target::begin(Arc::new(FaultyStorage::new())).unwrap();
+    for path in ["server/admin.token", "../outside", "/absolute", "journal/../../outside", "lock"] {
+        assert!(matches!(target.add_file(path, b"x"), Err(Error::Foreign { .. })), "{path}");
     }
-    copy.run(5, 1);
-    back_up(&copy.log, &backup, &mut all).unwrap();
-    check_backup(&backup, 70).unwrap();
-}
-
-#[test]
-fn a_backup_that_cannot_be_opened_is_not_replaced() {
-    let (_storage, running) = running(200);
-    let backup = FaultyStorage::new();
-    back_up(&running.log, &backup, &mut all).unwrap();
-    let mut files = snapshot(&backup);
-    let path = files.keys().filter(|path| is_journal(path)).nth(1).unwrap().clone();
-    files.remove(&path);
-    assert_rejected(&running, &restored(&files), "cannot be opened");
-}
-
-#[test]
-fn corruption_in_the_log_does_not_hide_a_divergence() {
-    let (storage, mut original) = running(60);
-    let backup = FaultyStorage::new();
-    back_up(&original.log, &backup, &mut all).unwrap();
-    let mut copy = Running::open(&restored(&snapshot(&backup)), settings()).unwrap();
-    copy.run(5, 1);
-    back_up(&copy.log, &backup, &mut all).unwrap();
-
-    original.run(100, 3);
-    let mut files = snapshot(&storage);
-    let paths: Vec<String> = files.keys().filter(|path| is_journal(path)).cloned().collect();
-    for path in paths {
-        // The header of the first entry.
-        flip(&mut files, &path, 4096 + 10);
-        storage.set_contents(&path, &files[&path]);
-    }
-    assert_rejected(&original, &backup, "is corrupt at or before commit 65");
 }
 
 #[test]
@@ -415,7 +281,6 @@ fn a_backup_with_a_damaged_manifest_is_reported_and_kept_until_that_is_accepted(
         let findings = reports(&backup).into_iter().flat_map(|report| report.findings);
         let findings: Vec<_> = findings.map(|finding| (finding.path, finding.cost)).collect();
         assert_eq!(findings, [(MANIFEST.to_owned(), Cost::Loss)]);
-        assert_rejected(&running, &backup, "has a damaged manifest");
         let error = Running::open(&backup, settings()).err().unwrap();
         assert!(matches!(error, Error::DamagedManifest { .. }), "{error}");
         assert!(snapshot(&backup) == before, "the backup was changed");

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use logmill_log::backup::Target;
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::Storage;
 use logmill_log::{Error, ExpectedState, Log as _, Throttle, accept_losses, verify};
@@ -11,7 +10,6 @@ use logmill_model::Offset;
 
 use crate::cleaning::{Broker, History, bytes_on, files_in, partition, settings};
 use crate::harness::backups::back_up;
-use crate::harness::{restored, snapshot};
 
 fn opened(storage: &FaultyStorage) -> Broker {
     Broker::open(storage, settings(), History::default()).unwrap()
@@ -358,88 +356,9 @@ fn segments_without_a_journal_are_rejected_and_stay() {
 
 /// A copy of the log as it is now, opened.
 fn backed_up(broker: &Broker) -> Broker {
-    let cut = broker.log.pin().unwrap();
-    let backup = FaultyStorage::new();
-    let target = Target::begin(Arc::new(backup.clone()), cut.cluster(), &[]).unwrap();
-    let copied = cut.copy_to(&target, &mut |_| true).unwrap();
-    let files: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
-    target.finish(&files, &[], &cut.manifest(&copied, logmill_model::Timestamp(0))).unwrap();
-    Broker::open(&backup, settings(), broker.history.clone()).unwrap()
-}
-
-#[test]
-fn a_diverged_backup_is_recognized_after_its_last_commit_was_cleaned() {
-    // The backup's own commit is in a partition that the original also writes to, or in another.
-    for index in [1, 2] {
-        let mut original = opened(&FaultyStorage::new());
-        mixed(&mut original, 100);
-        let prefix = FaultyStorage::new();
-        let diverged = FaultyStorage::new();
-        back_up(&original.log, &prefix, &mut |_| true).unwrap();
-        let mut copy = backed_up(&original);
-        copy.history.now += 5000;
-        copy.append_value(partition(index), 400).unwrap();
-        back_up(&copy.log, &diverged, &mut |_| true).unwrap();
-
-        original.append_value(partition(1), 400).unwrap();
-        mixed(&mut original, 300);
-        original.trim_all(partition(0));
-        assert!(original.clean().unwrap() > 0);
-        let paths = diverged.paths();
-        let rejected = back_up(&original.log, &diverged, &mut |_| true);
-        assert_eq!(diverged.paths(), paths, "the check has written to the backup");
-        assert!(matches!(rejected, Err(Error::BackupRejected(_))), "{index}: {rejected:?}");
-        back_up(&original.log, &prefix, &mut |_| true).unwrap();
-    }
-}
-
-#[test]
-fn a_restored_log_replaces_only_the_backups_that_it_continues_after_all_records_expired() {
-    let mut original = opened(&FaultyStorage::new());
-    let [older, own, newer] = [(); 3].map(|()| FaultyStorage::new());
-    mixed(&mut original, 100);
-    back_up(&original.log, &older, &mut |_| true).unwrap();
-    mixed(&mut original, 20);
-    back_up(&original.log, &own, &mut |_| true).unwrap();
-    let storage = restored(&snapshot(&own));
-    let mut copy = Broker::open(&storage, settings(), original.history.clone()).unwrap();
-    mixed(&mut original, 20);
-    back_up(&original.log, &newer, &mut |_| true).unwrap();
-
-    copy.history.now += 5000;
-    mixed(&mut copy, 300);
-    copy.trim_all(partition(0));
-    copy.trim_all(partition(1));
-    assert!(copy.clean().unwrap() > 0);
-    let rejection = |backup: &FaultyStorage| match back_up(&copy.log, backup, &mut |_| true) {
-        Err(Error::BackupRejected(why)) => why,
-        other => unreachable!("{other:?}"),
-    };
-    assert!(rejection(&newer).contains("may have diverged"));
-    back_up(&copy.log, &own, &mut |_| true).unwrap();
-
-    let history = storage.contents("backup-history.json").unwrap();
-    storage.set_contents("backup-history.json", b"{");
-    assert!(rejection(&older).contains("backup-history.json"));
-    storage.set_contents("backup-history.json", &history);
-    back_up(&copy.log, &older, &mut |_| true).unwrap();
-}
-
-#[test]
-fn a_backup_without_its_journal_is_named_and_not_replaced() {
-    let mut broker = opened(&FaultyStorage::new());
-    mixed(&mut broker, 300);
-    broker.trim_all(partition(0));
-    assert!(broker.clean().unwrap() > 0);
     let backup = FaultyStorage::new();
     back_up(&broker.log, &backup, &mut |_| true).unwrap();
-    let mut files = snapshot(&backup);
-    files.retain(|path, _| !path.starts_with("journal/"));
-    let backup = restored(&files);
-    let error = back_up(&broker.log, &backup, &mut |_| true).unwrap_err().to_string();
-    assert!(error.starts_with("backup failed: the backup in "), "{error}");
-    assert!(error.contains("but no journal file") && !error.contains("data directory"), "{error}");
-    assert!(snapshot(&backup) == files, "the backup was changed");
+    Broker::open(&backup, settings(), broker.history.clone()).unwrap()
 }
 
 #[test]

@@ -161,6 +161,7 @@ fn status() -> BrokerStatus {
         corrupt: Vec::new(),
         unreadable_webhook_secrets: Vec::new(),
         unreadable_access_keys: Vec::new(),
+        backups: None,
         panics: Vec::new(),
         waiting_replays: Vec::new(),
         history_holds: Vec::new(),

@@ -44,6 +44,15 @@ pub(super) struct Flags {
         default_missing_value = "true"
     )]
     http_behind_proxy: Option<bool>,
+    /// Accept native clients without UDP at the HTTP address [default: only from this machine]
+    #[arg(
+        long,
+        value_name = "true|false",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    http_tunnel: Option<bool>,
     /// Accept the clients of all TCP listeners without TLS on any address; only for a private network
     #[arg(
         long,
@@ -86,9 +95,27 @@ pub(super) struct Flags {
     /// --restore-from, a multiple of the backup's [default: that of the cluster or backup, or 1]
     #[arg(long, value_name = "N")]
     shards: Option<u16>,
-    /// Backup, or data directory of a stopped broker, to restore into an empty --store
+    /// Data directory of a stopped broker, or directory with backups, to restore into an empty --store
     #[arg(long, value_name = "DIR")]
     restore_from: Option<PathBuf>,
+    /// Make backups on a schedule, to this absolute directory or s3://BUCKET/PREFIX, also gs:// and az://
+    #[arg(long, value_name = "DIR|URL")]
+    backup_to: Option<String>,
+    /// Time between two backups to --backup-to [default: 1d]
+    #[arg(long, value_name = "D")]
+    backup_every: Option<Period>,
+    /// Retention in --backup-to: a number of generations, or a duration [default: as before, at first 14d]
+    #[arg(long, value_name = "N|DURATION")]
+    backup_keep: Option<logmill_model::BackupRetention>,
+    /// Upgrade data of an earlier format, which earlier versions then cannot read; make a backup first
+    #[arg(
+        long,
+        value_name = "true|false",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    upgrade_format: Option<bool>,
     /// Host advertised to clients and other cluster members
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
@@ -101,15 +128,15 @@ pub(super) struct Flags {
     tls_key: Option<PathBuf>,
     /// File with the SHA-256 of each accepted token, one per line
     ///
-    /// `printf %s "$TOKEN" | sha256sum` prints such a line. Text after the hash is ignored, and so
-    /// are lines that begin with #.
+    /// `printf %s "$TOKEN" | sha256sum` prints such a line. Add the operator's name after the hash,
+    /// for the audit log. # begins a comment.
     #[arg(long, value_name = "F")]
     token_file: Option<PathBuf>,
     /// File with the key that encrypts secrets in the log, the same for all brokers of a cluster
     ///
     /// `openssl rand -hex 32` generates such a key. A standalone broker creates one in its data
     /// directory. Keep a copy: backups exclude the key, and their secrets cannot be decrypted
-    /// without it.
+    /// without it. Further keys, one per line, only decrypt; see `logmill secrets`.
     #[arg(long, value_name = "FILE")]
     secrets_key: Option<PathBuf>,
     /// Whether deploys and Kafka clients create missing topics; `produce` never does [default:

@@ -240,8 +240,14 @@ fn every_other_request_round_trips() {
         Request::TopicDelete(ops::TopicDelete { topic: name("t"), owner: None }),
         Request::Status(ops::Status),
         Request::ClockAccept(ops::ClockAccept { mode: Mode::default() }),
-        Request::Backup(ops::Backup { to: "/var/backups/logmill".into() }),
+        Request::Backup(ops::Backup {
+            to: Some("/var/backups/logmill".into()),
+            keep: "7".parse().ok(),
+            verify_all: true,
+        }),
         Request::ModuleDeploy(ops::ModuleDeploy(deploy_request().into())),
+        Request::SecretsStatus(ops::SecretsStatus),
+        Request::SecretsReencrypt(ops::SecretsReencrypt),
         Request::ModuleLs(ops::ModuleLs),
         Request::QueueLs(ops::QueueLs),
         Request::ModuleDescribe(ops::ModuleDescribe { name: deployment() }),
@@ -361,6 +367,7 @@ fn every_response_round_trips() {
         corrupt: Vec::new(),
         unreadable_webhook_secrets: Vec::new(),
         unreadable_access_keys: Vec::new(),
+        backups: None,
         waiting_replays: Vec::new(),
         history_holds: Vec::new(),
         deletion: Vec::new(),
@@ -760,7 +767,11 @@ fn state_requests_and_pages_round_trip() {
 
 #[test]
 fn only_an_apply_may_exceed_the_size_of_a_request() {
-    let backup = Request::from(ops::Backup { to: "x".repeat(limits::REQUEST_BYTES_MAX) });
+    let backup = Request::from(ops::Backup {
+        to: Some("x".repeat(limits::REQUEST_BYTES_MAX)),
+        keep: None,
+        verify_all: false,
+    });
     assert!(matches!(backup.to_bytes(), Err(Error::MessageTooLong { .. })));
     assert!(matches!(
         Request::from_bytes(&encode(&backup).unwrap()),

@@ -59,6 +59,12 @@ pub struct AuditEntry {
 }
 
 impl AuditEntry {
+    /// Whether `name` is the entry's principal, or one of the two parts of `operator:NAME`.
+    fn is_by(&self, name: &str) -> bool {
+        let parts = self.principal.split_once(':');
+        self.principal == name || parts.is_some_and(|(role, own)| role == name || own == name)
+    }
+
     /// Describes the operation on one line, without its result.
     pub fn summary(&self) -> String {
         let separator = if self.detail.is_empty() { "" } else { ": " };
@@ -75,7 +81,8 @@ pub struct AuditQuery {
     pub from: Option<Timestamp>,
     /// The latest time of the entries to return, inclusive.
     pub to: Option<Timestamp>,
-    /// The principal, such as a token's name, whose entries to return. `None` selects all.
+    /// The principal, such as a token's name, whose entries to return. An entry of
+    /// `operator:NAME` also matches `operator` and `NAME`. `None` selects all.
     pub principal: Option<String>,
     /// The maximum number of entries, up to [`MAX`](Self::MAX).
     pub max: u32,
@@ -89,6 +96,6 @@ impl AuditQuery {
     pub fn matches(&self, entry: &AuditEntry) -> bool {
         self.from.is_none_or(|from| from <= entry.ts)
             && self.to.is_none_or(|to| entry.ts <= to)
-            && self.principal.as_ref().is_none_or(|principal| *principal == entry.principal)
+            && self.principal.as_ref().is_none_or(|principal| entry.is_by(principal))
     }
 }

@@ -26,7 +26,7 @@ use derive_more::Display;
 use logmill_model::{
     BudgetKind, CorruptionDescription, Counts, DeploymentName, DeploymentSpec, DiskLevel,
     DiskUsage, Exchange, LogLevel, ModuleDigest, ModuleLimits, Offset, Owner, ShardId, Timestamp,
-    TokenName, TopicName, TopicPolicy, TransactionalId, WebhookScheme, World, named_enum,
+    TokenName, TopicName, TopicPolicy, TransactionalId, WebhookScheme, World,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -127,7 +127,7 @@ impl PartitionDescription {
     }
 }
 
-named_enum! {
+logmill_model::open_enum! {
     /// Whether a deployment is compiling, running, paused or failed.
     DeploymentStatus {
         /// The deployment's module is being compiled.
@@ -424,7 +424,7 @@ impl std::fmt::Display for WaitingCall {
     }
 }
 
-named_enum! {
+logmill_model::open_enum! {
     /// Whether a lane is halted, and if so, why.
     #[derive(Default)]
     LaneState {
@@ -590,6 +590,16 @@ pub struct UnconfirmedClock {
     /// When removal by age resumes; None if an operator has to accept the clock first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<Timestamp>,
+}
+
+/// The results of a broker's backups. If it has a schedule, only the backups to that repository count.
+#[skip_serializing_none]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupStatus {
+    /// When the last successful backup began, if there was one.
+    pub last_ts: Option<Timestamp>,
+    /// Why the last scheduled backup has failed or is incomplete, unless one has succeeded since.
+    pub failure: Option<String>,
 }
 
 /// Progress of a backup.
@@ -792,6 +802,9 @@ pub struct BrokerStatus {
     pub panics: Vec<TaskPanics>,
     /// The progress of a running backup.
     pub backup: Option<BackupProgress>,
+    /// The results of the backups so far. Only the controller shard reports them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backups: Option<BackupStatus>,
     /// Whether each shard meets its deadline for removing deleted data.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deletion: Vec<crate::DeletionStatus>,

@@ -56,6 +56,8 @@ named_enum! {
         Retention = "retention",
         /// Deleted data may stay in storage beyond the deletion deadline.
         Deletion = "deletion",
+        /// A scheduled backup has failed.
+        Backup = "backup",
         /// A topic, deployment or token is near its limit in a memory budget, or has reached it.
         Memory = "memory",
         /// No worker is polling a queue.
@@ -127,6 +129,10 @@ impl BrokerStatus {
         for shard in self.deletion.iter().filter(|shard| shard.is_at_risk) {
             let text = deletion_text(shard, self.deletion.len() > 1);
             problems.push(Problem::for_broker(ProblemKind::Deletion, text));
+        }
+        if let Some(failure) = self.backups.as_ref().and_then(|backups| backups.failure.as_ref()) {
+            let text = format!("the last scheduled backup has a problem: {failure}");
+            problems.push(Problem::for_broker(ProblemKind::Backup, text));
         }
         problems.extend(self.deployments.iter().flat_map(DeploymentDescription::problems));
 
@@ -287,7 +293,9 @@ impl DeploymentDescription {
         let halted = match self.state {
             DeploymentStatus::Failed => Some(ProblemKind::Failed),
             DeploymentStatus::Paused => Some(ProblemKind::Paused),
-            DeploymentStatus::Running | DeploymentStatus::Compiling => None,
+            DeploymentStatus::Running
+            | DeploymentStatus::Compiling
+            | DeploymentStatus::Unlisted => None,
         };
         if let Some(kind) = halted {
             problems.push(new(kind, self.reason.as_deref().unwrap_or("no reason given").into()));
@@ -350,7 +358,7 @@ impl DeploymentDescription {
                 _ => format!("{}/{}", lane.topic, lane.partition),
             };
             let kind = match lane.state {
-                LaneState::Running => ProblemKind::Waiting,
+                LaneState::Running | LaneState::Unlisted => ProblemKind::Waiting,
                 LaneState::Lost => ProblemKind::Lost,
                 LaneState::Halted => ProblemKind::Halted,
                 LaneState::Corrupt => ProblemKind::Corrupt,

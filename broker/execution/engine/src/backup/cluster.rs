@@ -7,21 +7,19 @@
 //! partition. The checkpoints are then copied from the object store, while all shards continue.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use logmill_log::Cluster;
-use logmill_log::backup::{Checkpoint, ClusterBackup};
-use logmill_model::{BackupReport, Csn, ShardId, as_ms};
+use logmill_log::backup::Checkpoint;
+use logmill_model::{Csn, ShardId};
 use logmill_state::database::peers::PeerRequest;
 use tokio::sync::OwnedRwLockWriteGuard;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::{Backups, Running};
+use super::{Backups, Job, failed};
 use crate::{Error, StateError};
 
 /// How long a backup waits for a shard's gate, which the changes in progress hold. New changes wait
@@ -78,48 +76,47 @@ fn lease_lost() -> Error {
     ))
 }
 
-/// Converts the panic of a backup's task into an error.
-pub(super) fn panicked(_: tokio::task::JoinError) -> Error {
-    Error::State(StateError::Panicked("the backup panicked"))
+/// Copies each shard up to its checkpoint, in the order of their IDs. Returns the newest commit of
+/// the controller shard.
+async fn copy_all(cluster: &Arc<dyn Cluster>, fixed: &[Fixed], job: &Job) -> Result<Csn, Error> {
+    let mut controller_csn = Csn::ZERO;
+    let mut bytes = 0;
+    for (shard, checkpoint) in fixed {
+        let store = cluster.store(*shard);
+        let copied =
+            job.copy_shard(bytes, |request| store.export(checkpoint.clone(), request)).await?;
+        bytes += copied.bytes();
+        if *shard == ShardId::CONTROLLER {
+            controller_csn = copied.csn;
+        }
+    }
+    Ok(controller_csn)
 }
 
 impl Backups {
-    /// Backs up all shards of `cluster` to the directory `to`: fixes their checkpoints, copies
-    /// them, and deletes the checkpoints again, also after a failure.
+    /// Adds all shards of `cluster` to the generation of `job`: fixes their checkpoints, copies
+    /// them, and deletes the checkpoints again, also after a failure. Returns the newest commit of the
+    /// controller shard.
     pub(super) async fn coordinate(
         &self,
-        cluster: Arc<dyn Cluster>,
-        to: PathBuf,
-        running: Arc<Running>,
-    ) -> Result<BackupReport, Error> {
-        let begin = Instant::now();
-        let created = self.db.clock.now();
-        let dir = to.clone();
-        spawn_blocking(move || ClusterBackup::begin(&dir)).await.map_err(panicked)??;
-
+        cluster: &Arc<dyn Cluster>,
+        job: &Job,
+    ) -> Result<Csn, Error> {
         let mut fixed = Vec::new();
         let number = self.coordinated.fetch_add(1, Relaxed) + 1;
         let backup = (self.db.directory.epoch.0 << 32) | number;
         let copied = match self.fix_all(backup, cluster.shard_count(), &mut fixed).await {
-            Ok(()) => self.copy_all(&cluster, &to, &fixed, &running).await,
+            Ok(()) => copy_all(cluster, &fixed, job).await,
             Err(error @ Error::State(StateError::Backup(_))) => Err(error),
-            Err(error) => Err(StateError::Backup(error.to_string()).into()),
+            Err(error) => Err(failed(error)),
         };
 
-        let mut shards = Vec::new();
         for (shard, checkpoint) in fixed {
-            shards.push(shard);
-            let store = cluster.store(shard);
-            if let Err(error) = store.discard(checkpoint).await {
+            if let Err(error) = cluster.store(shard).discard(checkpoint).await {
                 tracing::warn!(%error, "failed to delete the checkpoint of a backup; it will expire");
             }
         }
-
-        let report = copied?;
-        let count = cluster.shard_count();
-        let finishing = spawn_blocking(move || ClusterBackup::finish(&to, created, count, &shards));
-        finishing.await.map_err(panicked)??;
-        Ok(BackupReport { elapsed_ms: as_ms(begin.elapsed()), ..report })
+        copied
     }
 
     /// Fixes a checkpoint in each shard while `backup` holds all gates, and then releases those.
@@ -170,44 +167,6 @@ impl Backups {
             }
         }
         done
-    }
-
-    /// Copies each shard up to its checkpoint, into a subdirectory of `to`. The report has the
-    /// controller shard's commit number, and the sums of the files and bytes of all shards.
-    async fn copy_all(
-        &self,
-        cluster: &Arc<dyn Cluster>,
-        to: &Path,
-        fixed: &[Fixed],
-        running: &Arc<Running>,
-    ) -> Result<BackupReport, Error> {
-        let mut all = BackupReport {
-            to: to.display().to_string(),
-            csn: Csn::ZERO,
-            files: 1,
-            bytes: 0,
-            copied_bytes: 0,
-            all_shards: true,
-            elapsed_ms: 0,
-            warning: None,
-        };
-        for (shard, checkpoint) in fixed {
-            let dir = ClusterBackup::shard_directory(to, *shard);
-            let running = Arc::clone(running);
-            let before = all.bytes;
-            let request = self.request(dir, move |done, total| {
-                running.report_progress(before + done, before + total)
-            });
-            let store = cluster.store(*shard);
-            let report = store.export(checkpoint.clone(), request).await?;
-            if *shard == ShardId::CONTROLLER {
-                all.csn = report.csn;
-            }
-            all.files += report.files;
-            all.bytes += report.bytes;
-            all.copied_bytes += report.copied_bytes;
-        }
-        Ok(all)
     }
 
     /// Returns whether the backup with this ID holds this shard's gate.
@@ -269,6 +228,7 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
+    use crate::backup::{BackupContext, BackupOptions};
     use crate::{PeerRequest, PeerResponse};
 
     const SECOND: ShardId = ShardId(1);
@@ -276,7 +236,13 @@ mod tests {
     fn open_shard() -> Arc<Backups> {
         let (opened, recovered) = MemoryStore::default().open_log().unwrap();
         let started = Database::start(opened, recovered, Clock::machine(), Duration::MAX, None);
-        Arc::new(Backups::new(started.db, CancelFlag::default()))
+        let context = BackupContext {
+            options: BackupOptions::default(),
+            objects: Arc::new(logmill_log::MemoryObjects::default()),
+            cluster: started.recovered.cluster,
+            data_dir: "unused".into(),
+        };
+        Arc::new(Backups::new(started.db, CancelFlag::default(), context))
     }
 
     /// Whether the shard accepts forwarded records and changes.

@@ -10,17 +10,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
-use logmill_log::backup::BackupRequest;
-use logmill_log::storage::{DiskStorage, is_unused};
+use logmill_log::backup::{BackupRequest, Copied};
+use logmill_log::storage::DiskStorage;
 use logmill_log::{
     Durability, Error, Log as _, LogWriter, NewEntry, ObjectFiles, Objects, Opened, Settings,
     StoredBatch, open,
 };
-use logmill_model::{
-    BackupReport, BatchOrigin, Csn, Envelope, Offset, PartitionId, Timestamp, as_ms,
-};
+use logmill_model::{BatchOrigin, Csn, Envelope, Offset, PartitionId, Timestamp};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
@@ -94,31 +91,23 @@ fn rejected(what: impl ToString) -> Error {
     Error::BackupRejected(what.to_string())
 }
 
-/// Copies a log and the requested `objects` to the backup directory `request.to`, which must be
-/// empty.
+/// Writes a log and the requested `objects` to the directory `request.scratch`, and passes that
+/// copy to the request's sink.
 pub(super) async fn export(
     log: Source<'_>,
     objects: &dyn Objects,
     request: BackupRequest,
-) -> Result<BackupReport, Error> {
-    let begin = Instant::now();
+) -> Result<Copied, Error> {
     let _copying = match log {
         Source::Owned(log) => Some(Copying::begin(log)?),
         Source::Checkpoint(_) => None,
     };
-    let BackupRequest { to, objects: dir, has_object, on_progress, .. } = request;
-
-    let place = to.display().to_string();
+    let dir = request.objects;
+    let to = request.scratch.clone();
     let opened = spawn_blocking(move || {
         std::fs::create_dir_all(&to).map_err(rejected)?;
-        if !is_unused(&to).map_err(rejected)? {
-            return Err(rejected(format!(
-                "{} is not empty; choose another directory",
-                to.display()
-            )));
-        }
         let storage = Arc::new(DiskStorage::open(&to).map_err(rejected)?);
-        Ok((Arc::clone(&storage), open(storage, Settings::default())?))
+        Ok::<_, Error>((Arc::clone(&storage), open(storage, Settings::default())?))
     });
     let (storage, opened) = opened.await.map_err(|_| Error::Interrupted)??;
     let Opened { mut journal, log: copy, .. } = opened;
@@ -127,42 +116,32 @@ pub(super) async fn export(
         Source::Owned(log) => log.durable_csn(),
         Source::Checkpoint(log) => log.newest,
     };
-    let bytes = copy_entries(log, newest, &mut *journal, on_progress).await?;
+    copy_entries(log, newest, &mut *journal, &*request.on_progress).await?;
     spawn_blocking(|| journal.close()).await.map_err(|_| Error::Interrupted)??;
-    drop(copy);
 
     let copies = ObjectFiles::new(storage);
-    let mut files = 0;
     for name in objects.list(dir).await? {
         let path = format!("{dir}/{name}");
-        if has_object(&name)
+        if (request.has_object)(&name)
             && let Some(bytes) = objects.get(&path).await?
         {
             copies.put(&path, bytes).await?;
-            files += 1;
         }
     }
-    Ok(BackupReport {
-        to: place,
-        csn: newest,
-        files: files + 1,
-        bytes,
-        copied_bytes: bytes,
-        all_shards: false,
-        elapsed_ms: as_ms(begin.elapsed()),
-        warning: None,
-    })
+
+    let copied = spawn_blocking(move || copy.back_up(&request)).await;
+    Ok(Copied { csn: newest, ..copied.map_err(|_| Error::Interrupted)?? })
 }
 
 /// Merges the batches of all partitions up to the commit `newest` into renumbered commits, and
-/// appends them to `journal`. Returns the bytes copied. `on_progress` receives the copied and total
+/// appends them to `journal`. `on_progress` receives the copied and total
 /// bytes, and returns `false` to cancel.
 async fn copy_entries(
     log: Source<'_>,
     newest: Csn,
     journal: &mut dyn LogWriter,
-    on_progress: Box<dyn Fn(u64, u64) -> bool + Send>,
-) -> Result<u64, Error> {
+    on_progress: &(dyn Fn(u64, u64) -> bool + Send + Sync),
+) -> Result<(), Error> {
     let partitions = log.index().all();
     let buffer = (BUFFER_BYTES / partitions.len().max(1)).clamp(64 << 10, 8 << 20);
     let mut parts = BTreeMap::new();
@@ -214,7 +193,7 @@ async fn copy_entries(
             }
         }
     }
-    Ok(bytes)
+    Ok(())
 }
 
 /// Returns the envelope that a batch has in the backup, with its new `csn` and time. For a batch

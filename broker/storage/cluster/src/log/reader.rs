@@ -10,12 +10,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_log::backup::{BackupRequest, Checkpoint};
+use logmill_log::backup::{BackupRequest, Checkpoint, Copied};
 use logmill_log::{
     ByteLimit, Corruption, EntryId, EnvelopePage, Error, Log, LogFuture, Loss, Purge, PurgeScope,
     Stats, StoredBatch,
 };
-use logmill_model::{BackupReport, Csn, Offset, PartitionId, Timestamp};
+use logmill_model::{Csn, Offset, PartitionId, Timestamp};
 use slatedb::config::{DurabilityLevel, ScanOptions};
 use slatedb::{ErrorKind, KeyValue};
 
@@ -338,7 +338,7 @@ impl Log for SlateLog {
         if ownership.is_confirmed() { None } else { Some(Box::pin(ownership.confirmed())) }
     }
 
-    fn back_up(&self, request: BackupRequest) -> LogFuture<'_, BackupReport> {
+    fn back_up(&self, request: BackupRequest) -> LogFuture<'_, Copied> {
         Box::pin(async move { export(Source::Owned(self), &*self.0.objects, request).await })
     }
 

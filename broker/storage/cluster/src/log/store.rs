@@ -13,12 +13,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use logmill_log::backup::{BackupRequest, Checkpoint};
+use logmill_log::backup::{BackupRequest, Checkpoint, Copied};
 use logmill_log::{
     Error, ExpectedState, LogFuture, LogStore, Objects, OnFatal, OnPanic, OpenLog, Recovered,
     Stats, TimeCorrections, spawn_logged,
 };
-use logmill_model::{BackupReport, Csn, DiskUsage, Epoch, ShardId, Timestamp};
+use logmill_model::{Csn, DiskUsage, Epoch, ShardId, Timestamp};
 use logmill_state::split::{self, Split};
 use parking_lot::Mutex;
 use slatedb::admin::Admin;
@@ -291,6 +291,11 @@ impl SlateStore {
     async fn try_open(&self, on_fatal: OnFatal) -> Result<OpenLog, Error> {
         self.require_whole().await?;
         let place = self.bucket.shard_location(self.shard);
+        // This broker may have been suspended while a later release upgraded the cluster.
+        self.bucket
+            .require_current_format()
+            .await
+            .map_err(|error| io_error("open", &place, &error))?;
         let published = last_published_csn(&self.bucket, self.shard);
         let (taken, published) = tokio::join!(self.take_over(), published);
         let TakenOver { shared, compactions, slice, last_csn, last_time } = taken?;
@@ -424,11 +429,7 @@ impl LogStore for SlateStore {
         true
     }
 
-    fn export(
-        &self,
-        checkpoint: Checkpoint,
-        request: BackupRequest,
-    ) -> LogFuture<'_, BackupReport> {
+    fn export(&self, checkpoint: Checkpoint, request: BackupRequest) -> LogFuture<'_, Copied> {
         Box::pin(async move {
             let place = self.bucket.shard_location(self.shard);
             let Ok(id) = checkpoint.id.parse() else {

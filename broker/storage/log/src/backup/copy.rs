@@ -1,64 +1,52 @@
-//! Copies single files of the log to a backup's *target* directory.
+//! Passes single files of the log to a backup.
 //!
-//! Each file is first written as a *partial file*, with the suffix `.part`. The *active* file is
-//! the one that the log is still writing, and all others are *sealed*.
+//! The *active* file is the one that the log is still writing, and all others are *sealed*.
 
-use std::io::{self, IoSlice};
 use std::sync::Arc;
 
 use logmill_model::Csn;
 
-use super::source::{EntryReader, Step};
-use super::{Copied, Target};
+use super::BackupSink;
+use super::source::EntryReader;
 use crate::Error;
 use crate::error::IoContext as _;
 use crate::files::{CHUNK_BYTES, LogFile, ReadBuffer};
-use crate::format::{CommitInfo, EntryHeader, Kind, PART_SUFFIX, SealReason, control_entry};
+use crate::format::{CommitInfo, EntryHeader, Kind, SealReason, control_entry};
 use crate::objects::OBJECT_BYTES_MAX;
 use crate::read::VisibleLog;
-use crate::storage::{Storage, StorageFile, SyncSite};
+use crate::storage::Storage;
 use crate::traits::BackupRequest;
 
-/// Copies and verifies a sealed file, unless the target already has an identical one. Returns its
-/// size.
+/// Copies and verifies a sealed file, unless the sink already has it. Returns its size.
 pub(super) fn sealed(
     visible: &VisibleLog,
     file: &Arc<LogFile>,
-    target: &Target,
-    copied: &mut Copied,
+    sink: &mut dyn BackupSink,
 ) -> Result<u64, Error> {
-    let path = &file.path;
-    let part = format!("{path}{PART_SUFFIX}");
-    let length = if let Some(length) = existing_length(visible, file, target, path)? {
-        length
-    } else if let Some(length) = existing_length(visible, file, target, &part)? {
-        // An interrupted backup copied it.
-        target.add(path)?;
-        length
-    } else {
-        let mut part = Part::create(target, path)?;
-        EntryReader::open(visible, file)?.all(&mut |bytes| part.write(bytes).map(|()| true))?;
-        let length = part.finish(target)?;
-        copied.copied_bytes += length;
-        length
-    };
-    copied.files.push((file.path.clone(), length));
-    Ok(length)
+    // A sealed file never changes, and its random salt tells it from any other of the same name.
+    let salt = u128::from_le_bytes(file.header.salt.0);
+    let version = file.seal().map(|seal| format!("{salt:032x}-{}", seal.end));
+    if let Some(bytes) = version.as_ref().and_then(|version| sink.reuse(&file.path, version)) {
+        return Ok(bytes);
+    }
+
+    let mut copy = FileCopy::begin(sink, &file.path, version.as_deref())?;
+    EntryReader::open(visible, file)?.all(&mut |bytes| copy.write(bytes).map(|()| true))?;
+    copy.end()
 }
 
 /// Copies the active file up to the commit `until`, and seals the copy there. `newest` is the last
-/// commit of the earlier files. Returns the last commit of the copy.
+/// commit of the earlier files. Returns the size of the copy.
 pub(super) fn active(
     visible: &VisibleLog,
     file: &Arc<LogFile>,
     mut newest: CommitInfo,
     until: Csn,
-    target: &Target,
-    copied: &mut Copied,
-) -> Result<CommitInfo, Error> {
+    sink: &mut dyn BackupSink,
+) -> Result<u64, Error> {
     let mut source = EntryReader::open(visible, file)?;
-    let mut part = Part::create(target, &file.path)?;
-    part.write(&source.header()?)?;
+    let mut copy = FileCopy::begin(sink, &file.path, None)?;
+    copy.write(&source.header()?)?;
     while let Some(head) = source.peek(newest.csn >= until)? {
         let EntryHeader { kind, csn, prev_crc, time, .. } = head.header;
         newest = match kind {
@@ -68,144 +56,76 @@ pub(super) fn active(
             // A control entry repeats the previous commit.
             _ => CommitInfo { csn, entry_crc: prev_crc, time },
         };
-        source.step(&mut |bytes| part.write(bytes).map(|()| true))?;
+        source.step(&mut |bytes| copy.write(bytes).map(|()| true))?;
     }
-    part.write(&control_entry(Kind::Seal(SealReason::Stopped), newest, newest.csn, &file.header))?;
-    let length = part.finish(target)?;
-    copied.copied_bytes += length;
-    copied.files.push((file.path.clone(), length));
-    Ok(newest)
+    copy.write(&control_entry(Kind::Seal(SealReason::Stopped), newest, newest.csn, &file.header))?;
+    copy.end()
 }
 
-/// Copies a file whose header is corrupt, byte for byte.
-pub(super) fn headerless(
+/// Copies a file byte for byte, without verifying it. Returns its size.
+pub(super) fn verbatim(
     from: &dyn Storage,
     path: &str,
-    target: &Target,
-    copied: &mut Copied,
-) -> Result<(), Error> {
-    let file = from.open(path).context("open", path)?;
-    let mut buffer = ReadBuffer::new(path, file);
-    let mut part = Part::create(target, path)?;
-    let mut position = 0;
+    sink: &mut dyn BackupSink,
+) -> Result<u64, Error> {
+    let mut buffer = ReadBuffer::new(path, from.open(path).context("open", path)?);
+    let mut copy = FileCopy::begin(sink, path, None)?;
     loop {
-        let bytes = buffer.at(position, CHUNK_BYTES)?;
+        let bytes = buffer.at(copy.bytes, CHUNK_BYTES)?;
         if bytes.is_empty() {
-            break;
+            return copy.end();
         }
-        part.write(&bytes)?;
-        position += bytes.len() as u64;
+        copy.write(&bytes)?;
     }
-    let length = part.finish(target)?;
-    copied.copied_bytes += length;
-    copied.files.push((path.to_owned(), length));
-    Ok(())
 }
 
-/// Copies the objects that the `request` selects, such as modules, and verifies each. Skips those
-/// that the target already has.
+/// Copies the objects that the `request` selects, such as modules, and verifies each. Returns their
+/// paths and sizes.
 pub(super) fn objects(
     from: &dyn Storage,
-    target: &Target,
     request: &BackupRequest,
-    copied: &mut Copied,
-) -> Result<(), Error> {
+    sink: &mut dyn BackupSink,
+) -> Result<Vec<(String, u64)>, Error> {
     let dir = request.objects;
+    let mut copied = Vec::new();
     for name in from.names(dir)?.iter().filter(|name| (request.has_object)(name)) {
         let path = format!("{dir}/{name}");
-        let read = |storage: &dyn Storage| storage.read_whole(&path, OBJECT_BYTES_MAX);
-        let Some(bytes) = read(from).context("read", &path)? else { continue };
+        let read = from.read_whole(&path, OBJECT_BYTES_MAX).context("read", &path)?;
+        let Some(bytes) = read else { continue };
         if !(request.is_intact)(name, &bytes) {
             return Err(Error::ObjectDamaged { name: path });
         }
-        let length = bytes.len() as u64;
-        if read(target.storage()).ok().flatten() != Some(bytes.clone()) {
-            target.put(&path, &bytes)?;
-            copied.copied_bytes += length;
-        }
-        copied.files.push((path, length));
+        sink.add_file(&path, &bytes)?;
+        copied.push((path, bytes.len() as u64));
     }
-    Ok(())
+    Ok(copied)
 }
 
-/// Copies the file at `path` to its partial file in `to`, without verifying or syncing it.
-pub(super) fn verbatim(from: &dyn Storage, to: &dyn Storage, path: &str) -> io::Result<()> {
-    let source = from.open(path)?;
-    let mut position = 0;
-    let length = source.bytes()?;
-    let file = to.replace(&format!("{path}{PART_SUFFIX}"))?;
-    while position < length {
-        let bytes = source.read_at(position, CHUNK_BYTES)?;
-        if bytes.is_empty() {
-            break;
-        }
-        file.write_at(&[IoSlice::new(&bytes)], position)?;
-        position += bytes.len() as u64;
-    }
-    Ok(())
+/// A file that is being passed to a sink.
+struct FileCopy<'a> {
+    sink: &'a mut dyn BackupSink,
+    /// The bytes passed so far.
+    bytes: u64,
 }
 
-/// Checks whether the target's file at `path` is identical to the log's `file`. If so, syncs it and
-/// returns its size.
-fn existing_length(
-    visible: &VisibleLog,
-    file: &Arc<LogFile>,
-    target: &Target,
-    path: &str,
-) -> Result<Option<u64>, Error> {
-    let Ok(existing) = target.storage().open(path) else { return Ok(None) };
-    let Ok(length) = existing.bytes() else { return Ok(None) };
-    let mut buffer = ReadBuffer::new(path, Arc::clone(&existing));
-    let mut position = 0;
-    let last = EntryReader::open(visible, file)?.all(&mut |bytes| {
-        let found = buffer.at(position, bytes.len())?;
-        position += bytes.len() as u64;
-        Ok(found.get(..bytes.len()) == Some(bytes))
-    })?;
-    if last == Step::Enough || position != length {
-        return Ok(None);
-    }
-    existing.sync_as(path, SyncSite::BACKUP)?;
-    Ok(Some(length))
-}
-
-/// A buffered writer for a partial file in the target.
-struct Part {
-    /// The final path of the file, without the suffix of a partial file.
-    path: String,
-    file: Arc<dyn StorageFile>,
-    position: u64,
-    buffer: Vec<u8>,
-}
-
-impl Part {
-    fn create(target: &Target, path: &str) -> Result<Self, Error> {
-        let part = format!("{path}{PART_SUFFIX}");
-        let file = target.storage().replace(&part).context("create", &part)?;
-        Ok(Self { path: path.to_owned(), file, position: 0, buffer: Vec::new() })
+impl<'a> FileCopy<'a> {
+    fn begin(
+        sink: &'a mut dyn BackupSink,
+        path: &str,
+        version: Option<&str>,
+    ) -> Result<Self, Error> {
+        sink.begin_file(path, version)?;
+        Ok(Self { sink, bytes: 0 })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.buffer.extend_from_slice(bytes);
-        if self.buffer.len() >= CHUNK_BYTES { self.flush() } else { Ok(()) }
+        self.bytes += bytes.len() as u64;
+        self.sink.write(bytes)
     }
 
-    fn flush(&mut self) -> Result<(), Error> {
-        self.file
-            .write_at(&[IoSlice::new(&self.buffer)], self.position)
-            .context("write", &self.path)?;
-        self.position += self.buffer.len() as u64;
-        self.buffer.clear();
-        Ok(())
-    }
-
-    /// Syncs the file, but not its directory entry, and has the target give it its final name.
-    /// Returns its size.
-    fn finish(mut self, target: &Target) -> Result<u64, Error> {
-        self.flush()?;
-        let path = &self.path;
-        self.file.sync_as(path, SyncSite::BACKUP)?;
-        target.add(path)?;
-        Ok(self.position)
+    /// Ends the file, and returns its size.
+    fn end(self) -> Result<u64, Error> {
+        self.sink.end_file()?;
+        Ok(self.bytes)
     }
 }

@@ -1,6 +1,6 @@
 //! The *manifest*, `backup.json`, which lists the files of a complete backup and its last commit.
 //!
-//! It is synced before it gets its name, and durably removed before a broker writes to the
+//! It is synced before a restore is complete, and durably removed before a broker writes to the
 //! directory. So neither a crash nor a restored broker leaves a damaged one, and **a damaged
 //! manifest is an error**: nothing else proves where the backup ends.
 
@@ -56,12 +56,6 @@ impl Manifest {
             bytes => bytes.context("read", MANIFEST)?,
         };
         bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(damaged)).transpose()
-    }
-
-    /// Reads the sequence number of a backup's last commit from its manifest. Returns `None` if
-    /// there is no manifest.
-    pub(super) fn read_csn(storage: &dyn Storage) -> Result<Option<Csn>, Error> {
-        Ok(Self::read(storage)?.map(|manifest| Csn(manifest.csn)))
     }
 
     /// The backup's last commit, as an expectation for recovery.

@@ -1,4 +1,4 @@
-//! The backup of a cluster: a directory `shard-N` for each shard, and a manifest that is written last.
+//! The unpacked backup of a cluster: a directory `shard-N` for each shard, and a manifest that is written last.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use logmill_model::{ShardId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::directory::rejected;
 use crate::Error;
 use crate::format::{FORMAT_VERSION, SHARDS_FILE};
 use crate::journal::preallocate::spare::is_spare;
@@ -44,9 +43,6 @@ impl ClusterBackup {
     /// [`Error::BackupRejected`] if it is not empty, or cannot be used.
     pub fn begin(dir: &Path) -> Result<(), Error> {
         let shown = dir.display();
-        if !dir.is_absolute() {
-            return Err(rejected(format!("{shown} is not an absolute path")));
-        }
         fs::create_dir_all(dir).map_err(|error| unusable(dir, &error))?;
         if !is_unused(dir).map_err(|error| unusable(dir, &error))? {
             return Err(rejected(format!("{shown} is not empty; choose another directory")));
@@ -54,23 +50,18 @@ impl ClusterBackup {
         Ok(())
     }
 
-    /// Completes a cluster's backup by writing its manifest, once all `shards` are copied to their
+    /// Completes a cluster's backup by writing its manifest, once all shards are copied to their
     /// directories in `dir`.
     ///
     /// # Errors
     /// [`Error::BackupRejected`] if the directory cannot be used.
-    pub fn finish(
-        dir: &Path,
-        created: Timestamp,
-        shard_count: u16,
-        shards: &[ShardId],
-    ) -> Result<(), Error> {
+    pub fn finish(dir: &Path, created: Timestamp, shard_count: u16) -> Result<(), Error> {
         let write = || -> io::Result<()> {
             let mut backup =
                 Self { format: FORMAT_VERSION, created, shard_count, shards: BTreeMap::new() };
-            for shard in shards {
-                let files = backup.shards.entry(*shard).or_default();
-                list(&Self::shard_directory(dir, *shard), Path::new(""), files)?;
+            for shard in (0..shard_count).map(ShardId) {
+                let files = backup.shards.entry(shard).or_default();
+                list(&Self::shard_directory(dir, shard), Path::new(""), files)?;
             }
             let mut file = File::create(dir.join(SHARDS_FILE))?;
             file.write_all(&serde_json::to_vec_pretty(&backup)?)?;
@@ -109,11 +100,12 @@ impl ClusterBackup {
     }
 }
 
+fn rejected(why: String) -> Error {
+    Error::BackupRejected(why)
+}
+
 fn unusable(dir: &Path, error: &io::Error) -> Error {
-    let shown = dir.display();
-    rejected(format!(
-        "cannot use {shown}: {error}; choose a directory that the broker can write to"
-    ))
+    rejected(format!("cannot use {}: {error}", dir.display()))
 }
 
 /// Adds the paths, relative to `root`, and the sizes of all files below `root/dir` to `files`.

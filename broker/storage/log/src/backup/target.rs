@@ -1,168 +1,134 @@
-//! The target directory of a backup.
-//!
-//! **A previous backup stays intact until the new one is complete**: new files are written under
-//! temporary names and replace the old ones only at the end.
+//! Writes the files of a backup to a data directory.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
+use std::io::IoSlice;
 use std::sync::Arc;
 
-use logmill_model::ClusterId;
-use parking_lot::Mutex;
-
-use super::previous::{Objection, reject};
-use super::put;
+use super::BackupSink;
 use crate::Error;
 use crate::error::IoContext as _;
-use crate::format::{FOLDER, INCOMPLETE, MANIFEST, PART_SUFFIX, SEGMENT_FOLDER, index_path};
-use crate::recover::cluster_of;
-use crate::storage::{Storage, StorageLock, SyncSite};
+use crate::format::{FOLDER, INCOMPLETE, MANIFEST, SEGMENT_FOLDER};
+use crate::objects::OBJECT_DIRS;
+use crate::storage::{Storage, StorageFile, StorageLock, SyncSite};
 
-const INCOMPLETE_TEXT: &[u8] =
-    b"This backup is incomplete. Run `logmill backup` to this directory again.\n";
+const INCOMPLETE_TEXT: &[u8] = b"This restore is incomplete. Run `logmill restore` again.\n";
 
-/// The target directory, locked for the duration of the backup.
+/// A data directory that is being restored. It is locked, and **flagged as incomplete until
+/// [`finish`](Self::finish)**, so that no broker starts on a part of a log.
 #[derive(Debug)]
 pub struct Target {
     storage: Arc<dyn Storage>,
-    /// The paths of the new files that keep their temporary names until the end, because a previous
-    /// backup exists.
-    waiting: Mutex<Vec<String>>,
-    /// Whether the directory held a complete backup when this one began.
-    has_older: bool,
+    /// The subdirectories that have new files.
+    directories: BTreeSet<&'static str>,
+    current: Option<CurrentFile>,
     _lock: Box<dyn StorageLock>,
 }
 
+/// The file that is being written.
+#[derive(Debug)]
+struct CurrentFile {
+    path: String,
+    file: Arc<dyn StorageFile>,
+    position: u64,
+}
+
+/// Lists the subdirectories in which a backup can have files.
+fn directories() -> impl Iterator<Item = &'static str> {
+    [FOLDER, SEGMENT_FOLDER].into_iter().chain(OBJECT_DIRS)
+}
+
 impl Target {
-    /// Prepares a storage for a backup of `cluster`, and creates the object directories `dirs`. The
-    /// storage must be empty, or hold a backup of the same cluster, complete or not. Unless it
-    /// holds a complete one, it is flagged as incomplete.
+    /// Locks a storage and flags it as incomplete. Removes the files of an interrupted restore.
     ///
     /// # Errors
-    /// [`Error::Locked`] if a broker or another backup uses it; [`Error::Foreign`] if it holds
-    /// something else; [`Error::BackupRejected`] if its files are unreadable or its journal is
-    /// missing; [`Error::Io`], [`Error::Sync`].
-    pub fn begin(
-        storage: Arc<dyn Storage>,
-        cluster: ClusterId,
-        dirs: &[&str],
-    ) -> Result<Self, Error> {
+    /// [`Error::Locked`] if a broker uses it; [`Error::Foreign`] if it has a log; [`Error::Io`],
+    /// [`Error::Sync`].
+    pub fn begin(storage: Arc<dyn Storage>) -> Result<Self, Error> {
         let lock = storage.own()?;
-        let has_older = storage.exists(MANIFEST)? && !storage.exists(INCOMPLETE)?;
-        let target = Self { storage, waiting: Mutex::default(), has_older, _lock: lock };
-        for dir in [FOLDER, SEGMENT_FOLDER].iter().chain(dirs) {
-            target.storage.create_dir(dir).context("create", dir)?;
+        let mut existing = Vec::new();
+        for dir in directories() {
+            existing.extend(storage.names(dir)?.iter().map(|name| format!("{dir}/{name}")));
         }
-        target.check_is_backup(cluster)?;
-        if !has_older {
-            target.mark_incomplete()?;
+        if let Some(path) = existing.first()
+            && !storage.exists(INCOMPLETE)?
+        {
+            return Err(Error::foreign(path, "a restore needs an empty directory"));
+        }
+
+        let mut target = Self { storage, directories: BTreeSet::new(), current: None, _lock: lock };
+        if !target.storage.exists(INCOMPLETE)? {
+            target.create(INCOMPLETE)?;
+            target.write(INCOMPLETE_TEXT)?;
+            target.end_file()?;
+        }
+        target.sync_dir("")?;
+
+        for path in existing {
+            target.storage.remove(&path).context("remove", &path)?;
+            target.note_directory_of(&path)?;
+        }
+        for dir in [FOLDER, SEGMENT_FOLDER] {
+            target.storage.create_dir(dir).context("create", dir)?;
         }
         Ok(target)
     }
 
-    fn mark_incomplete(&self) -> Result<(), Error> {
-        self.put(INCOMPLETE, INCOMPLETE_TEXT)?;
-        self.sync_dir("")
-    }
-
-    /// Gives a file that was written under its temporary name the final name `path`. If a previous
-    /// backup exists, that is deferred until [`finish`](Self::finish).
-    pub(super) fn add(&self, path: &str) -> Result<(), Error> {
-        if self.has_older {
-            self.waiting.lock().push(path.to_owned());
-            return Ok(());
-        }
-        self.rename_part(path)
-    }
-
-    fn rename_part(&self, path: &str) -> Result<(), Error> {
-        self.storage.rename(&format!("{path}{PART_SUFFIX}"), path).context("rename", path)
-    }
-
-    #[must_use]
-    pub fn storage(&self) -> &dyn Storage {
-        &*self.storage
-    }
-
-    /// The target's storage if it holds a complete previous backup, and otherwise `None`.
-    pub(super) fn previous(&self) -> Option<&Arc<dyn Storage>> {
-        self.has_older.then_some(&self.storage)
-    }
-
-    /// Rejects a target whose log is not a backup or belongs to another cluster.
-    fn check_is_backup(&self, cluster: ClusterId) -> Result<(), Error> {
-        let is_part = self.storage.exists(INCOMPLETE)?;
-        let found = match cluster_of(&self.storage) {
-            // An earlier backup was interrupted after the first segment or index.
-            Err(Error::JournalMissing { .. }) if is_part => None,
-            Err(Error::JournalMissing { found }) => {
-                return Err(reject(self, &Objection::JournalMissing { found }));
-            }
-            Err(error) => return Err(reject(self, &Objection::Unreadable { error })),
-            Ok(found) => found,
-        };
-        let Some((path, found)) = found else { return Ok(()) };
-        if found != cluster {
-            let what = format!("it belongs to cluster {found}, the backup to cluster {cluster}");
-            return Err(Error::foreign(&path, what));
-        }
-        if self.has_older || is_part {
-            Ok(())
-        } else {
-            Err(Error::foreign(
-                &path,
-                "a broker has used this directory, so it is no longer a backup",
-            ))
-        }
-    }
-
-    /// Completes a backup: renames the deferred files, removes stale ones, writes the `manifest`,
-    /// and clears the flag for an incomplete backup. `files` lists all paths that belong to the
-    /// backup, and `dirs` its object directories.
+    /// Makes all files durable, and then clears the flag for an incomplete directory.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::Sync`]; the backup is then still flagged as incomplete.
-    pub fn finish(self, files: &[String], dirs: &[&str], manifest: &[u8]) -> Result<(), Error> {
-        let dirs: Vec<&str> =
-            [FOLDER, SEGMENT_FOLDER].into_iter().chain(dirs.iter().copied()).collect();
-        let waiting = std::mem::take(&mut *self.waiting.lock());
-        if !waiting.is_empty() {
-            self.mark_incomplete()?;
-            waiting.iter().try_for_each(|path| self.rename_part(path))?;
-        }
-        for dir in &dirs {
+    /// [`Error::Io`], [`Error::Sync`].
+    pub fn finish(self) -> Result<(), Error> {
+        for dir in &self.directories {
             self.sync_dir(dir)?;
         }
-
-        let kept: HashSet<String> =
-            files.iter().flat_map(|path| [path.clone(), index_path(path)]).collect();
-        for dir in &dirs {
-            let names = self.storage.names(dir)?;
-            for path in names.iter().map(|name| format!("{dir}/{name}")) {
-                if !kept.contains(&path) {
-                    self.remove(&path)?;
-                }
-            }
-        }
-
-        let part = format!("{MANIFEST}{PART_SUFFIX}");
-        self.put(&part, manifest)?;
-        self.storage.rename(&part, MANIFEST).context("rename", MANIFEST)?;
         self.sync_dir("")?;
-        self.remove(INCOMPLETE)?;
+        self.storage.remove(INCOMPLETE).context("remove", INCOMPLETE)?;
         self.sync_dir("")
     }
 
-    /// Writes and syncs a small file in the target, but not its directory entry.
-    pub(super) fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
-        put(&*self.storage, path, bytes)
+    /// Creates the directory of a file, and remembers to sync it. Fails unless a backup can have
+    /// that path, so that a forged backup cannot write anywhere else.
+    fn note_directory_of(&mut self, path: &str) -> Result<(), Error> {
+        let (dir, name) = path.split_once('/').unwrap_or_default();
+        let Some(dir) = directories().find(|known| *known == dir && !name.contains('/')) else {
+            return Err(Error::foreign(path, "no backup has a file with this path"));
+        };
+        if self.directories.insert(dir) {
+            self.storage.create_dir(dir).context("create", dir)?;
+        }
+        Ok(())
     }
 
-    fn remove(&self, path: &str) -> Result<(), Error> {
-        self.storage.remove(path).context("remove", path)
+    fn create(&mut self, path: &str) -> Result<(), Error> {
+        let file = self.storage.replace(path).context("create", path)?;
+        self.current = Some(CurrentFile { path: path.to_owned(), file, position: 0 });
+        Ok(())
     }
 
     fn sync_dir(&self, dir: &str) -> Result<(), Error> {
-        let site = SyncSite::BACKUP_FOLDER;
-        self.storage.sync_names(dir, site)
+        self.storage.sync_names(dir, SyncSite::BACKUP_FOLDER)
+    }
+}
+
+impl BackupSink for Target {
+    fn begin_file(&mut self, path: &str, _version: Option<&str>) -> Result<(), Error> {
+        if path != MANIFEST {
+            self.note_directory_of(path)?;
+        }
+        self.create(path)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        let CurrentFile { path, file, position } =
+            self.current.as_mut().expect("a file is begun before it is written");
+        file.write_at(&[IoSlice::new(bytes)], *position).context("write", path)?;
+        *position += bytes.len() as u64;
+        Ok(())
+    }
+
+    fn end_file(&mut self) -> Result<(), Error> {
+        let CurrentFile { path, file, .. } =
+            self.current.take().expect("a file is begun before it ends");
+        file.sync_as(&path, SyncSite::BACKUP)
     }
 }

@@ -18,9 +18,7 @@ pub(crate) const SEGMENT_FOLDER: &str = "segments";
 pub(crate) const SEGMENT_SUFFIX: &str = ".segment";
 /// The suffix that replaces a log file's own suffix in the name of its index.
 pub(crate) const INDEX_SUFFIX: &str = ".index";
-/// The suffix that is added to the name of a file in a backup until that file is complete.
-pub(crate) const PART_SUFFIX: &str = ".part";
-/// The name of the file whose presence flags a backup as incomplete.
+/// The name of the file whose presence flags the restore of a backup as incomplete.
 pub const INCOMPLETE: &str = "backup-incomplete";
 /// The name of the manifest, which lists the files of a complete backup.
 pub const MANIFEST: &str = "backup.json";

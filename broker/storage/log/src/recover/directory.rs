@@ -16,8 +16,8 @@ use crate::Error;
 use crate::error::IoContext as _;
 use crate::files::{IndexEntry, IndexRange, ReadBuffer, Summary, index_file};
 use crate::format::{
-    DecodedFileHeader, ENTRY_HEADER_BYTES, EntryHeader, FILE_HEADER_BYTES, FOLDER, FileHeader,
-    FileKind, FileName, INDEX_SUFFIX, Kind, PART_SUFFIX, SEGMENT_FOLDER, SEGMENT_SUFFIX, SUFFIX,
+    DecodedFileHeader, ENTRY_HEADER_BYTES, EntryHeader, FILE_HEADER_BYTES, FOLDER, FORMAT_VERSION,
+    FileHeader, FileKind, FileName, INDEX_SUFFIX, Kind, SEGMENT_FOLDER, SEGMENT_SUFFIX, SUFFIX,
     SegmentName, TORN_SUFFIX, array_at, index_path,
 };
 use crate::journal::AHEAD_PREFIX;
@@ -149,6 +149,12 @@ impl Directory {
         Ok(directory)
     }
 
+    /// The highest format of any file; the current one if there is no file.
+    pub(super) fn format(&self) -> u8 {
+        let formats = self.files.iter().chain(&self.segments).map(|file| file.header.format);
+        formats.max().unwrap_or(FORMAT_VERSION)
+    }
+
     /// The cluster ID of the journal files; `None` if there are none.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
         self.files.first().map(|file| file.header.cluster)
@@ -230,9 +236,7 @@ fn check_names(kind: FileKind, listed: &[String]) -> Result<(), Error> {
         }
     };
     for name in listed {
-        // An interrupted backup may have left a partial file.
-        let final_name = name.strip_suffix(PART_SUFFIX).unwrap_or(name);
-        if !name.starts_with('.') && !is_known(final_name) {
+        if !name.starts_with('.') && !is_known(name) {
             let path = format!("{}/{name}", dir_of(kind));
             return Err(Error::foreign(&path, "unexpected file name"));
         }

@@ -2,23 +2,32 @@
 
 use std::sync::Arc;
 
-use logmill_log::backup::{Copied, Target};
+use logmill_log::backup::{BackupSink as _, Copied, MANIFEST, PinnedLog, Target};
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{Error, JournalLog};
 
 use super::{Running, settings};
 
-/// Starts or resumes a backup. `on_progress` is called after each file.
+/// Copies a log to the data directory `to`, as a backup and its restore would together.
+/// `on_progress` is called after each file.
 pub(crate) fn back_up(
     log: &JournalLog,
     to: &FaultyStorage,
     on_progress: &mut dyn FnMut(u64) -> bool,
 ) -> Result<Copied, Error> {
-    let cut = log.pin().expect("the set of files is stable");
-    let target = Target::begin(Arc::new(to.clone()), cut.cluster(), &[])?;
-    let copied = cut.copy_to(&target, on_progress)?;
-    let files: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
-    target.finish(&files, &[], &cut.manifest(&copied, logmill_model::Timestamp(0)))?;
+    copy_pinned(&log.pin().expect("the set of files is stable"), to, on_progress)
+}
+
+/// Like [`back_up`], for a log that is already pinned.
+pub(crate) fn copy_pinned(
+    pinned: &PinnedLog,
+    to: &FaultyStorage,
+    on_progress: &mut dyn FnMut(u64) -> bool,
+) -> Result<Copied, Error> {
+    let mut target = Target::begin(Arc::new(to.clone()))?;
+    let copied = pinned.copy_to(&mut target, on_progress)?;
+    target.add_file(MANIFEST, &pinned.manifest(&copied, logmill_model::Timestamp(0)))?;
+    target.finish()?;
     Ok(copied)
 }
 
