@@ -228,6 +228,6 @@ fn awaited(status: &ErasureStatus) -> &str {
         (None, ErasurePhase::Hiding) => "all shards",
         (None, ErasurePhase::Hidden) => "the next full pass, or `logmill clean`",
         (None, ErasurePhase::Removing) => "the end of a full pass",
-        (None, ErasurePhase::Removed) => "-",
+        (None, ErasurePhase::Removed | ErasurePhase::Unlisted) => "-",
     }
 }

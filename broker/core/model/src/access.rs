@@ -116,7 +116,7 @@ impl FromStr for Grant {
 /// Limits on the resources that a token uses. A field that is `None` sets no limit.
 #[skip_serializing_none]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub struct Quotas {
     /// The maximum throughput on each broker, in bytes per second. It applies separately to
     /// producing and to consuming.
@@ -126,6 +126,8 @@ pub struct Quotas {
     /// The maximum sum of the memory limits of the token's deployments, in bytes.
     pub module_memory_bytes: Option<u64>,
 }
+
+crate::strict_fields!(Quotas);
 
 impl Quotas {
     /// Returns whether no quota is set.

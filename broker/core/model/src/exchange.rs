@@ -28,7 +28,7 @@ named_enum! {
 
 /// The settings of a topic that was declared as an exchange.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub struct Exchange {
     /// The type of the exchange.
     #[serde(rename = "type")]
@@ -47,6 +47,8 @@ pub struct Exchange {
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub alternate: Option<ExchangeRef>,
 }
+
+crate::strict_fields!(Exchange);
 
 impl Exchange {
     /// Creates the settings of a durable exchange of this type, without other options.
@@ -82,7 +84,7 @@ impl std::fmt::Display for Exchange {
 
 /// A weak reference to an exchange: its name is resolved for each record, and the exchange may be missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub struct ExchangeRef {
     /// The namespace of the exchange, which is empty for the default namespace.
     #[serde(default, skip_serializing_if = "crate::is_default")]
@@ -94,6 +96,8 @@ pub struct ExchangeRef {
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub only: Option<TopicName>,
 }
+
+crate::strict_fields!(ExchangeRef);
 
 impl ExchangeRef {
     /// Creates a reference that may lead to either candidate topic.

@@ -13,7 +13,7 @@ const BYTES_MAX: usize = 16 * 1024;
 /// The name and the protocol-specific settings of a topic that a gateway's client has created. The engine stores them,
 /// but only the gateway interprets them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub struct GatewayTopic {
     /// The name that the client has chosen. The topic's own name is derived from it, by a mapping that may not be reversible.
     pub name: String,
@@ -21,6 +21,8 @@ pub struct GatewayTopic {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<String>,
 }
+
+crate::strict_fields!(GatewayTopic);
 
 impl GatewayTopic {
     /// Describes the topic that clients call `name`, with default settings.

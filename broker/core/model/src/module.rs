@@ -219,7 +219,7 @@ named_enum! {
     }
 }
 
-named_enum! {
+crate::open_enum! {
     /// Why an attempt to process a record failed. The reason of the last attempt becomes the header
     /// `dlq-reason` of a dead letter.
     ///

@@ -78,7 +78,7 @@ impl SubscriberMessageType {
 /// The binding makes its own copy of a record even if others lead to the same topic, and adds
 /// [`Header::SUBSCRIBER`] to that copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub struct FanOutSubscription {
     /// The recipient of the copies.
     pub subscriber: FanOutSubscriber,
@@ -93,6 +93,8 @@ pub struct FanOutSubscription {
     /// The subscriber's address, and whether it has confirmed the subscription.
     pub endpoint: SubscriberEndpoint,
 }
+
+crate::strict_fields!(FanOutSubscription);
 
 impl FanOutSubscription {
     /// A confirmed subscription of these queues, or of a URL if there are none.
@@ -136,7 +138,7 @@ named_enum! {
 
 /// The endpoint of a subscription, and its consent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default, remote = "Self", deny_unknown_fields)]
 pub struct SubscriberEndpoint {
     /// The ARN of the subscribed queue, or the subscribed URL. The password is masked if there are `credentials`.
     pub address: String,
@@ -155,6 +157,8 @@ pub struct SubscriberEndpoint {
     /// Whether the URL may resolve to a private, loopback or link-local address.
     pub allow_private: bool,
 }
+
+crate::strict_fields!(SubscriberEndpoint);
 
 impl SubscriberEndpoint {
     /// Whether the endpoint has failed to confirm its subscription in time, which then counts as deleted.

@@ -8,10 +8,11 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
+use logmill_model::newer::tolerating;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{Error, Impact, Request, limits};
+use crate::{Error, Impact, Request, Response, limits};
 
 // The major types of CBOR items (RFC 8949, section 3.1). Type 6 is a tag, which no message has.
 const UNSIGNED: u8 = 0;
@@ -86,12 +87,27 @@ macro_rules! messages {
 messages! {
     Hello "hello" HELLO_BYTES_MAX;
     Welcome "welcome" HELLO_BYTES_MAX;
-    Response "response" RESPONSE_BYTES_MAX;
     ProduceOpen "produce open" OPEN_BYTES_MAX;
     ProduceOpened "produce opened" OPEN_BYTES_MAX;
     SubscribeOpen "subscribe open" OPEN_BYTES_MAX;
     SubscribeOpened "subscribe opened" OPEN_BYTES_MAX;
     Upload "upload" REQUEST_BYTES_MAX;
+}
+
+impl Message for Response {
+    const NAME: &'static str = "response";
+    const BYTES_MAX: usize = limits::RESPONSE_BYTES_MAX;
+
+    #[inline(never)]
+    fn to_bytes(&self) -> Result<Bytes, Error> {
+        encode(self)
+    }
+
+    /// Also accepts the fields and enum cases that a newer broker has added.
+    #[inline(never)]
+    fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
+        tolerating(|| decode(bytes))
+    }
 }
 
 impl Message for Request {
@@ -126,6 +142,11 @@ fn check_request_length(request: &Request, bytes: usize) -> Result<(), Error> {
 impl Message for Vec<Impact> {
     const NAME: &'static str = "impacts";
     const BYTES_MAX: usize = limits::FAULT_IMPACTS_BYTES_MAX;
+
+    /// Also accepts the kinds of impacts that a newer broker has added.
+    fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
+        tolerating(|| decode(bytes))
+    }
 }
 
 fn encode<M: Message>(message: &M) -> Result<Bytes, Error> {

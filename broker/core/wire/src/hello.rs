@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[debug("Hello({version:?}, {client:?})")]
 pub struct Hello {
-    /// The protocol version: [`VERSION`](crate::VERSION).
+    /// The newest protocol version that the client implements: [`VERSION`](crate::VERSION).
     pub version: u32,
     /// The client's name for the broker's log, at most
     /// [`CLIENT_NAME_BYTES_MAX`](crate::limits::CLIENT_NAME_BYTES_MAX) bytes.
@@ -26,7 +26,7 @@ pub struct Hello {
 /// The broker's reply to an accepted [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
-    /// The protocol version of the connection.
+    /// The protocol version of the connection: the lower of the client's and the broker's.
     pub version: u32,
     /// The version of the broker's software, such as `0.1.0`.
     pub server: String,

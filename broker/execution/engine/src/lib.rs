@@ -79,7 +79,7 @@ pub use logmill_state::views::producers::ActiveProducer;
 pub use logmill_state::{Error as StateError, TransactionError, clock, split};
 
 pub use crate::audit::AuditLog;
-pub use crate::backup::Backups;
+pub use crate::backup::{BackupOptions, Backups};
 pub use crate::components::Components;
 pub use crate::dead_letters::{DeadLetters, RedriveOptions};
 pub use crate::deletion::Deletion;

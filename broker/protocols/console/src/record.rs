@@ -178,7 +178,7 @@ pub(crate) async fn read_one(
 pub(crate) fn verdict_class(verdict: &TracedVerdict) -> &'static str {
     match verdict {
         TracedVerdict::Done => "",
-        TracedVerdict::Drop | TracedVerdict::Duplicate => "off",
+        TracedVerdict::Drop | TracedVerdict::Duplicate | TracedVerdict::Unlisted => "off",
         TracedVerdict::Retry | TracedVerdict::Waiting => "warn",
         TracedVerdict::DeadLetter => "bad",
     }

@@ -173,7 +173,9 @@ fn label_and_class(kind: &TimelineKind) -> (&'static str, &'static str) {
         TimelineKind::Record { .. } => ("record", "record"),
         TimelineKind::Attempt { verdict, .. } => match verdict {
             TracedVerdict::Done => ("attempt", "ok"),
-            TracedVerdict::Drop | TracedVerdict::Duplicate => ("attempt", "off"),
+            TracedVerdict::Drop | TracedVerdict::Duplicate | TracedVerdict::Unlisted => {
+                ("attempt", "off")
+            }
             TracedVerdict::Retry => ("attempt", "warn"),
             TracedVerdict::Waiting => ("call", "off"),
             TracedVerdict::DeadLetter => ("attempt", "bad"),

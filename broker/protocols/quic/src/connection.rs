@@ -165,13 +165,13 @@ fn close(connection: &Connection, fault: &Fault) {
 /// Welcomes an authenticated client, and serves its streams until it disconnects, its token is
 /// revoked or its shard stops. Then gives the last responses time to arrive.
 async fn serve_client(connection: &Connection, windows: &WindowBudget, client: Authenticated) {
-    let Authenticated { client: name, caller, permit: _permit, mut writer } = client;
+    let Authenticated { client: name, version, caller, permit: _permit, mut writer } = client;
     let shard = caller.identity().home();
     let _open = metrics::Open::connection();
     let (window, _memory) = windows.widen(connection);
     debug!(client = name, "client connected");
 
-    let welcomed = writer.reply(&hello::welcome(&caller)).await;
+    let welcomed = writer.reply(&hello::welcome(&caller, version)).await;
     let mut streams = JoinSet::new();
     if welcomed.is_ok() {
         streams.spawn(writer.finish().in_current_span());

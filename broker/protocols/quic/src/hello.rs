@@ -11,7 +11,7 @@ use logmill_service::admission::ConnectionPermit;
 use logmill_service::{BrokerAddress, BrokerView, Caller, Peer, Service, Shard};
 use logmill_wire::{
     Accepts, BrokerName, ErrorCode, Fault, Frame, Hello, Limits, Message, Protocol, StreamKind,
-    VERSION, Welcome,
+    VERSION, VERSION_MIN, Welcome,
 };
 use quinn::Connection;
 
@@ -23,6 +23,8 @@ use crate::stream::{FrameReader, FrameWriter};
 pub(crate) struct Authenticated {
     /// The name that the client gives itself, for log messages.
     pub(crate) client: String,
+    /// The protocol version of the connection.
+    pub(crate) version: u32,
     pub(crate) caller: Caller,
     pub(crate) permit: ConnectionPermit,
     pub(crate) writer: FrameWriter,
@@ -54,29 +56,39 @@ pub(crate) async fn receive(
 
     let Some(shard) = service.shard(hello.shard) else {
         return Err(match redirect(service, hello.shard) {
-            Ok(welcome) => NotServed::Redirected(Box::new(welcome), writer),
+            Ok(welcome) => NotServed::Redirected(
+                Box::new(Welcome { version: hello.version, ..welcome }),
+                writer,
+            ),
             Err(fault) => NotServed::Rejected(fault, writer),
         });
     };
 
     let peer = service.peer(Protocol::Quic, connection.remote_address());
     match admit(&hello, &peer, shard).await {
-        Ok((caller, permit)) => Ok(Authenticated { client: hello.client, caller, permit, writer }),
+        Ok((caller, permit)) => Ok(Authenticated {
+            client: hello.client,
+            version: hello.version,
+            caller,
+            permit,
+            writer,
+        }),
         Err(fault) => Err(NotServed::Rejected(fault, writer)),
     }
 }
 
+/// Reads a hello, and lowers its version to the one that the connection uses.
 async fn read(mut reader: FrameReader) -> Result<Hello, StreamError> {
     let Some(Frame::Open(StreamKind::Hello, bytes)) = reader.next().await? else {
         let text = "the first stream of a connection must begin with a hello";
         return Err(Fault::bad_request(text).into());
     };
     let hello = Hello::from_bytes(&bytes)?;
-    if hello.version == VERSION {
-        return Ok(hello);
+    if hello.version >= VERSION_MIN {
+        return Ok(Hello { version: hello.version.min(VERSION), ..hello });
     }
     let text = format!(
-        "unsupported protocol version {}; this broker requires version {VERSION}; use a client from the same release",
+        "unsupported protocol version {}; this broker requires version {VERSION_MIN} or later; upgrade the client",
         hello.version
     );
     Err(Fault::new(ErrorCode::UnsupportedVersion, text).into())
@@ -99,10 +111,11 @@ async fn admit(
 }
 
 /// Builds the response to an accepted hello.
-pub(crate) fn welcome(caller: &Caller) -> Welcome {
+pub(crate) fn welcome(caller: &Caller, version: u32) -> Welcome {
     let home = caller.identity().home();
     let token_name = caller.identity().principal().token_name().cloned();
     Welcome {
+        version,
         token_name,
         ..build_welcome(&caller.identity().peer().service, home.id(), home.epoch(), None)
     }

@@ -41,9 +41,11 @@ use tracing::{Instrument as _, debug, error};
 
 use crate::{limits, transport};
 
-/// The ALPN protocol ID of a link. It includes the release, since the messages between brokers may
-/// differ between releases.
-pub const LINK_ALPN: &[u8] = concat!("logmill-link/", env!("CARGO_PKG_VERSION")).as_bytes();
+/// The ALPN protocol ID of a link. It has the major and minor version: the messages between brokers
+/// may change in a minor release, and never in a patch release.
+pub const LINK_ALPN: &[u8] =
+    concat!("logmill-link/", env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"))
+        .as_bytes();
 
 /// The head start that the connection attempt to one address of a host gets over the attempt to the
 /// next.

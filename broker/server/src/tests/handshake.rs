@@ -52,7 +52,7 @@ async fn a_bad_hello_closes_the_connection_with_its_code_and_reason() {
         (hello(VERSION, "guess"), 1, "token"),
         (hello(VERSION, ""), 1, "token"),
         (hello(VERSION, &token[1..]), 1, "token"),
-        (hello(VERSION + 1, &token), 3, "version"),
+        (hello(logmill_wire::VERSION_MIN - 1, &token), 3, "version"),
         (Hello { client: "x".repeat(201), ..hello(VERSION, &token) }, 2, "200"),
     ] {
         let unauthenticated = site.unauthenticated(&server).await;

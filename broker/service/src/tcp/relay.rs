@@ -81,7 +81,7 @@ async fn copy_requests(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite
     std::future::pending().await
 }
 
-/// Runs on the owner, between the protocol's `server` and the `forwarded` from the relaying broker.
+/// Runs on the owner, between the protocol's `server` and the stream from the relaying broker.
 /// Passes the client's bytes to the server, and wraps the server's bytes in frames, preceded by the
 /// client's account whenever that has changed.
 async fn send_frames(server: impl LinkStream, forwarded: Box<dyn LinkStream>, visitor: &Visitor) {

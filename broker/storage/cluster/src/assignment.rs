@@ -35,7 +35,7 @@ pub(crate) const READ_LEASE: Duration = Duration::from_millis(2500);
 /// The time without a heartbeat after which a peer is suspect, and its shards are claimed.
 const SUSPECT_AFTER: Duration = Duration::from_millis(1700);
 /// The time without a heartbeat after which a peer is dead, and its shards are taken over.
-const DEAD_AFTER: Duration = Duration::from_millis(4000);
+pub(crate) const DEAD_AFTER: Duration = Duration::from_millis(4000);
 /// Minimum time a shard stays with its owner before it may be rebalanced.
 const REBALANCE_DELAY: Duration = Duration::from_secs(10);
 /// How long a broker must have had a reason to hand off a shard before it does so. Views are stale
@@ -47,6 +47,8 @@ const MOVE_DELAY: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) address: BrokerAddress,
+    #[serde(default)]
+    pub(crate) release: crate::release::Release,
     /// The shards whose log the broker has open, or is opening.
     pub(crate) owns: BTreeSet<ShardId>,
     /// The shards that the broker will open if their owner keeps missing heartbeats.
@@ -156,12 +158,13 @@ impl<'a> View<'a> {
         peers.map(|(id, peer)| (*id, &peer.member)).chain([(self.id, self.me)]).collect()
     }
 
-    /// Returns the brokers that may be given more shards: the active ones that are not shutting
-    /// down. Drained brokers are included only if there is no other, or if only drained ones are
+    /// Returns the brokers that may be given more shards: the active ones of this release that are
+    /// not shutting down. Drained brokers are included only if there is no other, or if only drained ones are
     /// healthy.
     fn takers(self) -> Brokers<'a> {
         let mut takers = self.brokers(|peer| !peer.is_suspect(self.now));
-        takers.retain(|_, member| !member.is_leaving);
+        // A broker of another release may have been suspended during an upgrade.
+        takers.retain(|_, member| !member.is_leaving && member.release == self.me.release);
         if prefer_healthy(&takers).keys().any(|id| !self.drained.contains(id)) {
             takers.retain(|id, _| !self.drained.contains(id));
         }
@@ -438,6 +441,14 @@ mod tests {
         all[0].member.is_leaving = true;
         assert_eq!(plan_of(0, &all), Plan::default());
         assert_eq!(plan_of(1, &all).owns, shards(&[0, 1, 2, 3]));
+    }
+
+    #[test]
+    fn a_broker_of_another_release_is_given_no_shard() {
+        let mut all = [seen(&[0, 1, 2], 0.0), seen(&[], 0.5)];
+        all[1].member.release.format = 1;
+        let plan = plan_with(0, &all, &[], (80.0, 80.0));
+        assert_eq!((plan.owns, plan.handoffs), (shards(&[0, 1, 2, 3]), handoffs(&[])));
     }
 
     #[test]

@@ -17,6 +17,14 @@ pub enum Error {
     /// The bucket or the data directory has a storage format that this version does not support.
     #[error("cannot use {place}: {mismatch}")]
     Format { place: String, mismatch: logmill_log::FormatMismatch },
+    /// The bucket has an earlier format, and the operator has not agreed to upgrade it.
+    #[error("cannot use {url}: {required}")]
+    UpgradeRequired { url: String, required: logmill_log::UpgradeRequired },
+    /// A live broker of the cluster has a release that cannot be mixed with this one.
+    #[error(
+        "the broker at {address} runs {found}, and this one {own}; only patch releases can be mixed, so stop all other brokers first"
+    )]
+    OtherRelease { address: String, found: String, own: String },
     /// The data directory is unusable.
     #[error("cannot use the data directory {path}: {cause}")]
     Data { path: String, cause: std::io::Error },

@@ -74,31 +74,37 @@ async fn with_retry<T, F: Future<Output = Result<T, Error>>>(
     }
 }
 
+/// The options of [`join`].
+#[derive(Debug, Clone, Copy)]
+pub struct JoinOptions<'a> {
+    /// An unpacked backup, or a stopped broker's directory, that is restored if the cluster has no
+    /// log yet. If the cluster has one, it must stem from that same restore.
+    pub restore_from: Option<&'a Path>,
+    /// Whether a cluster that already has a log is rejected, even if it stems from `restore_from`.
+    pub must_be_new: bool,
+    /// The [interval](Bucket::with_write_interval) at which a busy log writes small commits.
+    pub write_interval: Option<Duration>,
+    /// The number of shards, which an [existing cluster](Bucket::open) must have.
+    pub shard_count: Option<u16>,
+    /// Whether a cluster of an earlier format may be upgraded.
+    pub upgrades_format: bool,
+    /// Lists the interfaces that a module imports. It is needed to split a backup that has fewer
+    /// shards than the cluster.
+    pub list_imports: ListImports,
+}
+
 /// Opens or creates the cluster at `url`, and returns this broker's membership. Locks the data
-/// directory `data` until the process exits.
-///
-/// - `data` must have passed the check of its storage format, [`logmill_log::require_format`].
-/// - `restore_from` is a backup, or a stopped broker's directory, that is restored if the cluster
-///   has no log yet. If the cluster has one, it must stem from that same restore.
-/// - With `is_backup`, a cluster that already has a log is rejected even if it stems from
-///   `restore_from`.
-/// - `write_interval` is the [interval](Bucket::with_write_interval) at which a busy log writes
-///   small commits, and `shard_count` is the number of shards, which an [existing
-///   cluster](Bucket::open) must have.
-/// - `list_imports` lists the interfaces that a module imports. It is needed to split a backup that
-///   has fewer shards than the cluster.
+/// directory `data` until the process exits. That must have passed the check of its format,
+/// [`logmill_log::require_format`].
 ///
 /// # Errors
-/// If the store or the directory is unusable.
+/// If the store or the directory is unusable, or a broker of another release is running.
 pub async fn join(
     url: &str,
     data: &Path,
-    restore_from: Option<&Path>,
-    is_backup: bool,
-    write_interval: Option<Duration>,
-    shard_count: Option<u16>,
-    list_imports: ListImports,
+    options: JoinOptions<'_>,
 ) -> Result<Arc<dyn Cluster>, Error> {
+    let JoinOptions { restore_from, write_interval, mut shard_count, list_imports, .. } = options;
     let failed = |cause: io::Error| Error::Data { path: data.display().to_string(), cause };
     let storage = DiskStorage::open(data).map_err(failed)?;
     let lock = storage.lock().map_err(|error| match error.kind() {
@@ -111,7 +117,6 @@ pub async fn join(
 
     let mut restore =
         restore_from.map(|from| Restore::new(from, data, list_imports)).transpose()?;
-    let mut shard_count = shard_count;
     if let Some(restore) = &mut restore
         && !with_retry(|| Bucket::exists(url)).await?
     {
@@ -122,6 +127,9 @@ pub async fn join(
     }
 
     let mut bucket = with_retry(|| Bucket::open(url, shard_count)).await?;
+    if !options.upgrades_format {
+        with_retry(|| bucket.require_current_format()).await?;
+    }
     if let Some(interval) = write_interval {
         bucket = bucket.with_write_interval(interval);
     }
@@ -137,11 +145,17 @@ pub async fn join(
     if let Some(mut restore) = restore
         && !Box::pin(restore.run(&bucket)).await?
     {
-        if is_backup {
+        if options.must_be_new {
             return Err(Error::HasLog { url: url.to_owned() });
         }
         Box::pin(restore.require_restored(&bucket)).await?;
     }
     require_whole(&bucket).await?;
-    Ok(Members::new(bucket, known.broker, Some(lock)).await?)
+
+    let members = Members::new(Arc::clone(&bucket), known.broker, Some(lock)).await?;
+    with_retry(|| members.require_same_release()).await?;
+    if options.upgrades_format {
+        with_retry(|| bucket.upgrade_format()).await?;
+    }
+    Ok(members)
 }

@@ -39,7 +39,9 @@ use crate::assignment::{self, HEARTBEAT_INTERVAL, Member, READ_LEASE};
 use crate::bucket::{Bucket, read};
 use crate::health::Scope;
 use crate::ownership::boot_ms;
+use crate::release::Release;
 
+mod compatibility;
 mod contents;
 mod interface;
 mod retirement;
@@ -187,6 +189,7 @@ impl Members {
         let retired = members.list_retired().await.map_err(failed)?;
         let mut state =
             State { shard_count: members.bucket.shard_count(), retired, ..State::default() };
+        state.me.release = Release::own();
         if let Some((revision, object)) = last {
             state.revision = revision + 1;
             // After a crash, reclaim the previous shards unless a peer has taken them.

@@ -77,7 +77,8 @@ pub use error::{Error, Stopped};
 #[doc(hidden)]
 pub use format::fuzzing;
 pub use format::{
-    CLUSTER_FILE, FORMAT_VERSION, FormatMismatch, entry_bytes_max, require_json_format,
+    CLUSTER_FILE, FORMAT_MIN, FORMAT_VERSION, FormatMismatch, UpgradeRequired, entry_bytes_max,
+    require_json_format,
 };
 pub use journal::preallocate::OnDiskLevel;
 pub use objects::{MemoryObjects, ObjectFiles, Objects};

@@ -50,6 +50,8 @@ pub struct Settings {
     /// previous entries durable. Until then, recovery cannot distinguish corruption in those
     /// entries from a write that a power failure tore.
     pub checkpoint_after: Duration,
+    /// Whether a log of an earlier format may be opened, after which earlier brokers reject it.
+    pub upgrades_format: bool,
     /// The callback that runs once if a write or a sync fails. Nothing is acknowledged after that,
     /// and the process should exit.
     pub on_fatal: OnFatal,
@@ -82,6 +84,7 @@ impl Default for Settings {
             tombstones_kept: Duration::from_secs(24 * 3600),
             scrub_bytes_per_second: 8 * 1024 * 1024,
             checkpoint_after: Duration::from_millis(25),
+            upgrades_format: false,
             on_fatal: Arc::new(|_| {}),
         }
     }

@@ -185,7 +185,7 @@ fn a_missing_file_is_rejected_with_its_entries() {
 fn another_format_is_rejected_by_name_and_left_unchanged() {
     let mut snapshot = history(|running| running.close().unwrap());
     let path = newest_file(&snapshot);
-    for format in [logmill_log::FORMAT_VERSION - 1, logmill_log::FORMAT_VERSION + 1] {
+    for format in [logmill_log::FORMAT_MIN - 1, logmill_log::FORMAT_VERSION + 1] {
         let file = snapshot.get_mut(&path).unwrap();
         file[8] = format;
         file[2048 + 8] = format;

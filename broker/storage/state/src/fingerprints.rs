@@ -111,3 +111,23 @@ pub fn from_key(key: &[u8]) -> u128 {
     let (half, _) = digest.split_at(16);
     u128::from_le_bytes(half.try_into().expect("the slice has 16 bytes"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Part of the stored format: never change these values. They were computed with Python's `hashlib`.
+    #[test]
+    fn fingerprints_match_their_test_vectors() {
+        assert_eq!(from_key(b"abc"), 0x2322_ae5d_de40_4141_eacf_018f_bf16_78ba);
+        assert_eq!(
+            Fingerprint::from_key(b"abc").0,
+            0xba78_16bf_8f01_cfea_4141_40de_u128.to_be_bytes()[4..]
+        );
+        assert_eq!(Fingerprint::from_key(b"abc").hash(), 0xeacf_018f_bf16_78ba);
+        assert_eq!(
+            in_scope(IdempotencyScope::Key, Some(b"k"), b"abc"),
+            0x7f83_3716_1422_c8ee_d624_e2b4_5192_13ee
+        );
+    }
+}

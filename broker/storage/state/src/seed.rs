@@ -60,6 +60,15 @@ mod tests {
 
     use super::*;
 
+    /// Part of the stored format: never change these values. They were computed with Python's `hashlib`.
+    #[test]
+    fn seeds_and_hashes_match_their_test_vectors() {
+        assert_eq!(seed(&"d".parse().unwrap(), &"t".parse().unwrap(), 3), 0xc297_b1c3_b0aa_5dcc);
+        assert_eq!(mix(1, 2, 3), 0xb346_a278_ef57_ab8d);
+        assert_eq!(key_hash(Some(b"k"), Offset(5)), 0x0a9a_cd50_b802_89b7);
+        assert_eq!(key_hash(None, Offset(5)), 0x7d8b_b5cc_55a4_c1c8);
+    }
+
     #[test]
     fn every_attempt_at_every_record_has_its_own_seed() {
         let name = "d".parse().unwrap();

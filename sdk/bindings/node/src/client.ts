@@ -43,7 +43,8 @@ export interface EraseOptions extends PreviewErasureOptions {
 /** The options of `connect`. */
 export interface ConnectOptions extends Abortable {
   /**
-   * The broker to connect to: `quic://HOST:PORT`, a connection file or a data directory. The
+   * The broker to connect to: `quic://HOST:PORT`, a connection file or a data directory. Where UDP
+   * is not available, it is the `https://` or `http://` URL of the broker's HTTP port. The
    * default is `LOGMILL_CONNECT`, or else the broker that `logmill dev` runs.
    */
   target?: string;

@@ -70,8 +70,9 @@ def connect(
 ) -> Call[Handle]:
     """Connects to a broker.
 
-    `target` is `quic://HOST:PORT`, a connection file or a data directory. It, `token`, `ca` and
-    `fingerprint` default to `LOGMILL_CONNECT`, `LOGMILL_TOKEN`, `LOGMILL_CA` and
+    `target` is `quic://HOST:PORT`, a connection file or a data directory. Where UDP is not
+    available, it is the `https://` or `http://` URL of the broker's HTTP port. It, `token`, `ca`
+    and `fingerprint` default to `LOGMILL_CONNECT`, `LOGMILL_TOKEN`, `LOGMILL_CA` and
     `LOGMILL_FINGERPRINT`. Without any, it finds the broker that `logmill dev` runs. `name` appears
     in the broker's log. After a lost connection, a request is retried for `retry_for` (30 s).
     """

@@ -173,7 +173,9 @@ async fn wait_until_started(admin: &Admin, name: DeploymentName) -> Result<()> {
             DeploymentStatus::Failed => {
                 bail!("it failed to start: {}", deployment.reason.unwrap_or_default())
             }
-            DeploymentStatus::Compiling => tokio::time::sleep(START_INTERVAL).await,
+            DeploymentStatus::Compiling | DeploymentStatus::Unlisted => {
+                tokio::time::sleep(START_INTERVAL).await
+            }
         }
     }
     bail!("it did not start within {} s", START_TIMEOUT.as_secs())

@@ -315,7 +315,11 @@ pub(super) fn decide<'a>(
 /// end the pause.
 fn may_resume(resource: &Resource, state: DeploymentStatus, options: Options) -> bool {
     match (state, resource.paused) {
-        (DeploymentStatus::Running | DeploymentStatus::Compiling, _) | (_, Some(true)) => false,
+        (
+            DeploymentStatus::Running | DeploymentStatus::Compiling | DeploymentStatus::Unlisted,
+            _,
+        )
+        | (_, Some(true)) => false,
         (DeploymentStatus::Failed, _) | (DeploymentStatus::Paused, Some(false)) => true,
         (DeploymentStatus::Paused, None) => {
             options.resumes_changed_modules && resource.kind == Kind::Module

@@ -34,7 +34,7 @@ pub enum OnFailure {
 /// history contains the names and keys of this route, and so limits their size.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub struct DeadLetterRoute {
     /// The destination of the failed records. While it does not exist, the records are dropped.
     pub target: RouteTarget,
@@ -44,6 +44,8 @@ pub struct DeadLetterRoute {
     /// the name of its deployment.
     pub queue_alias: Option<String>,
 }
+
+crate::strict_fields!(DeadLetterRoute);
 
 /// The destination of a [`DeadLetterRoute`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,10 +5,10 @@
 //! (discarded). It is *superseded* if the deployment has processed the original record again after
 //! its position was reset. A *lane* processes one partition for a deployment.
 
-use logmill_model::{DeploymentName, Offset, RecordSource, Timestamp, named_enum};
+use logmill_model::{DeploymentName, Offset, RecordSource, Timestamp};
 use serde::{Deserialize, Serialize};
 
-named_enum! {
+logmill_model::open_enum! {
     /// The status of a dead letter. The internal topic `_letters` stores the index of the variant
     /// in two bits, so their order must not change.
     #[derive(Default)]

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use derive_more::Display;
-use logmill_model::{DeploymentName, ShardId, Timestamp, TopicName, TopicPattern, named_enum};
+use logmill_model::{DeploymentName, ShardId, Timestamp, TopicName, TopicPattern};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
@@ -99,7 +99,7 @@ pub struct ErasedModule {
     pub has_shared_state: bool,
 }
 
-named_enum! {
+logmill_model::open_enum! {
     /// How far an erasure has come. In a cluster, it is the earliest phase of any shard.
     ErasurePhase {
         /// The keys are being hidden. New records with them may be erased too.

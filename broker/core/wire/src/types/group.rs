@@ -1,10 +1,10 @@
 //! The requests and descriptions of consumer groups, whose members share the partitions of topics
 //! and commit their offsets, as in Kafka.
 
-use logmill_model::{GroupName, Offset, ShardId, StartPosition, TopicName, named_enum};
+use logmill_model::{GroupName, Offset, ShardId, StartPosition, TopicName};
 use serde::{Deserialize, Serialize};
 
-named_enum! {
+logmill_model::open_enum! {
     /// The state of a consumer group's membership.
     GroupState {
         /// The group has no members.

@@ -49,7 +49,7 @@ impl DeploymentDescription {
         let severity = |state| match state {
             DeploymentStatus::Running => 0,
             DeploymentStatus::Compiling => 1,
-            DeploymentStatus::Paused => 2,
+            DeploymentStatus::Paused | DeploymentStatus::Unlisted => 2,
             DeploymentStatus::Failed => 3,
         };
         if severity(part.state) > severity(self.state) {

@@ -190,7 +190,7 @@ impl<'a> StateJson<'a> {
 
 /// The position of a record in a deployment's source. Its text form is `TOPIC/PARTITION@OFFSET`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub struct SourceOffset {
     /// The record's topic.
     pub topic: TopicName,
@@ -199,6 +199,8 @@ pub struct SourceOffset {
     /// The record's offset.
     pub offset: Offset,
 }
+
+logmill_model::strict_fields!(SourceOffset);
 
 /// The error for a text that cannot be parsed as a [`SourceOffset`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -155,47 +155,47 @@ pub struct ImpactKey {
     pub resource: String,
 }
 
-/// The kinds of destructive effects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ImpactKind {
-    /// A topic is deleted.
-    DeletesTopic,
-    /// A deployment, consumer group or cron entry is deleted.
-    DeletesResource,
-    /// Records are deleted, now or sooner than before.
-    DeletesRecords,
-    /// Module state or its history is deleted.
-    DeletesState,
-    /// Records or dead letters will not be processed.
-    SkipsRecords,
-    /// Records are processed again.
-    RepeatsRecords,
-    /// The results of HTTP calls that a module has made, and that may have had effects, never reach
-    /// the module.
-    AbandonsCalls,
-    /// Records that are accepted today will be rejected, or will halt their deployment's processing
-    /// of a partition.
-    RejectsRecords,
-    /// Duplicates are no longer detected.
-    DisablesIdempotency,
-    /// Keys move to other partitions.
-    RemapsKeys,
-    /// Keys move to other partitions, while a deployment relies on keyed state or per-key order.
-    BreaksKeyAffinity,
-    /// Timers or expiry start to follow another time, as when a jumped clock is accepted or a
-    /// module gets another source of event time.
-    ChangesTime,
-    /// Settings that clients rely on are replaced.
-    ReplacesSettings,
-    /// A secret is discarded, or sent elsewhere.
-    ReplacesSecret,
-    /// A new token takes the name of a valid one.
-    ReplacesToken,
-    /// The clients of a token are disconnected.
-    DisconnectsClients,
-    /// Records are processed again as they were written, although a repair has corrected their topic.
-    IgnoresCorrections,
+logmill_model::open_enum! {
+    /// The kinds of destructive effects.
+    ImpactKind {
+        /// A topic is deleted.
+        DeletesTopic = "deletes_topic",
+        /// A deployment, consumer group or cron entry is deleted.
+        DeletesResource = "deletes_resource",
+        /// Records are deleted, now or sooner than before.
+        DeletesRecords = "deletes_records",
+        /// Module state or its history is deleted.
+        DeletesState = "deletes_state",
+        /// Records or dead letters will not be processed.
+        SkipsRecords = "skips_records",
+        /// Records are processed again.
+        RepeatsRecords = "repeats_records",
+        /// The results of HTTP calls that a module has made, and that may have had effects, never reach
+        /// the module.
+        AbandonsCalls = "abandons_calls",
+        /// Records that are accepted today will be rejected, or will halt their deployment's processing
+        /// of a partition.
+        RejectsRecords = "rejects_records",
+        /// Duplicates are no longer detected.
+        DisablesIdempotency = "disables_idempotency",
+        /// Keys move to other partitions.
+        RemapsKeys = "remaps_keys",
+        /// Keys move to other partitions, while a deployment relies on keyed state or per-key order.
+        BreaksKeyAffinity = "breaks_key_affinity",
+        /// Timers or expiry start to follow another time, as when a jumped clock is accepted or a
+        /// module gets another source of event time.
+        ChangesTime = "changes_time",
+        /// Settings that clients rely on are replaced.
+        ReplacesSettings = "replaces_settings",
+        /// A secret is discarded, or sent elsewhere.
+        ReplacesSecret = "replaces_secret",
+        /// A new token takes the name of a valid one.
+        ReplacesToken = "replaces_token",
+        /// The clients of a token are disconnected.
+        DisconnectsClients = "disconnects_clients",
+        /// Records are processed again as they were written, although a repair has corrected their topic.
+        IgnoresCorrections = "ignores_corrections",
+    }
 }
 
 impl Impact {

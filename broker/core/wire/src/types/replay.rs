@@ -105,7 +105,7 @@ impl FromStr for ReplayBaseline {
 /// A request to start a replay.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub struct ReplayRequest {
     /// The deployment to replay.
     pub name: DeploymentName,
@@ -159,6 +159,8 @@ pub struct ReplayRequest {
     pub part_of: Option<ReplayId>,
 }
 
+logmill_model::strict_fields!(ReplayRequest);
+
 impl ReplayRequest {
     /// Creates a request for a dry run of the active version on all records from this position on.
     pub fn new(name: DeploymentName, from: StartPosition) -> Self {
@@ -183,7 +185,7 @@ impl ReplayRequest {
     }
 }
 
-named_enum! {
+logmill_model::open_enum! {
     /// The status of a replay.
     ReplayState {
         /// The replay is handling records.
@@ -311,7 +313,7 @@ impl ReplayDescription {
                 ReplayState::Failed => 5,
                 ReplayState::Applying => 6,
                 ReplayState::Paused => 7,
-                ReplayState::Running => 8,
+                ReplayState::Running | ReplayState::Unlisted => 8,
             };
             (state, replay.reason.is_some(), replay.earliest_start)
         };
@@ -527,7 +529,7 @@ impl fmt::Display for ReplayVerdict {
     }
 }
 
-named_enum! {
+logmill_model::open_enum! {
     /// How a record's outputs in a replay differ from those in the baseline.
     OutputsChange {
         /// The outputs are the same.

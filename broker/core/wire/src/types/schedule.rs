@@ -62,7 +62,7 @@ pub struct DelayedRecord {
 
 /// A record that the broker produces on a recurring schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub struct CronEntry {
     /// The entry's name.
     pub name: CronName,
@@ -79,6 +79,8 @@ pub struct CronEntry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
 }
+
+logmill_model::strict_fields!(CronEntry);
 
 impl CronEntry {
     /// Returns an upper bound on the bytes that the entry produces per minute. It assumes one

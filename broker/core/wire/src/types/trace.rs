@@ -208,7 +208,7 @@ impl TracedAttempt {
     }
 }
 
-named_enum! {
+logmill_model::open_enum! {
     /// The outcome of an attempt.
     TracedVerdict {
         /// The consumer processed the record.
@@ -365,8 +365,12 @@ impl TryFrom<(u8, u8)> for Decision {
     type Error = &'static str;
 
     fn try_from((kind, reason): (u8, u8)) -> Result<Self, Self::Error> {
-        let reason = FailureReason::ALL.get(usize::from(reason)).ok_or("unknown failure reason")?;
-        Ok(match (kind, *reason) {
+        let reason = match FailureReason::ALL.get(usize::from(reason)) {
+            Some(reason) => *reason,
+            None if logmill_model::newer::is_tolerant() => FailureReason::Unlisted,
+            None => return Err("unknown failure reason"),
+        };
+        Ok(match (kind, reason) {
             (0, _) => Self::Done,
             (1, FailureReason::Hops) => Self::TooManyHops,
             (1, FailureReason::Expired) => Self::Expired,

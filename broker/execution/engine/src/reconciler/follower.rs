@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use logmill_catalog::Catalog;
 use logmill_catalog::limits::COMMIT_BYTES;
 use logmill_model::internal::{DeploymentRecord, ResourceName};
-use logmill_model::{BatchBuilder, DeploymentName, StartPosition, Timestamp, TopicName, as_ms};
+use logmill_model::{
+    BatchBuilder, DeploymentName, DeploymentSpec, StartPosition, Timestamp, TopicName, as_ms,
+};
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::StartOffset;
 
@@ -119,7 +121,7 @@ impl Reconciler {
             ..DeploymentRecord::clone(wanted)
         };
         **record != expected
-            || own.version_numbers(name) != all.version_numbers(name)
+            || !version_settings(own, name).eq(version_settings(all, name))
             || (self.supervisor.has_lanes_of(record) && lacks_lanes())
     }
 
@@ -189,6 +191,14 @@ impl Reconciler {
             self.refresh(catalog.deployments().map(|(name, _)| name.clone()).collect()).await;
         }
     }
+}
+
+/// Iterates over the number and the settings of each stored version of a deployment.
+fn version_settings<'a>(
+    catalog: &'a Catalog,
+    name: &'a DeploymentName,
+) -> impl Iterator<Item = (u32, &'a DeploymentSpec)> {
+    catalog.stored_versions(name).map(|(number, version)| (number, &version.settings))
 }
 
 #[cfg(test)]

@@ -109,6 +109,9 @@ impl Transition<'_> {
             return Ok(());
         };
 
+        if own.is_some() {
+            self.update_settings_of_versions(name);
+        }
         let records_before = match &own {
             Some(own) if own.active_version == wanted.active_version => own.records_before,
             Some(own) => self.end_version(name, own, settings),
@@ -156,6 +159,24 @@ impl Transition<'_> {
         let offsets = db.lanes.plan(wanted.id, settings, start, &self.own, &mut self.change)?;
         self.start_offsets.insert(name.clone(), offsets);
         Ok(())
+    }
+
+    /// Adds a record for each of the replica's versions whose settings have changed, to both the commit
+    /// and `own`. That happens only when their secrets are encrypted with another key.
+    fn update_settings_of_versions(&mut self, name: &DeploymentName) {
+        for (number, wanted) in self.wanted.stored_versions(name) {
+            if let Some(own) = self.own.version(name, number)
+                && own.settings != wanted.settings
+            {
+                let version = VersionRecord {
+                    settings: wanted.settings.clone(),
+                    ..VersionRecord::clone(own)
+                };
+                let record = CatalogRecord::Version(name.clone(), number, Some(version));
+                self.own.apply(&record);
+                self.change.catalog.push(record);
+            }
+        }
     }
 
     /// Adds the tombstones of a deployment, its versions, its cursors, and the start offsets of the

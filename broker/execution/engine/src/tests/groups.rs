@@ -8,7 +8,7 @@ use logmill_model::{BudgetKind, GroupName, Offset, PartitionId, Right, Rights, T
 use logmill_state::budget::Holder;
 use logmill_wire::{GroupPoll, Mode, TopicPartition};
 
-use super::processed::start_on_disk;
+use super::processed::{back_up_and_restore, start_on_disk};
 use super::{Machine, create, topic};
 use crate::limits::MEMBER_BYTES_MAX;
 use crate::{
@@ -176,7 +176,7 @@ async fn a_restored_backup_has_no_members() {
     let [data, backup] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let engine = start_on_disk(data.path()).await;
     let joined = join(&engine, request("")).await;
-    Box::pin(engine.backups().create(backup.path().to_owned())).await.unwrap();
+    back_up_and_restore(&engine, backup.path()).await;
     engine.shutdown().await.unwrap();
 
     let engine = start_on_disk(backup.path()).await;

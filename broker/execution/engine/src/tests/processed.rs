@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use logmill_backup::{Location, Repository};
 use logmill_log::storage::DiskStorage;
 use logmill_log::{JournalStore, Settings};
 use logmill_model::{
@@ -187,6 +188,16 @@ pub(super) async fn start_on_disk(directory: &Path) -> Engine {
     Box::pin(Engine::open(Options::new(log, directory.to_owned()))).await.unwrap()
 }
 
+/// Makes a backup, and restores it into the data directory `to`.
+pub(super) async fn back_up_and_restore(engine: &Engine, to: &Path) {
+    let directory = tempfile::tempdir().unwrap();
+    let location = Location::Directory(directory.path().to_owned());
+    let request = ops::Backup { to: Some(location.to_string()), keep: None, verify_all: false };
+    Box::pin(engine.backups().create(request)).await.unwrap();
+    let repository = Repository::open(&location, None).unwrap();
+    repository.restore(&repository.find(None).unwrap(), to, &mut |_| {}).unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_backup_retains_the_records_of_a_group_without_an_offset() {
     let data = tempfile::tempdir().unwrap();
@@ -198,7 +209,7 @@ async fn a_restored_backup_retains_the_records_of_a_group_without_an_offset() {
     }
     engine.groups().poll(&Principal::Operator, &first_poll()).await.unwrap();
     reset_group(&engine, StartPosition::Latest).await;
-    Box::pin(engine.backups().create(backup.path().to_owned())).await.unwrap();
+    back_up_and_restore(&engine, backup.path()).await;
     engine.shutdown().await.unwrap();
     drop(engine);
 

@@ -764,9 +764,9 @@ mod tests {
         };
         let one = write("a", Some("k"), Some("v"), 1);
         assert_eq!(hash(&[]), None);
-        // These hashes are persisted in decisions, so they must not change.
-        let known = xxh3_64_with_seed(b"v", xxh3_64_with_seed(b"a", 0) + 1);
-        assert_eq!(hash(&[write("a", None, Some("v"), 1)]), Some(known as u32));
+        // Part of the stored format: never change these values. They were computed with Python's `xxhash`.
+        assert_eq!(hash(&[write("a", None, Some("v"), 1)]), Some(0x1cb5_3064));
+        assert_eq!(hash(&[one.clone(), one.clone()]), Some(0x8822_afda));
         assert_eq!(hash(from_ref(&one)), hash(&[write("a", Some("k"), Some("v"), 2)]));
         let others = [
             write("b", Some("k"), Some("v"), 1),

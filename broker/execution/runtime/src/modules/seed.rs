@@ -33,3 +33,15 @@ impl SeedKey {
         Seed { key: self.0, nonce: [0, 0, now.0, 0] }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Part of the stored format: a replay must draw the same numbers.
+    #[test]
+    fn the_parts_of_a_nonce_keep_their_places() {
+        assert_eq!(SeedKey::FIXED.for_call(7, 8, Timestamp(9)).nonce, [7, 8, 9, 1]);
+        assert_eq!(SeedKey::FIXED.for_init(Timestamp(9)).nonce, [0, 0, 9, 0]);
+    }
+}

@@ -60,3 +60,25 @@ impl KeyScope {
         keys.derive(&identity)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Offset, PartitionId, TopicId};
+
+    use super::*;
+
+    /// Part of the stored format: never change these values. They were computed with Python's `hmac`.
+    #[test]
+    fn an_idempotency_key_matches_its_test_vector() {
+        let origin = Origin {
+            source: PartitionId::new(TopicId(70), 3),
+            offset: Offset(4),
+            append_ts: Some(Timestamp(5)),
+            reset_ts: Some(Timestamp(6)),
+            edited_ts: None,
+        };
+        assert_eq!(origin.encode(1), "70/3/4/5/6/0/1");
+        let key = RequestKeys::new(DeploymentId(7), [1, 2]).derive(origin.encode(1).as_bytes());
+        assert_eq!(key, "c2f9880c7f785d238ff04d5ade92d244");
+    }
+}

@@ -204,6 +204,7 @@ fn state(state: GroupState) -> String {
         GroupState::Empty => "Empty",
         GroupState::Rebalancing => "PreparingRebalance",
         GroupState::Stable => "Stable",
+        GroupState::Unlisted => "Unknown",
     };
     name.to_owned()
 }

@@ -95,6 +95,7 @@ impl<'a> SegmentWriter<'a> {
         let path = origin.name.path();
         let StartIdentity { cluster, shard, epoch } = origin.identity;
         let header = FileHeader {
+            format: crate::FORMAT_VERSION,
             kind: FileKind::Segment,
             shard,
             cluster,

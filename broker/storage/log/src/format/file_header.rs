@@ -11,7 +11,7 @@
 //! | at | bytes | field |
 //! |---:|---:|---|
 //! | 0 | 8 | magic, `LOGMILLJ` |
-//! | 8 | 1 | [`FORMAT_VERSION`] |
+//! | 8 | 1 | [format](crate::FORMAT_VERSION) of the broker that created the file |
 //! | 9 | 1 | kind: 0 journal, 1 segment |
 //! | 10 | 2 | shard |
 //! | 12 | 4 | 0 |
@@ -29,7 +29,7 @@
 use logmill_model::{ClusterId, Csn, Epoch, ShardId};
 
 use super::layout::{array_at, u16_at, u32_at, u64_at};
-use super::version::{FORMAT_VERSION, FormatMismatch};
+use super::version::{FormatMismatch, require_readable};
 use crate::Error;
 
 /// The size of a file's header, after which entries begin.
@@ -82,6 +82,8 @@ pub(crate) enum FileKind {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileHeader {
+    /// The format of the broker that created the file.
+    pub(crate) format: u8,
     pub(crate) kind: FileKind,
     pub(crate) shard: ShardId,
     pub(crate) cluster: ClusterId,
@@ -106,7 +108,7 @@ impl FileHeader {
     pub(crate) fn encode(&self) -> [u8; FILE_HEADER_BYTES] {
         let mut fields = [0; FIELDS_BYTES];
         fields[..8].copy_from_slice(&MAGIC);
-        fields[8] = FORMAT_VERSION;
+        fields[8] = self.format;
         fields[9] = self.kind as u8;
         fields[10..12].copy_from_slice(&self.shard.0.to_le_bytes());
         fields[16..32].copy_from_slice(&self.cluster.0);
@@ -142,8 +144,8 @@ impl FileHeader {
         if fields[..8] != MAGIC || fields[8] == 0 {
             return DecodedFileHeader::Bad;
         }
-        if fields[8] != FORMAT_VERSION {
-            return DecodedFileHeader::OtherFormat(FormatMismatch { found: fields[8].into() });
+        if let Err(mismatch) = require_readable(fields[8].into()) {
+            return DecodedFileHeader::OtherFormat(mismatch);
         }
         if u32_at(fields, CRC_AT) != crc32c::crc32c(&fields[..CRC_AT]) {
             return DecodedFileHeader::Bad;
@@ -155,6 +157,7 @@ impl FileHeader {
         };
         let supersedes = u64_at(fields, 64);
         DecodedFileHeader::Header(Self {
+            format: fields[8],
             kind,
             shard: ShardId(u16_at(fields, 10)),
             cluster: ClusterId(array_at(fields, 16)),
@@ -172,6 +175,7 @@ mod tests {
 
     fn example() -> FileHeader {
         FileHeader {
+            format: 30,
             kind: FileKind::Journal,
             shard: ShardId(0x21),
             cluster: ClusterId([0x11; 16]),
@@ -225,7 +229,7 @@ mod tests {
     #[test]
     fn another_format_is_distinguished_from_garbage() {
         let mut bytes = example().encode();
-        for format in [FORMAT_VERSION - 1, FORMAT_VERSION + 1] {
+        for format in [crate::FORMAT_MIN - 1, crate::FORMAT_VERSION + 1] {
             bytes[8] = format;
             bytes[2048 + 8] = format;
             let mismatch = FormatMismatch { found: format.into() };

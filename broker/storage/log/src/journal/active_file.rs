@@ -88,7 +88,8 @@ impl ActiveFile {
         let path = FileName { epoch, first }.path();
         let salt = Salt::random(&path)?;
         let kind = FileKind::Journal;
-        let header = FileHeader { kind, shard, cluster, salt, first, epoch, supersedes };
+        let format = crate::FORMAT_VERSION;
+        let header = FileHeader { format, kind, shard, cluster, salt, first, epoch, supersedes };
 
         let PreallocatedFile { path: old_path, file, bytes: allocated } = preallocated;
         let mut active = Self {

@@ -13,7 +13,7 @@ use crate::format::{
     SEGMENT_SUFFIX, SHARDS_FILE, SUFFIX, require_json_format,
 };
 
-/// Rejects a data directory or a backup that has a file of another format. Writes nothing and
+/// Rejects a data directory or a backup that has a file in a format that cannot be read. Writes nothing and
 /// needs no lock. Skips unreadable files, which recovery reports.
 ///
 /// # Errors

@@ -94,7 +94,8 @@ fn count_failure(counts: &mut Counts, reason: FailureReason) {
         | FailureReason::Hops
         | FailureReason::CallChanged
         | FailureReason::UnrecordedCall
-        | FailureReason::ProbableDuplicate => {}
+        | FailureReason::ProbableDuplicate
+        | FailureReason::Unlisted => {}
         FailureReason::Error | FailureReason::MissingKey | FailureReason::InvalidRecord => {
             counts.errors += 1;
         }

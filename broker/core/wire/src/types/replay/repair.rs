@@ -21,7 +21,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use logmill_model::{Offset, Timestamp, TopicName, named_enum};
+use logmill_model::{Offset, Timestamp, TopicName};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
@@ -243,7 +243,7 @@ pub struct Downstream {
     pub acts_only_by_http: bool,
 }
 
-named_enum! {
+logmill_model::open_enum! {
     /// The kinds of [`Downstream`] readers.
     ReaderKind {
         /// A consumer module that processes the topic's records.
@@ -269,7 +269,7 @@ impl ReaderKind {
     }
 }
 
-named_enum! {
+logmill_model::open_enum! {
     /// A risk of a repair, or of redriving a dead letter. Each must be accepted by name.
     RepairImpact as "impact" {
         /// Records and timers that were processed successfully become dead letters.
@@ -311,12 +311,14 @@ impl RepairImpact {
 
 /// The decisions with which a repair is confirmed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default, remote = "Self", deny_unknown_fields)]
 pub struct RepairChoices {
     /// The risks that the user accepts. They must include all [impacts](RepairSummary::impacts) of
     /// the repair.
     pub accept: BTreeSet<RepairImpact>,
 }
+
+logmill_model::strict_fields!(RepairChoices);
 
 impl RepairCounts {
     fn add(&mut self, more: Self) {
@@ -486,7 +488,7 @@ pub struct SkippedRecords {
     pub offsets: Vec<Range<Offset>>,
 }
 
-named_enum! {
+logmill_model::open_enum! {
     /// Why a replay does not pass a record or timer to the module.
     SkipReason {
         /// The record failed, and its dead letter was purged.

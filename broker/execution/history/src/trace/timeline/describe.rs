@@ -177,7 +177,8 @@ impl Search<'_> {
                         TracedVerdict::Done
                         | TracedVerdict::Drop
                         | TracedVerdict::Duplicate
-                        | TracedVerdict::Waiting => false,
+                        | TracedVerdict::Waiting
+                        | TracedVerdict::Unlisted => false,
                     };
                     *omitted = (needs_text && found.is_none()).then(|| omission(scope, deployment));
                 }

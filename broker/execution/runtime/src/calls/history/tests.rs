@@ -250,3 +250,9 @@ fn a_change_is_shown_where_it_begins() {
         assert!(text.contains("URL") && !text.contains("secret"), "{text}");
     }
 }
+
+/// Part of the stored format: never change these values. They were computed with Python's `hashlib`.
+#[test]
+fn the_digest_of_a_call_matches_its_test_vector() {
+    assert_eq!(hex::encode(digest(&charge("100").request).0), "4b1487e018b992358899aa1b");
+}

@@ -129,7 +129,7 @@ pub fn verify(
 /// Opens the log read-only, as a broker would find it. If files are missing, treats their entries
 /// as lost instead of failing.
 fn open_log(storage: &Arc<dyn Storage>, known: &ExpectedState) -> Result<JournalLog, Error> {
-    let (log, _) = match open_read_only(storage, known, MissingFiles::Rejected) {
+    let log = match open_read_only(storage, known, MissingFiles::Rejected) {
         Err(error) if error.is_missing() => open_read_only(storage, known, MissingFiles::Accepted)?,
         opened => opened?,
     };

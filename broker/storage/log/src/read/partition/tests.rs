@@ -11,6 +11,7 @@ const PARTITION: PartitionId = PartitionId::new(TopicId(32), 0);
 
 fn file(id: u64) -> Arc<LogFile> {
     let header = FileHeader {
+        format: crate::FORMAT_VERSION,
         kind: FileKind::Journal,
         shard: logmill_model::ShardId(0),
         cluster: logmill_model::ClusterId([0; 16]),
