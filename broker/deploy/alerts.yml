@@ -79,3 +79,77 @@ groups:
         annotations:
           summary: "Producers wait {{ $value | humanizeDuration }} for {{ $labels.instance }}"
           runbook_url: broker/docs/operations/troubleshooting.md#logmillslowacks
+
+      - alert: LogmillCertificateExpires
+        expr: logmill_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within 7 days"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillcertificateexpires
+
+      # Only the owner of shard 0 makes backups. The others report 0 for both metrics.
+      - alert: LogmillBackupOld
+        expr: logmill_backup_age_seconds > 2 * logmill_backup_interval_seconds
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} has made no backup for {{ $value | humanizeDuration }}"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillbackupold
+
+      - alert: LogmillBackupFails
+        expr: logmill_backup_failing > 0
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The scheduled backups of {{ $labels.instance }} fail"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillbackupfails
+
+      # A single error leaves the window before the alert fires.
+      - alert: LogmillStoreErrors
+        expr: sum by (instance) (rate(logmill_store_errors_total[5m])) > 0
+        for: 10m
+        labels: { severity: page }
+        annotations:
+          summary: "Requests of {{ $labels.instance }} to the object store keep failing"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillstoreerrors
+
+      - alert: LogmillStoreSlow
+        expr: histogram_quantile(0.9, sum by (instance, le) (rate(logmill_store_request_seconds_bucket[5m]))) > 1
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} waits {{ $value | humanizeDuration }} for the object store"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillstoreslow
+
+      - alert: LogmillUnownedShards
+        expr: max by (job) (logmill_cluster_unowned_shards) > 0
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: "No broker owns {{ $value }} of the shards"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillunownedshards
+
+      # A group that is catching up needs no attention.
+      - alert: LogmillGroupBehind
+        expr: logmill_group_lag_records > 10000 and deriv(logmill_group_lag_records[15m]) >= 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The group {{ $labels.group }} is {{ $value }} records behind on {{ $labels.topic }}, and not catching up"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillgroupbehind
+
+      - alert: LogmillRequestsWaiting
+        expr: logmill_deployment_waiting_requests > 100 and deriv(logmill_deployment_waiting_requests[15m]) >= 0
+        for: 15m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $value }} HTTP requests of {{ $labels.deployment }} are waiting"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillrequestswaiting
+
+      - alert: LogmillPanics
+        expr: increase(logmill_task_panics_total[1h]) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "A task of {{ $labels.instance }} has panicked"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillpanics

@@ -1,10 +1,12 @@
 //! The alerts and the dashboard in `broker/deploy` match the metrics of a real broker.
 
+mod firing;
+
 use std::fs;
 use std::process::Command;
 
 use logmill_client::World;
-use logmill_tests::{Broker, guest, repository, require, scrape, until};
+use logmill_tests::{Broker, Cluster, ObjectStore, guest, repository, require, scrape, until};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -118,7 +120,8 @@ async fn metrics() -> String {
 
 #[tokio::test]
 async fn alerts_and_panels_name_only_metrics_and_labels_that_exist() {
-    let found = metrics().await;
+    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
+    let found = metrics().await + &scrape(&cluster.brokers[&cluster.owner().await]).await;
     for query in alert_queries().iter().chain(&panel_queries()) {
         let missing = query.missing(&found);
         assert!(missing.is_empty(), "{missing:?} of {} is not in\n{found}", query.expression);

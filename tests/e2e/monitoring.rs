@@ -71,6 +71,8 @@ async fn the_exposed_metrics_are_those_of_the_catalog() {
         "logmill_forwarded_requests_total",
         "logmill_store_requests_total",
         "logmill_store_bytes_total",
+        "logmill_store_errors_total",
+        "logmill_store_request_seconds",
     ];
     let text = until("every metric is exposed", async || {
         let text = scrape(&broker).await;

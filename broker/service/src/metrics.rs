@@ -19,9 +19,9 @@ use metrics::{Counter, Histogram, counter, gauge, histogram};
 use catalog::{
     ACK_SECONDS, ACKED_FRAMES, CONNECTIONS, CONNECTIONS_REFUSED, CONNECTIONS_TOTAL,
     DELAYED_DELIVERED, DROPPED_SPANS, DUPLICATE_BATCHES, DUPLICATE_RECORDS, FAULTS, FORWARDED,
-    FORWARDED_RECORDS, LAG_SECONDS, PUBLIC_LABELS, READY, RECEIVED_BYTES, RECEIVED_FRAMES,
-    RECEIVED_RECORDS, REQUESTS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS, TASK_PANICS,
-    TRANSACTIONS, UNROUTED_RECORDS,
+    FORWARDED_RECORDS, GROUP_LAG, LAG_SECONDS, PUBLIC_LABELS, READY, RECEIVED_BYTES,
+    RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS,
+    TASK_PANICS, TRANSACTIONS, TUNNELS, UNROUTED_RECORDS, WAITING_REQUESTS,
 };
 use series::Series;
 
@@ -68,6 +68,7 @@ fn new_registry() -> Registry {
     ] {
         counter!(name).increment(0);
     }
+    gauge!(TUNNELS).increment(0);
     for outcome in ["committed", "aborted", "fenced", "expired"] {
         counter!(TRANSACTIONS, "outcome" => outcome).increment(0);
     }
@@ -94,6 +95,11 @@ impl Open {
     pub fn connection() -> Self {
         counter!(CONNECTIONS_TOTAL).increment(1);
         Self::new(gauge!(CONNECTIONS))
+    }
+
+    /// Counts a tunnel that this broker relays.
+    pub fn tunnel() -> Self {
+        Self::new(gauge!(TUNNELS))
     }
 
     /// Counts a QUIC stream of this kind.
@@ -192,12 +198,9 @@ pub fn fault(code: ErrorCode) {
     counter!(FAULTS, "code" => code.name()).increment(1);
 }
 
-/// Removes the series that name a resource from rendered metrics. The time lags of the deployments
-/// become one series with their maximum, so that alerts on them still fire.
+/// Removes the series that name a resource from rendered metrics. Those of a gauge that has an alert
+/// become one series with their maximum, so that the alert still fires.
 pub fn without_names(text: &str) -> String {
-    let lags = text.lines().filter(|line| line.starts_with(LAG_SECONDS));
-    let lags = lags.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-    let lag_max = lags.fold(0.0, f64::max);
     let is_public =
         |label: &str| label.split_once('=').is_some_and(|(name, _)| PUBLIC_LABELS.contains(&name));
     let is_kept =
@@ -206,6 +209,13 @@ pub fn without_names(text: &str) -> String {
         "# Series with names are omitted: they need a token that may monitor the broker.\n"
             .to_owned();
     public.extend(text.lines().filter(is_kept).flat_map(|line| [line, "\n"]));
-    let header = format!("# TYPE {LAG_SECONDS} gauge\n");
-    public.replace(&header, &format!("{header}{LAG_SECONDS} {lag_max}\n"))
+
+    for name in [LAG_SECONDS, WAITING_REQUESTS, GROUP_LAG] {
+        let series = text.lines().filter(|line| line.starts_with(name));
+        let values = series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+        let max = values.fold(0.0, f64::max);
+        let header = format!("# TYPE {name} gauge\n");
+        public = public.replace(&header, &format!("{header}{name} {max}\n"));
+    }
+    public
 }

@@ -141,6 +141,8 @@ catalog! {
             "Accepted QUIC connections.";
         CONNECTIONS_REFUSED = "logmill_connections_refused_total", Counter, "connections", [REFUSAL_REASON],
             "Rejected QUIC connection attempts, by reason.";
+        TUNNELS = "logmill_tunnels", Gauge, "connections", [],
+            "Open WebSockets that carry the QUIC connection of a client without UDP.";
         STREAMS = "logmill_streams", Gauge, "streams", [STREAM_KIND],
             "Open QUIC streams, by kind.";
         DROPPED_SPANS = "logmill_dropped_spans_total", Counter, "spans", [],
@@ -298,9 +300,21 @@ catalog! {
         PENDING_ERASURES = "logmill_pending_erasures", Gauge, "erasures", [],
             "Erasures of keys whose records are still in storage.";
     }
+    "Backups" {
+        BACKUP_AGE = "logmill_backup_age_seconds", Gauge, "seconds", [],
+            "Time since the last successful backup began, or since the start if there is none. With backup_to, only backups there count. 0 unless the broker owns shard 0.";
+        BACKUP_INTERVAL = "logmill_backup_interval_seconds", Gauge, "seconds", [],
+            "The setting backup_every. 0 unless the broker owns shard 0.";
+        BACKUP_FAILING = "logmill_backup_failing", Gauge, "state", [],
+            "1 if the last backup to backup_to has failed, or could not prune or clean, else 0.";
+    }
     "Object store" {
         STORE_REQUESTS = "logmill_store_requests_total", Counter, "requests", [STORE_OPERATION, STORE_KIND],
             "Requests to a cluster's object store, by operation and kind of object. Each step of a multipart upload counts as a put.";
+        STORE_ERRORS = "logmill_store_errors_total", Counter, "requests", [STORE_OPERATION],
+            "Requests to a cluster's object store that have failed after their retries, or were given up after more than a second. A missing object and a lost race are no errors.";
+        STORE_SECONDS = "logmill_store_request_seconds", Histogram, "seconds", [STORE_OPERATION],
+            "Time until a cluster's object store responds to a request, including retries.";
         STORE_BYTES = "logmill_store_bytes_total", Counter, "bytes", [STORE_OPERATION, STORE_KIND],
             "Bytes written to and read from a cluster's object store, by operation and kind of object.";
     }

@@ -4,19 +4,21 @@
 //! demand. A *scrape* is a request for all metrics.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use logmill_engine::{Budgets, Engine, Transactions, offload};
+use logmill_engine::{Budgets, Engine, Principal, Transactions, offload};
 use logmill_model::{BudgetKind, TopicName};
 use logmill_wire::{BudgetUsage, Fault};
 use metrics::{counter, gauge};
 
 use super::catalog::{
-    ABORTED_RANGES, ACK_SECONDS, BUDGET_BYTES, BUDGET_USAGE, BUDGET_USED_BYTES, CLEANER_BACKLOG,
-    CLEANER_BYTES, CLEANER_FAILED, CLEANER_FILES, CLEANER_JOBS, CLEANER_RECLAIMED,
-    CLEANER_SEGMENTS, CORRUPTIONS, DEAD_BROKERS, DELETION_AT_RISK, DELETION_DUE, DISK_FREE_BYTES,
-    DISK_LEVEL, ENTRIES, ENTRY_BYTES, FORWARDING_FAILURES, FORWARDING_LAG, JOURNAL_BYTES,
-    LANE_CALL_SECONDS, LANE_RECORDS, LIVE_BROKERS, OPEN_DEAD_LETTERS, PENDING_ERASURES,
-    RECEIVED_RECORDS, SYNCS, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES, UNOWNED_SHARDS,
+    ABORTED_RANGES, ACK_SECONDS, BACKUP_AGE, BACKUP_FAILING, BACKUP_INTERVAL, BUDGET_BYTES,
+    BUDGET_USAGE, BUDGET_USED_BYTES, CLEANER_BACKLOG, CLEANER_BYTES, CLEANER_FAILED, CLEANER_FILES,
+    CLEANER_JOBS, CLEANER_RECLAIMED, CLEANER_SEGMENTS, CORRUPTIONS, DEAD_BROKERS, DELETION_AT_RISK,
+    DELETION_DUE, DISK_FREE_BYTES, DISK_LEVEL, ENTRIES, ENTRY_BYTES, FORWARDING_FAILURES,
+    FORWARDING_LAG, JOURNAL_BYTES, LANE_CALL_SECONDS, LANE_RECORDS, LIVE_BROKERS,
+    OPEN_DEAD_LETTERS, PENDING_ERASURES, RECEIVED_RECORDS, SYNCS, TRANSACTION_AGE,
+    TRANSACTIONAL_ID_BYTES, UNOWNED_SHARDS,
 };
 use super::groups::GroupLags;
 use super::{REGISTRY, render, without_names};
@@ -44,7 +46,7 @@ pub async fn scrape(
         let text = render();
         match caller {
             Some(caller) => text + &group_lags.render(caller.identity().principal()),
-            None => without_names(&text),
+            None => without_names(&(text + &group_lags.render(&Principal::Operator))),
         }
     };
     offload(Box::pin(scraping)).await.ok_or_else(Fault::shutting_down)
@@ -120,6 +122,7 @@ fn poll(service: &Service) {
         .set(cleaners.iter().map(|cleaner| cleaner.backlog_bytes).sum::<u64>() as f64);
 
     poll_deletion(&engines);
+    poll_backups(&engines);
     if let Some(engine) = engines.first() {
         poll_budgets(&engine.options().budgets);
     }
@@ -144,6 +147,21 @@ fn poll_deletion(engines: &[Engine]) {
         .map(|(engine, shard)| shard.due_ts.0 as f64 - engine.now().0 as f64);
     // A broker without shards has no deadline to miss.
     gauge!(DELETION_DUE).set(left_ms.fold(f64::INFINITY, f64::min) / 1000.0);
+}
+
+fn poll_backups(engines: &[Engine]) {
+    let (mut age, mut interval, mut is_failing) = (Duration::ZERO, Duration::ZERO, false);
+    // Only the controller shard has a status.
+    for engine in engines {
+        if let Some(status) = engine.backups().status() {
+            age = engine.backups().age().unwrap_or_default();
+            interval = engine.options().backups.every;
+            is_failing = status.failure.is_some();
+        }
+    }
+    gauge!(BACKUP_AGE).set(age.as_secs_f64());
+    gauge!(BACKUP_INTERVAL).set(interval.as_secs_f64());
+    gauge!(BACKUP_FAILING).set(f64::from(u8::from(is_failing)));
 }
 
 fn poll_budgets(budgets: &Budgets) {
