@@ -7,19 +7,34 @@ mod kafka;
 mod modules;
 mod spread;
 mod streams;
+mod upgrade;
 
 use std::fs::File;
 
 use flate2::read::GzDecoder;
 use logmill_client::{ConsumedRecord, LaneState};
-use logmill_tests::golden::ARCHIVE;
-use logmill_tests::{Broker, DataDir, Setup, listing, read_all, repository, text};
+use logmill_log::{FORMAT_MIN, FORMAT_VERSION};
+use logmill_tests::golden::{UPGRADE_FLAG, archive};
+use logmill_tests::{Broker, DataDir, Setup, listing, read_all, text};
 
 use crate::PROGRAM;
 
-/// Unpacks the golden data into a temporary directory.
+/// Unpacks the golden data of the current format into a temporary directory.
 pub(super) fn unpack() -> DataDir {
-    let file = File::open(repository().join(ARCHIVE)).unwrap();
+    unpack_format(FORMAT_VERSION)
+}
+
+/// Unpacks the golden data of each format that the broker reads, one after the other.
+fn each_format() -> impl Iterator<Item = DataDir> {
+    (FORMAT_MIN..=FORMAT_VERSION).map(|format| {
+        eprintln!("the golden data of format {format}");
+        unpack_format(format)
+    })
+}
+
+/// Unpacks the golden data of a format into a temporary directory.
+fn unpack_format(format: u8) -> DataDir {
+    let file = File::open(archive(format)).expect("each format has golden data");
     let mut archive = tar::Archive::new(GzDecoder::new(file));
     // The age of an object in a bucket decides when it is collected as garbage.
     archive.set_preserve_mtime(false);
@@ -30,7 +45,8 @@ pub(super) fn unpack() -> DataDir {
 
 async fn start(data: &DataDir) -> Broker {
     let config = Some("journal_file_bytes = \"1MiB\"\nretention_interval_ms = 20\n".to_owned());
-    let broker = Broker::start_with(PROGRAM, Setup { config, ..Setup::on(data) }).await;
+    let flags = vec![UPGRADE_FLAG.to_owned()];
+    let broker = Broker::start_with(PROGRAM, Setup { config, flags, ..Setup::on(data) }).await;
     broker.described("worker", |status| status.lanes.iter().all(|lane| lane.lag == 0)).await;
     broker
 }
@@ -86,7 +102,12 @@ async fn work(broker: &Broker) {
 
 #[tokio::test]
 async fn golden_data_directories_are_read_unchanged_and_continue() {
-    let unpacked = unpack();
+    for unpacked in each_format() {
+        Box::pin(directories_continue(&unpacked)).await;
+    }
+}
+
+async fn directories_continue(unpacked: &DataDir) {
     for name in ["stopped", "killed"] {
         let golden = unpacked.path().join(name);
         let expected = std::fs::read_to_string(golden.with_extension("txt")).unwrap();

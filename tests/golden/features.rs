@@ -94,8 +94,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     // Last, so that most of their timeout is left for the test.
     let open_transactions = add_transactions(&broker, store).await;
     if store == Store::Directory {
-        let backup = DataDir::new();
-        broker.run(&format!("backup {}", backup.path().display())).await.ok();
+        broker.run(&format!("backup {}", to.with_file_name("repository").display())).await.ok();
     }
 
     let mut outputs = BTreeMap::new();

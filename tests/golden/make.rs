@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use logmill_tests::golden::{ARCHIVE, Store};
-use logmill_tests::{DataDir, Program, files, repository};
+use logmill_tests::golden::{Store, archive};
+use logmill_tests::{DataDir, Program, files};
 
 #[tokio::main]
 async fn main() {
@@ -28,7 +28,7 @@ async fn main() {
     }
     Box::pin(spread::write(program, to)).await;
     storage::write(to).await;
-    pack(to, &repository().join(ARCHIVE));
+    pack(to, &archive(logmill_log::FORMAT_VERSION));
 }
 
 /// Archives the files of a directory, without their owners and times.

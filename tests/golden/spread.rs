@@ -40,8 +40,7 @@ pub(crate) async fn write(program: Program, to: &Path) {
     broker.run("topic alter far --retention-bytes 1 --yes").await.ok();
     produce_spread(&broker).await;
     wait_until_queued(&broker).await;
-    let backup = DataDir::new();
-    broker.run(&format!("backup {}", backup.path().display())).await.ok();
+    let backup = broker.back_up().await;
     assert!(broker.terminate().await.0.success());
 
     copy_kept(log.path(), &to.join("spread"));

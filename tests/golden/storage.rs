@@ -22,8 +22,9 @@ use crate::guest;
 
 const JOURNAL_FILE_BYTES: u64 = 16 * 1024;
 /// The state in a data directory or a bucket; the rest is secrets and caches.
-const KEPT: [&str; 11] = [
-    "backup-history.json",
+const KEPT: [&str; 12] = [
+    "backup.json",
+    "backups",
     "checkpoints",
     "journal",
     "segments",

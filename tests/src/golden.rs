@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
 
 use bytes::{Buf as _, Bytes};
 use logmill_client::LeasedRecord;
@@ -21,8 +22,14 @@ use sha2::{Digest as _, Sha256};
 use crate::kafka::{Api, Connection, Fields, after_partition, fields, record};
 use crate::{Connector, DataDir, HttpResponse, Setup, http, text, until};
 
-/// The path of the golden data in the repository.
-pub const ARCHIVE: &str = "tests/golden/data.tar.gz";
+/// Returns the path of the archive with the golden data of a format.
+#[must_use]
+pub fn archive(format: u8) -> PathBuf {
+    crate::repository().join(format!("tests/golden/data/{format}.tar.gz"))
+}
+
+/// The flag with which a broker accepts the golden data of earlier formats.
+pub const UPGRADE_FLAG: &str = "--upgrade-format";
 
 /// The secret that the module `caller` sends, and that signs requests to the topic `hooks`.
 pub const SECRET: &str = "golden-secret";
@@ -73,9 +80,11 @@ impl Store {
         let key = data.path().join("golden.key");
         std::fs::write(&key, "ab".repeat(32)).unwrap();
         std::fs::set_permissions(&key, Permissions::from_mode(0o600)).unwrap();
+        let mut flags = vec![UPGRADE_FLAG.to_owned()];
+        flags.extend(store.into_iter().flat_map(|url| ["--store".to_owned(), url]));
         Setup {
             config: Some(format!("journal_file_bytes = \"1MiB\"\nsecrets_key = {key:?}\n")),
-            flags: store.into_iter().flat_map(|url| ["--store".to_owned(), url]).collect(),
+            flags,
             variables: vec![("GOLDEN_SECRET".to_owned(), SECRET.to_owned())],
             ..Setup::on(&data)
         }

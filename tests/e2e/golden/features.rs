@@ -15,46 +15,71 @@ use logmill_tests::golden::{
     Manifest, SECRET, Store, hmac_sha256, kafka_record, post_delivery, produce, settle_next,
 };
 use logmill_tests::kafka::Connection;
-use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, http, redis, until};
+use logmill_tests::{
+    Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, http, redis, until, within,
+};
 use logmill_wire::Disposition;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use super::{assert_listing, kafka, streams, unpack};
+use super::{assert_listing, each_format, kafka, streams, unpack};
 use crate::PROGRAM;
 
 const HOUR_MS: u64 = 3_600_000;
 
 #[tokio::test]
 async fn every_feature_continues_from_a_golden_data_directory() {
-    let golden = unpack();
-    let path = golden.path().join(Store::Directory.name());
-    let copy = DataDir::copy_of(&path);
-    continues(Store::Directory, &path, &copy.copy_of_log()).await;
-    continues(Store::Directory, &path, &copy).await;
+    for golden in each_format() {
+        let path = golden.path().join(Store::Directory.name());
+        let copy = DataDir::copy_of(&path);
+        continues(Store::Directory, &path, &copy.copy_of_log()).await;
+        continues(Store::Directory, &path, &copy).await;
+    }
 }
 
 #[tokio::test]
 async fn every_feature_continues_from_a_golden_bucket() {
-    let golden = unpack();
-    let path = golden.path().join(Store::Bucket.name());
-    continues(Store::Bucket, &path, &DataDir::copy_of(&path)).await;
+    for golden in each_format() {
+        let path = golden.path().join(Store::Bucket.name());
+        continues(Store::Bucket, &path, &DataDir::copy_of(&path)).await;
+    }
 }
 
 #[tokio::test]
-async fn a_backup_continues_the_golden_backup_history() {
-    let read = |dir: &Path| {
-        let history = std::fs::read(dir.join("backup-history.json")).ok()?;
-        serde_json::from_slice::<Value>(&history).unwrap()["commits"].as_array().cloned()
-    };
-    let golden = unpack();
-    let path = golden.path().join(Store::Directory.name());
-    let history = read(&path).unwrap();
-    let log = DataDir::copy_of(&path);
-    let broker = start(Store::Directory, &log, read_manifest(&path).time).await;
-    let backup = DataDir::new();
-    broker.run(&format!("backup {}", backup.path().display())).await.ok();
-    assert!(read(backup.path()).unwrap().starts_with(&history));
+async fn golden_data_survives_cleaning_and_a_restore() {
+    for golden in each_format() {
+        let path = golden.path().join(Store::Directory.name());
+        // A pass waits for the open transactions, which have timed out by then. No HTTP request is due
+        // yet, which would reach the receiver of another test.
+        let time = read_manifest(&path).time.plus_ms(HOUR_MS / 2);
+        let broker = start(Store::Directory, &DataDir::copy_of(&path), time).await;
+        broker.run("clock accept --yes").await.ok();
+        within("the pass", broker.run("clean")).await.ok();
+        let backup = broker.back_up().await;
+        drop(broker);
+        assert_is_restored(&backup, time).await;
+    }
+}
+
+#[tokio::test]
+async fn a_golden_backup_repository_is_restored() {
+    // Format 30 had no repositories.
+    for golden in each_format().filter(|golden| golden.path().join("repository").exists()) {
+        let repository = golden.path().join("repository");
+        let path = golden.path().join(Store::Directory.name());
+        let time = read_manifest(&path).time;
+        assert_is_restored(&DataDir::restored_from(&repository), time).await;
+    }
+}
+
+/// Starts a broker on a restored backup of the golden directory, and checks its records and its
+/// history.
+async fn assert_is_restored(backup: &DataDir, time: Timestamp) {
+    let broker = start(Store::Directory, backup, time).await;
+    assert_eq!(broker.values("people").await, ["kept", "returned"]);
+    let replay = broker.run("replay counter --from earliest --to 5").await.ok();
+    assert!(replay.stdout.contains("; 0 differences"), "{replay}");
+    random_numbers_are_replayed(&broker).await;
 }
 
 /// Fails when an internal topic or a deployment kind is added without golden data.
@@ -74,8 +99,7 @@ async fn golden_data_has_every_internal_topic_and_deployment_kind() {
         let deployments = broker.admin().await.deployments().await.unwrap();
         let kinds: Vec<World> = deployments.iter().map(|deployment| deployment.world).collect();
         // A backup has the format of a data directory, whatever the store.
-        let backup = DataDir::new();
-        broker.run(&format!("backup {}", backup.path().display())).await.ok();
+        let backup = broker.back_up().await;
         let dir = backup.path().join(if store == Store::Bucket { "shard-0" } else { "" });
         let storage: Arc<dyn Storage> = Arc::new(DiskStorage::open(&dir).unwrap());
         let dumped = logmill_log::dump(&storage, &mut |entry| {
@@ -332,12 +356,14 @@ async fn requests_are_retried(broker: &Broker, receiver: &Receiver, manifest: &M
 
 #[tokio::test]
 async fn a_redis_stream_continues_from_the_golden_data() {
-    let golden = unpack();
-    let path = golden.path().join(Store::Directory.name());
-    let broker = start(Store::Directory, &DataDir::copy_of(&path), read_manifest(&path).time).await;
-    let read = ["b STREAMS app:jobs 0", "c STREAMS app:jobs >"]
-        .map(|rest| format!("XREADGROUP GROUP g {rest}"));
-    let replies = redis::Connection::open(&broker).await.pipeline(&read).await;
-    assert_eq!(replies[0][0][1], json!([["1-1", ["n", "1"]]]));
-    assert_eq!(replies[1][0][1], json!([["3-1", ["n", "3", "n", "4"]]]));
+    for golden in each_format() {
+        let path = golden.path().join(Store::Directory.name());
+        let broker =
+            start(Store::Directory, &DataDir::copy_of(&path), read_manifest(&path).time).await;
+        let read = ["b STREAMS app:jobs 0", "c STREAMS app:jobs >"]
+            .map(|rest| format!("XREADGROUP GROUP g {rest}"));
+        let replies = redis::Connection::open(&broker).await.pipeline(&read).await;
+        assert_eq!(replies[0][0][1], json!([["1-1", ["n", "1"]]]));
+        assert_eq!(replies[1][0][1], json!([["3-1", ["n", "3", "n", "4"]]]));
+    }
 }

@@ -18,23 +18,25 @@ use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, http,
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use super::unpack;
+use super::each_format;
 use crate::PROGRAM;
 
 #[tokio::test]
 async fn amqp_and_sns_continue_from_a_golden_data_directory() {
-    let golden = unpack();
-    let path = golden.path().join(name(Store::Directory));
-    let copy = DataDir::copy_of(&path);
-    Box::pin(continues(Store::Directory, &path, &copy.copy_of_log())).await;
-    Box::pin(continues(Store::Directory, &path, &copy)).await;
+    for golden in each_format() {
+        let path = golden.path().join(name(Store::Directory));
+        let copy = DataDir::copy_of(&path);
+        Box::pin(continues(Store::Directory, &path, &copy.copy_of_log())).await;
+        Box::pin(continues(Store::Directory, &path, &copy)).await;
+    }
 }
 
 #[tokio::test]
 async fn amqp_and_sns_continue_from_a_golden_bucket() {
-    let golden = unpack();
-    let path = golden.path().join(name(Store::Bucket));
-    Box::pin(continues(Store::Bucket, &path, &DataDir::copy_of(&path))).await;
+    for golden in each_format() {
+        let path = golden.path().join(name(Store::Bucket));
+        Box::pin(continues(Store::Bucket, &path, &DataDir::copy_of(&path))).await;
+    }
 }
 
 async fn continues(store: Store, path: &Path, log: &DataDir) {

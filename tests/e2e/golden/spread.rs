@@ -5,7 +5,7 @@ use std::path::Path;
 use logmill_tests::golden::{SPREAD_KEYS, Store, produce, produce_spread, wait_until_queued};
 use logmill_tests::{Broker, DataDir, START_TIME_VARIABLE, Setup, until};
 
-use super::unpack;
+use super::each_format;
 use crate::PROGRAM;
 
 /// The outputs for each key: two that have arrived, two that are pending, and two after the restart.
@@ -13,21 +13,23 @@ const OUTPUTS: [&str; 6] = ["n=1", "rate=7", "n=2", "rate=7", "n=3", "rate=8"];
 
 #[tokio::test]
 async fn forwarding_continues_from_a_golden_bucket() {
-    let golden = unpack();
-    let path = golden.path().join("spread");
-    let log = DataDir::copy_of(&path);
-    Box::pin(continues(&path, Store::Bucket.setup(&log))).await;
+    for golden in each_format() {
+        let path = golden.path().join("spread");
+        let log = DataDir::copy_of(&path);
+        Box::pin(continues(&path, Store::Bucket.setup(&log))).await;
+    }
 }
 
 #[tokio::test]
 async fn forwarding_continues_from_the_golden_backup_of_a_cluster() {
-    let golden = unpack();
-    let path = golden.path().join("spread-backup");
-    let backup = DataDir::copy_of(&path);
-    let log = DataDir::new();
-    let mut setup = Store::Bucket.setup(&log);
-    setup.flags.extend(["--restore-from".to_owned(), backup.path().display().to_string()]);
-    Box::pin(continues(&path, setup)).await;
+    for golden in each_format() {
+        let path = golden.path().join("spread-backup");
+        let backup = DataDir::copy_of(&path);
+        let log = DataDir::new();
+        let mut setup = Store::Bucket.setup(&log);
+        setup.flags.extend(["--restore-from".to_owned(), backup.path().display().to_string()]);
+        Box::pin(continues(&path, setup)).await;
+    }
 }
 
 async fn continues(path: &Path, mut setup: Setup) {
