@@ -56,6 +56,7 @@ mod e2e {
     mod nexmark;
     mod openapi;
     mod operate;
+    mod operators;
     mod outbox;
     mod pages;
     mod panics;
@@ -91,6 +92,8 @@ mod e2e {
     mod tokens;
     mod trace;
     mod triage;
+    mod tunnel;
+    mod upgrade;
     mod webhook_providers;
 }
 

@@ -1,5 +1,7 @@
 //! Online backups: each is a point-in-time copy that a broker can start on.
 
+mod generations;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -73,7 +75,7 @@ async fn a_backup_under_load_is_a_consistent_prefix_that_a_broker_can_start_on()
     stop.store(true, Ordering::Release);
     let sent = load.await.unwrap();
 
-    let restored = Broker::start_on(PROGRAM, &to).await;
+    let restored = Broker::start_on(PROGRAM, &DataDir::restored_from(to.path())).await;
     let kept = numbers(&restored).await;
     assert!((before..=sent).contains(&(kept.len() as u64)), "{} of {sent}", kept.len());
     assert!(kept.iter().copied().eq(0..kept.len() as u64), "a gap, or records out of order");
@@ -82,8 +84,8 @@ async fn a_backup_under_load_is_a_consistent_prefix_that_a_broker_can_start_on()
     let stop = AtomicBool::new(false);
     let more = produce(&client, kept.len() as u64, 10, &stop).await;
     assert_eq!(numbers(&restored).await.len() as u64, more);
-    // It is no longer a backup.
-    broker.logmill(&["backup", path]).await.rejected(1, "neither empty nor a backup");
+    let data = restored.data().path().to_str().unwrap();
+    broker.logmill(&["backup", data]).await.rejected(1, "neither empty nor a backup");
 }
 
 #[tokio::test]
@@ -91,8 +93,7 @@ async fn an_incomplete_copy_of_a_backup_is_rejected() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic(TOPIC, 1).await;
     produce(&broker.client().await, 0, 500, &AtomicBool::new(false)).await;
-    let to = DataDir::new();
-    broker.logmill(&["backup", to.path().to_str().unwrap()]).await.ok();
+    let to = broker.back_up().await;
     let journal = || std::fs::read_dir(to.path().join("journal")).unwrap();
     let mut files: Vec<_> = journal().map(|entry| entry.unwrap().path()).collect();
     files.retain(|path| path.extension().is_some_and(|extension| extension == "journal"));
@@ -121,9 +122,11 @@ async fn a_fresh_volume_takes_a_backup_and_serves_as_a_data_directory() {
     let broker = Broker::start_on(PROGRAM, &volume()).await;
     broker.create_topic(TOPIC, 1).await;
     broker.produce(TOPIC, &["a"]).await;
-    let to = volume();
-    broker.logmill(&["backup", to.path().to_str().unwrap()]).await.ok();
-    let restored = Broker::start_on(PROGRAM, &to).await;
+    let volumes = [volume(), volume()];
+    let [repository, data] = volumes.each_ref().map(|volume| volume.path().to_str().unwrap());
+    broker.logmill(&["backup", repository]).await.ok();
+    PROGRAM.run(&["restore", repository, "--data", data]).await.ok();
+    let restored = Broker::start_on(PROGRAM, &volumes[1]).await;
     assert_eq!(restored.values(TOPIC).await, ["a"]);
 }
 
@@ -132,12 +135,10 @@ async fn a_backup_with_a_damaged_manifest_starts_only_after_a_repair() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic(TOPIC, 1).await;
     broker.produce(TOPIC, &["a"]).await;
-    let to = DataDir::new();
+    let to = broker.back_up().await;
     let dir = to.path().to_str().unwrap();
-    broker.logmill(&["backup", dir]).await.ok();
     std::fs::write(to.path().join("backup.json"), "x").unwrap();
     PROGRAM.run(&["inspect", "verify", dir]).await.rejected(3, "restore from a backup");
-    broker.logmill(&["backup", dir]).await.rejected(1, "has a damaged manifest");
     let exit = Broker::try_start(PROGRAM, Setup::on(&to)).await.unwrap_err();
     assert!(exit.stderr.contains("backup.json is damaged"), "{}", exit.stderr);
     PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.ok();

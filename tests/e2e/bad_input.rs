@@ -158,6 +158,10 @@ async fn a_wrong_token_or_certificate_is_rejected() {
     ] {
         let mut wrong = right.clone();
         wrong[name] = value.into();
+        if name == "address" {
+            // Otherwise the client would fall back to the tunnel.
+            wrong["http"] = wrong["address"].clone();
+        }
         std::fs::write(&path, wrong.to_string()).unwrap();
         let args = ["--connect", path.to_str().unwrap(), "topic", "ls"];
         let result = broker.logmill(&args).await.rejected(1, message);

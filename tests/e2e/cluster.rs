@@ -217,9 +217,7 @@ async fn backups_migrate_a_standalone_broker_to_a_cluster_and_back() {
 
     assert_eq!(heartbeat(&cluster, &member).await, 25, "a restore makes members unknown");
 
-    let back = DataDir::new();
-    let to = back.path().display().to_string();
-    cluster.brokers[&1].logmill(&["backup", &to]).await.ok();
+    let back = cluster.brokers[&1].back_up().await;
     let restored = Broker::start_on(PROGRAM, &back).await;
     let standalone = restored.client().await;
     for topic in ["t", "counts"] {

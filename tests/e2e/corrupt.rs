@@ -91,7 +91,9 @@ async fn a_damaged_byte_loses_one_batch_and_the_loss_can_be_accepted() {
     assert_eq!(status["corrupt"], Value::Null);
 
     broker.logmill(&["backup", to]).await.ok();
-    let found = PROGRAM.run(&["inspect", "verify", to]).await.ok().stdout;
+    let backup = DataDir::restored_from(backup.path());
+    let found =
+        PROGRAM.run(&["inspect", "verify", backup.path().to_str().unwrap()]).await.ok().stdout;
     assert!(found.contains(&format!("accepted: journal/{file} at byte ")), "{found}");
     let restored = Broker::start_on(PROGRAM, &backup).await;
     assert_eq!(restored.logmill(&["consume", "t"]).await.ok().stdout, read.stdout);
@@ -670,7 +672,7 @@ async fn a_foreign_file_is_reported_by_name_without_suggesting_a_repair() {
     let dir = data.path().to_str().unwrap();
     for (foreign, message) in [
         ("journal/notes.txt", "move it elsewhere"),
-        ("backup-incomplete", "run `logmill backup` to it again"),
+        ("backup-incomplete", "run `logmill restore` again"),
     ] {
         let path = data.path().join(foreign);
         std::fs::write(&path, "notes").unwrap();

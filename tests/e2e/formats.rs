@@ -1,17 +1,20 @@
-//! Data directories, buckets and backups of another format are rejected, and stay unmodified.
+//! Data directories, buckets and backups of a format that the broker cannot read are rejected, and stay
+//! unmodified. The tests in `golden/upgrade.rs` cover the earlier formats that it reads.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use logmill_log::FORMAT_VERSION;
+use logmill_log::{FORMAT_MIN, FORMAT_VERSION};
 use logmill_tests::{Broker, DataDir, Setup, files};
 use serde_json::Value;
 
 use super::golden::unpack;
 use crate::PROGRAM;
 
-const OTHER_FORMATS: [u8; 2] = [1, FORMAT_VERSION + 1];
+const OTHER_FORMATS: [u8; 2] = [FORMAT_MIN - 1, FORMAT_VERSION + 1];
+/// The JSON files that have the format in their field `format`.
+const NUMBERED_JSON: [&str; 3] = ["cluster.json", "shards.json", "logmill-backups.json"];
 
 /// The bytes of each file, and `None` for each directory.
 type Contents = BTreeMap<PathBuf, Option<Vec<u8>>>;
@@ -45,7 +48,7 @@ impl Renumbered {
             let mut bytes = fs::read(&path).unwrap();
             if path.ends_with("lock") {
                 fs::remove_file(path).unwrap();
-            } else if path.ends_with("cluster.json") || path.ends_with("shards.json") {
+            } else if NUMBERED_JSON.iter().any(|name| path.ends_with(name)) {
                 let mut json: Value = serde_json::from_slice(&bytes).unwrap();
                 assert_eq!(json["format"], FORMAT_VERSION);
                 json["format"] = format.into();
@@ -69,7 +72,7 @@ impl Renumbered {
 
     fn assert_rejected(&self, code: Option<i32>, stderr: &str) {
         let expected = format!(
-            "has format {}, but this version of Logmill supports only format {FORMAT_VERSION}; use",
+            "has format {}, but this version of Logmill supports only formats {FORMAT_MIN} to {FORMAT_VERSION}; use",
             self.format
         );
         assert_eq!(code, Some(1), "{stderr}");
@@ -136,12 +139,9 @@ async fn segments_of_another_format_are_not_taken_for_corruption() {
 async fn a_bucket_or_a_member_directory_of_another_format_is_rejected_unmodified() {
     let bucket = DataDir::new();
     let data = Broker::start_with(PROGRAM, member(&DataDir::new(), &bucket)).await.kill().await;
-    let standalone = Broker::start(PROGRAM).await;
     for format in OTHER_FORMATS {
         let other_bucket = Renumbered::new(bucket.path(), format);
         other_bucket.assert_start_fails(member(&data, &other_bucket.dir)).await;
-        let result = standalone.run(&format!("backup file://{}", other_bucket.path())).await;
-        other_bucket.assert_rejected(result.code, &result.stderr);
 
         let other_data = Renumbered::new(data.path(), format);
         other_data.assert_start_fails(member(&other_data.dir, &bucket)).await;
@@ -156,9 +156,16 @@ async fn a_backup_of_another_format_is_rejected_unmodified() {
     let original = DataDir::new();
     broker.run(&format!("backup {}", original.path().display())).await.ok();
     for format in OTHER_FORMATS {
-        let backup = Renumbered::new(original.path(), format);
-        let result = broker.run(&format!("backup {}", backup.path())).await;
-        backup.assert_rejected(result.code, &result.stderr);
+        let repository = Renumbered::new(original.path(), format);
+        let result = broker.run(&format!("backup {}", repository.path())).await;
+        repository.assert_rejected(result.code, &result.stderr);
+        let data = DataDir::new();
+        let restore = ["restore", repository.path(), "--data", data.path().to_str().unwrap()];
+        let result = PROGRAM.run(&restore).await;
+        repository.assert_rejected(result.code, &result.stderr);
+        repository.assert_restore_fails().await;
+
+        let backup = Renumbered::new(DataDir::restored_from(original.path()).path(), format);
         backup.assert_start_fails(Setup::on(&backup.dir)).await;
         backup.assert_restore_fails().await;
     }

@@ -47,8 +47,7 @@ async fn a_module_is_removed_with_the_last_version_that_uses_it() {
     assert_eq!(modules(&data, "modules"), new);
     assert_eq!(modules(&data, "cache"), new);
 
-    let to = DataDir::new();
-    broker.logmill(&["backup", to.path().to_str().unwrap()]).await.ok();
+    let to = broker.back_up().await;
     assert_eq!(modules(&to, "modules"), new);
     // It was uploaded for a deploy that has not happened yet.
     let uploaded = broker.admin().await.upload(std::fs::read(&first).unwrap().into()).await;

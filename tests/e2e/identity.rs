@@ -10,8 +10,7 @@ use serde_json::{Value, json};
 use crate::PROGRAM;
 
 async fn back_up(broker: &Broker) -> DataDir {
-    let backup = DataDir::new();
-    broker.run(&format!("backup {}", backup.path().display())).await.ok();
+    let backup = broker.back_up().await;
     // A backup does not include the secrets key.
     let key = |data: &DataDir| data.path().join("server/secrets.key");
     std::fs::create_dir_all(backup.path().join("server")).unwrap();

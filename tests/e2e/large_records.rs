@@ -6,8 +6,8 @@ use logmill_model::limits::{CALL_OUTPUTS_MAX, VALUE_BYTES_DEFAULT, VALUE_BYTES_M
 use logmill_tests::amqp::{self, binding, durable, persistent, route, typed_exchange};
 use logmill_tests::kafka::{self, Api, fields};
 use logmill_tests::{
-    Broker, Cluster, DataDir, ObjectStore, Receiver, Reply, Setup, guest, http, record, sqs, text,
-    until, within,
+    Broker, Cluster, ObjectStore, Receiver, Reply, Setup, guest, http, record, sqs, text, until,
+    within,
 };
 use logmill_wire::{QueuePoll, ScheduleRequest, ops};
 use serde_json::{Value, json};
@@ -310,8 +310,7 @@ async fn the_largest_record_survives_compaction_a_kill_and_a_backup() {
         (topic.partitions[0].bytes < 2 * VALUE_BYTES_MAX as u64).then_some(())
     })
     .await;
-    let backup = DataDir::new();
-    broker.logmill(&["backup", backup.path().to_str().unwrap()]).await.ok();
+    let backup = broker.back_up().await;
     assert!(Broker::start_on(PROGRAM, &backup).await.values("in").await == [value]);
 }
 
@@ -327,9 +326,8 @@ async fn a_cluster_forwards_backs_up_and_restores_the_largest_record() {
     let controller = &cluster.brokers[&cluster.owner().await];
     assert_eq!(post(controller, "in", "text/plain", &value).await, 200);
     assert_values(broker, "far", &[&value]).await;
-    let backup = DataDir::new();
+    let backup = broker.back_up().await;
     let dir = backup.path().to_str().unwrap();
-    broker.logmill(&["backup", dir]).await.ok();
     drop(cluster);
     let store = ObjectStore::directory();
     let flags = ["--store", &store.url(), "--restore-from", dir].map(str::to_owned).to_vec();

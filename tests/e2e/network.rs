@@ -49,7 +49,7 @@ impl Operator {
     }
 
     /// As [`renew`](Self::renew), with changed parameters.
-    fn issue(&self, change: impl FnOnce(&mut CertificateParams)) {
+    pub(crate) fn issue(&self, change: impl FnOnce(&mut CertificateParams)) {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
         change(&mut params);

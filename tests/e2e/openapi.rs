@@ -106,8 +106,9 @@ fn every_route_is_documented() {
             routing.insert(file.strip_prefix(&source).unwrap().to_str().unwrap().to_owned());
         }
     }
-    let allowed =
-        BTreeSet::from(["console.rs", "openapi/routes.rs", "sns.rs", "sqs.rs"].map(str::to_owned));
+    let allowed = BTreeSet::from(
+        ["console.rs", "openapi/routes.rs", "sns.rs", "sqs.rs", "tunnel.rs"].map(str::to_owned),
+    );
     assert_eq!(routing, allowed, "add routes with `Routes`; see broker/protocols/http/src/lib.rs");
 
     // Each module with `Routes` must also be a part of the document.

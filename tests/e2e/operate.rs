@@ -32,8 +32,8 @@ fn file(name: &str) -> String {
     fs::read_to_string(repository().join("broker/deploy").join(name)).unwrap()
 }
 
-/// The shell commands of a page in `broker/docs/operations`, in order.
-fn commands(name: &str) -> String {
+/// The blocks of shell commands of a page in `broker/docs/operations`, in order.
+fn blocks(name: &str) -> Vec<String> {
     let page = fs::read_to_string(repository().join("broker/docs/operations").join(name)).unwrap();
     let blocks = page.split("\n```sh\n").skip(1);
     blocks.map(|block| format!("{}\n", block.split_once("\n```").unwrap().0)).collect()
@@ -64,7 +64,8 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
         fs::write(&path, format!("#!/bin/sh\n{body}\n")).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
     }
-    let script = commands("production.md") + &commands("backup.md");
+    let script =
+        blocks("production.md").concat() + &blocks("backup.md")[0] + &blocks("upgrade.md")[0];
     let data_path = data.path().to_str().unwrap();
     let root_path = root.to_str().unwrap();
     let script = script
@@ -98,7 +99,8 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
     })
     .await;
     // Tokens can be created only once, so their commands join only the second run.
-    let again = after.replace("logmill topic create orders\n", "") + &commands("access-control.md");
+    let again =
+        after.replace("logmill topic create orders\n", "") + &blocks("access-control.md").concat();
     sh(root, &again, Some(&broker)).await;
 }
 

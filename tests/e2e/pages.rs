@@ -10,6 +10,7 @@ use std::time::Duration;
 use logmill_tests::pages::{self, Environment, Failure, Page};
 use logmill_tests::{DEADLINE, repository, require, require_python, search_path};
 
+use super::tunnel::proxy::{Kind, Proxied};
 use crate::PROGRAM;
 
 /// Runs a page, given its path in the repository.
@@ -49,6 +50,25 @@ fn readme() {
 #[test]
 fn tutorial() {
     run_page("broker/docs/tutorial.md");
+}
+
+/// The tutorial's commands know only the address of a proxy, instead of finding `logmill dev`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long; needs nginx, HAProxy and sshd"]
+async fn long_running_tutorial_through_each_proxy() {
+    let markdown = fs::read_to_string(repository().join("broker/docs/tutorial.md")).unwrap();
+    let (before, rest) = markdown.split_once("<!-- background: Press Ctrl-C -->").unwrap();
+    let (_starts_the_broker, after) = rest.split_once("\n```\n").unwrap();
+    for kind in Kind::ALL {
+        let proxied = Box::pin(Proxied::start(kind)).await;
+        // The runner would replace a port that the page itself names.
+        let export = |(name, value)| format!("export {name}={value}\n");
+        let exports: String = proxied.proxy.variables().into_iter().map(export).collect();
+        let file = proxied.broker.data().write_secret("proxy.env", exports);
+        let page = format!("{before}```console\n$ source {}\n```\n{after}", file.display());
+        let result = tokio::task::block_in_place(|| run(&page, DEADLINE));
+        result.unwrap_or_else(|failure| panic!("through {kind:?}: {failure}"));
+    }
 }
 
 #[test]

@@ -55,6 +55,7 @@ async fn assert_conforms(language: &str, exception: Option<&str>) {
             Box::pin(on_broker::run(&component, &scenario)).await;
         }
     }
+    the_encodings_of_state_are_unchanged(&component, language).await;
     Box::pin(time_and_random_values_differ_by_record_and_are_replayed(&component)).await;
     Box::pin(an_exception_is_a_dead_letter_and_keeps_the_instance(&component, exception)).await;
     Box::pin(the_largest_record_is_an_input_a_row_and_an_output(&component)).await;
@@ -67,6 +68,13 @@ async fn module_test_has_the_expected_results(component: &Component, scenario: &
         assert_eq!(found, expected, "{} in `module test`", scenario.name());
     }
     assert_eq!(found.len(), scenario.expected.len(), "{} in `module test`", scenario.name());
+}
+
+/// A module that is rebuilt with a newer SDK must read its state; see `tests/golden/README.md`.
+async fn the_encodings_of_state_are_unchanged(component: &Component, language: &str) {
+    let dir = repository().join("tests/golden/encodings");
+    let scenario = Scenario::read(dir, &format!("{language}.ndjson"));
+    module_test_has_the_expected_results(component, &scenario).await;
 }
 
 /// The first instance handles four records and the second two, so the replay from the middle starts at a

@@ -9,19 +9,21 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use logmill_tests::{
-    Broker, CommandResult, DataDir, repository, require, require_python, search_path, within,
+    Broker, CommandResult, DataDir, Setup, repository, require, require_python, search_path, within,
 };
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
+use super::tunnel::proxy::{Kind, Proxied, Sockets};
 use crate::PROGRAM;
 
 #[tokio::test]
 async fn the_rust_client_passes_the_scenarios() {
     let broker = Broker::start(PROGRAM).await;
     let driver = Driver::Rust(Box::new(rust::Calls::new(broker.client().await)));
-    scenarios::run(broker, driver).await;
+    let setup = Setup::on(broker.data());
+    scenarios::run(broker, &setup, driver).await;
 }
 
 #[tokio::test]
@@ -29,7 +31,8 @@ async fn the_rust_client_passes_the_scenarios() {
 async fn the_blocking_python_client_passes_the_scenarios() {
     let broker = Broker::start(PROGRAM).await;
     let driver = Driver::start(python(broker.data()).arg("driver.py"));
-    scenarios::run(broker, driver).await;
+    let setup = Setup::on(broker.data());
+    scenarios::run(broker, &setup, driver).await;
 }
 
 #[tokio::test]
@@ -37,7 +40,8 @@ async fn the_blocking_python_client_passes_the_scenarios() {
 async fn the_asyncio_client_passes_the_scenarios() {
     let broker = Broker::start(PROGRAM).await;
     let driver = Driver::start(python(broker.data()).args(["driver.py", "asyncio"]));
-    scenarios::run(broker, driver).await;
+    let setup = Setup::on(broker.data());
+    scenarios::run(broker, &setup, driver).await;
 }
 
 #[tokio::test]
@@ -45,7 +49,8 @@ async fn the_asyncio_client_passes_the_scenarios() {
 async fn the_node_client_passes_the_scenarios() {
     let broker = Broker::start(PROGRAM).await;
     let driver = Driver::start(node(broker.data()).arg("driver.mjs"));
-    scenarios::run(broker, driver).await;
+    let setup = Setup::on(broker.data());
+    scenarios::run(broker, &setup, driver).await;
 }
 
 #[tokio::test]
@@ -65,6 +70,36 @@ async fn the_python_client_passes_its_own_tests() {
 async fn the_node_client_passes_its_own_tests() {
     let broker = Broker::start(PROGRAM).await;
     CommandResult::run(node(broker.data()).args(["--test", "client.test.mjs"]), b"").await.ok();
+}
+
+#[tokio::test]
+#[ignore = "needs python3, nginx and strace"]
+async fn the_python_client_passes_the_scenarios_through_nginx() {
+    scenarios_pass_through(Kind::Nginx, python, "driver.py").await;
+}
+
+#[tokio::test]
+#[ignore = "needs node, sshd and strace"]
+async fn the_node_client_passes_the_scenarios_through_ssh() {
+    scenarios_pass_through(Kind::Ssh, node, "driver.mjs").await;
+}
+
+#[tokio::test]
+#[ignore = "long; needs python3, node, nginx, HAProxy, sshd and strace"]
+async fn long_running_each_client_passes_the_scenarios_through_each_proxy() {
+    for kind in Kind::ALL {
+        scenarios_pass_through(kind, python, "driver.py").await;
+        scenarios_pass_through(kind, node, "driver.mjs").await;
+    }
+}
+
+/// Runs a driver that knows only the address of a proxy, and checks that it opens no UDP socket.
+async fn scenarios_pass_through(kind: Kind, interpreter: fn(&DataDir) -> Command, script: &str) {
+    let Proxied { broker, setup, proxy } = Box::pin(Proxied::start(kind)).await;
+    let sockets = Sockets::new();
+    let mut traced = sockets.trace(interpreter(broker.data()).arg(script).envs(proxy.variables()));
+    Box::pin(scenarios::run(broker, &setup, Driver::start(&mut traced))).await;
+    sockets.assert_only_tcp();
 }
 
 /// The interpreter, with the client's wheel installed.

@@ -35,6 +35,7 @@ const CONVENTIONS: &str = "
 | `LOGMILL_TOKEN` | The token to authenticate with, if no connection file has one. |
 | `LOGMILL_CA` | The PEM file of trusted certificate authorities, if `--ca` is absent. |
 | `LOGMILL_FINGERPRINT` | The SHA-256 fingerprint of a broker's self-signed certificate, if no connection file has one. |
+| `LOGMILL_SERVER_NAME` | The name to expect in the broker's certificate, if it differs from the host in `--connect`. |
 | `LOGMILL_ENV` | The [environment](../guides/apply.md#environments) of a project file, if `--env` is absent. |
 | `LOGMILL_LOG` | The level of the log on stderr, such as `debug` or `info,logmill_engine=trace`. |
 | `LOGMILL_NO_INSTALL` | If `1`, a module build fails instead of installing a missing WebAssembly target or toolchain, and never updates `.venv` or `node_modules`. |

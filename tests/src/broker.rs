@@ -66,6 +66,13 @@ impl Setup {
         self
     }
 
+    /// With these additional flags, which are split at whitespace.
+    #[must_use]
+    pub fn with_flags(mut self, flags: &str) -> Self {
+        self.flags.extend(flags.split_whitespace().map(str::to_owned));
+        self
+    }
+
     /// With an unused loopback address, so a restarted broker has the same one.
     #[must_use]
     pub fn at_one_address() -> Self {

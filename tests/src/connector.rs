@@ -9,7 +9,7 @@ use logmill_client::{Admin, Client, ConnectOptions, ConnectionFile};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::{CommandResult, Program};
+use crate::{CommandResult, DataDir, Program};
 
 /// Knows how to reach a broker.
 #[derive(Debug, Clone)]
@@ -88,6 +88,13 @@ impl Connector {
     /// Runs a `logmill` command line against it, whose words have no spaces.
     pub fn run<'a>(&'a self, line: &'a str) -> BoxFuture<'a, CommandResult> {
         Box::pin(async move { self.logmill(&line.split_whitespace().collect::<Vec<_>>()).await })
+    }
+
+    /// Makes a backup, and returns its files, like [`DataDir::restored_from`].
+    pub async fn back_up(&self) -> DataDir {
+        let repository = DataDir::new();
+        self.logmill(&["backup", repository.path().to_str().unwrap()]).await.ok();
+        DataDir::restored_from(repository.path())
     }
 
     /// Runs a command line with `-o json`, and parses its only line of output.

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use logmill_backup::{Location, Repository};
 use tempfile::TempDir;
 
 use crate::small_disk::Mount;
@@ -79,6 +80,17 @@ impl DataDir {
             }
         }
         copy
+    }
+
+    /// Restores the newest generation of a backup repository. With one shard, the result is a data
+    /// directory. With several, it is what `--restore-from` takes.
+    #[must_use]
+    pub fn restored_from(repository: &Path) -> Self {
+        let repository =
+            Repository::open(&Location::Directory(repository.to_owned()), None).unwrap();
+        let restored = Self::new();
+        repository.restore(&repository.find(None).unwrap(), restored.path(), &mut |_| {}).unwrap();
+        restored
     }
 
     /// Copies the files of this directory.

@@ -5,9 +5,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-use crate::{DataDir, repository, require, until};
+use crate::{Broker, DataDir, repository, require, until};
 
 const PAGE: &str = "broker/docs/operations/cluster.md";
+const CONFIGURATION_FILE: &str = "haproxy.cfg";
 
 /// A load balancer that stops when dropped. Its warnings go to the test's standard error.
 #[derive(Debug)]
@@ -18,11 +19,25 @@ pub struct LoadBalancer {
     pub kafka: SocketAddr,
     /// Its address for AMQP.
     pub amqp: SocketAddr,
-    _child: Child,
-    _data: DataDir,
+    child: Child,
+    data: DataDir,
 }
 
 impl LoadBalancer {
+    /// Starts it on an unused loopback address, in front of these brokers. Requires HAProxy.
+    pub async fn for_brokers<'a>(
+        host: Ipv4Addr,
+        brokers: impl IntoIterator<Item = &'a Broker>,
+    ) -> Self {
+        let parse = |address: &Option<String>| Some(address.as_ref()?.parse().unwrap());
+        let (mut addresses, mut amqp) = (Vec::new(), Vec::new());
+        for file in brokers.into_iter().map(|broker| broker.connection()) {
+            addresses.push((parse(&file.http).unwrap(), parse(&file.kafka).unwrap()));
+            amqp.extend(parse(&file.amqp));
+        }
+        Self::start(host, &addresses, &amqp).await
+    }
+
     /// Starts it on an unused loopback address, for brokers with these HTTP and Kafka addresses, and
     /// with these AMQP addresses if they have any. Requires HAProxy.
     pub async fn start(
@@ -33,21 +48,32 @@ impl LoadBalancer {
         let listeners = [(); 3].map(|()| TcpListener::bind((host, 0)).unwrap());
         let [http, kafka, amqp] = listeners.map(|listener| listener.local_addr().unwrap());
         let data = DataDir::new();
-        let path = data.path().join("haproxy.cfg");
-        std::fs::write(&path, configuration([http, kafka, amqp], brokers, amqp_brokers)).unwrap();
-        let mut command = Command::new(require("haproxy"));
-        // In the foreground, and with a connection limit that does not depend on that of open files.
-        command.args(["-db", "-n", "200", "-f"]).arg(path).kill_on_drop(true);
-        let mut child = command.spawn().unwrap();
-        for address in [http, kafka, amqp] {
-            until("HAProxy listens", async || {
-                assert_eq!(child.try_wait().unwrap(), None, "HAProxy has exited");
-                TcpStream::connect(address).await.ok()
-            })
-            .await;
-        }
-        Self { http, kafka, amqp, _child: child, _data: data }
+        let text = configuration([http, kafka, amqp], brokers, amqp_brokers);
+        std::fs::write(data.path().join(CONFIGURATION_FILE), text).unwrap();
+        Self { http, kafka, amqp, child: spawn(&data, [http, kafka, amqp]).await, data }
     }
+
+    /// Kills it, which breaks all its connections, and starts it again.
+    pub async fn restart(&mut self) {
+        self.child.kill().await.unwrap();
+        self.child = spawn(&self.data, [self.http, self.kafka, self.amqp]).await;
+    }
+}
+
+/// Starts HAProxy with the configuration in `data`, and waits until it listens on its addresses.
+async fn spawn(data: &DataDir, addresses: [SocketAddr; 3]) -> Child {
+    let mut command = Command::new(require("haproxy"));
+    // In the foreground, and with a connection limit that does not depend on that of open files.
+    command.args(["-db", "-n", "200", "-f"]).arg(data.path().join(CONFIGURATION_FILE));
+    let mut child = command.kill_on_drop(true).spawn().unwrap();
+    for address in addresses {
+        until("HAProxy listens", async || {
+            assert_eq!(child.try_wait().unwrap(), None, "HAProxy has exited");
+            TcpStream::connect(address).await.ok()
+        })
+        .await;
+    }
+    child
 }
 
 /// The documented configuration with other addresses, and without the certificate.

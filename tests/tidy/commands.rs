@@ -9,7 +9,8 @@ use super::repository::{Repository, TextFile};
 use super::rust::production;
 
 /// The crates with texts for users.
-const CRATES: [&str; 19] = [
+const CRATES: [&str; 20] = [
+    "broker/storage/backup/src/",
     "broker/core/matching/src/",
     "broker/core/catalog/src/",
     "broker/execution/runtime/src/",
@@ -67,6 +68,16 @@ const SUBJECTS: &[(&str, &str)] = &[
     ("broker/storage/state/src/delivery/lane.rs", "module deploy"),
     ("broker/storage/state/src/secrets_key.rs", "serve"),
     ("broker/server/src/config.rs", "serve"),
+    ("broker/storage/log/src/format/version.rs", "serve"),
+    ("broker/storage/backup/src/", "restore"),
+    ("broker/cli/src/broker.rs", "serve"),
+    ("broker/cli/src/commands/backup.rs", "backup"),
+    ("broker/cli/src/commands/backup.rs", "serve"),
+    ("broker/cli/src/commands/restore.rs", "restore"),
+    ("broker/cli/src/commands/restore.rs", "serve"),
+    ("broker/protocols/http/src/tunnel.rs", "serve"),
+    ("broker/execution/engine/src/backup.rs", "serve"),
+    ("sdk/client/src/tunnel/websocket.rs", "serve"),
     ("broker/cli/src/commands/demo.rs", "module new"),
     ("broker/protocols/http/src/guard.rs", "serve"),
     ("broker/core/model/src/outgoing_webhook.rs", "module deploy"),

@@ -43,13 +43,17 @@ impl Metadata {
 }
 
 /// The allowed dependencies between our packages. Describe a new one in broker/ARCHITECTURE.md.
-const EDGES: [(&str, &[&str]); 28] = [
+const EDGES: [(&str, &[&str]); 29] = [
     ("logmill-model", &[]),
     ("logmill-wire", &["logmill-model"]),
     ("logmill-platform", &[]),
     ("logmill-headers", &["logmill-model"]),
     ("logmill-log", &["logmill-model", "logmill-platform"]),
-    ("logmill-cluster", &["logmill-model", "logmill-platform", "logmill-log", "logmill-state"]),
+    ("logmill-backup", &["logmill-model", "logmill-log"]),
+    (
+        "logmill-cluster",
+        &["logmill-model", "logmill-platform", "logmill-log", "logmill-backup", "logmill-state"],
+    ),
     ("logmill-wasm", &["logmill-model", "logmill-platform"]),
     ("logmill-matching", &["logmill-model", "logmill-platform", "logmill-wire"]),
     ("logmill-catalog", &["logmill-model", "logmill-wire", "logmill-matching"]),
@@ -102,6 +106,7 @@ const EDGES: [(&str, &[&str]); 28] = [
             "logmill-wasm",
             "logmill-state",
             "logmill-platform",
+            "logmill-backup",
             "logmill-runtime",
             "logmill-history",
         ],
@@ -132,6 +137,7 @@ const EDGES: [(&str, &[&str]); 28] = [
             "logmill-platform",
             "logmill-model",
             "logmill-wire",
+            "logmill-backup",
             "logmill-engine",
             "logmill-service",
             "logmill-quic",
@@ -152,6 +158,7 @@ const EDGES: [(&str, &[&str]); 28] = [
             "logmill-platform",
             "logmill-headers",
             "logmill-log",
+            "logmill-backup",
             "logmill-cluster",
             "logmill-wasm",
             "logmill-engine",

@@ -87,7 +87,9 @@ fn routes() -> BTreeSet<String> {
     let mut files = [sources("protocols/http/src"), sources("protocols/console/src")].concat();
     let documented = sources("protocols/http/src/openapi/routes.rs");
     files.retain(|file| !documented.contains(file));
+    let tunnel = format!(".route({:?}", logmill_wire::tunnel::PATH);
     for file in files {
+        let file = file.replace(".route(PATH, get(open)", &format!("{tunnel}, get(open)"));
         for call in file.split(".route(").skip(1).map(arguments) {
             // A variable stands for all paths of its file, or for the methods of its function.
             let paths =

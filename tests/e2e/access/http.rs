@@ -4,7 +4,7 @@ use logmill_engine::clock;
 use logmill_tests::{Connector, HttpResponse, http};
 use serde_json::Value;
 
-use super::Access::{Monitor, Public};
+use super::Access::{Authenticated, Monitor, Public};
 use super::fixture::Principal;
 use super::{Outcome, Row, Statuses};
 
@@ -27,6 +27,10 @@ pub(super) fn rows() -> Vec<Row> {
         // A missing key is no error of the operation.
         row("GET /modules/acme.worker/state/k", "", "state.read")
             .statuses(|statuses| statuses.allowed = "404 unknown key"),
+        // This request is not for a WebSocket, which is checked after its token.
+        row("GET /tunnel", "", "")
+            .access(Authenticated)
+            .statuses(|statuses| statuses.allowed = "426 bad request"),
         row("GET /healthz", "", "").access(Public),
         row("GET /openapi.json", "", "").access(Public),
         row("GET /readyz", "", "").access(Public),

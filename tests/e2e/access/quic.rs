@@ -150,6 +150,8 @@ async fn schedule_rows(fixture: &Fixture) -> Vec<Row> {
         typed(cron("acme.new", "acme.in", "new none")).audited(),
         control("cron.ls", json!({})).access(Authenticated).shows("acme-payload"),
         control("cron.delete", json!({"name": "acme.yearly"})).audited(),
+        control("secrets.status", json!({})).access(Administrator),
+        control("secrets.reencrypt", json!({})).access(Administrator).audited(),
         control("clock.accept", json!({"mode": "force"})).access(Administrator).audited(),
     ]
 }

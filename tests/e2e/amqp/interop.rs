@@ -85,8 +85,7 @@ async fn a_backup_has_exchanges_bindings_and_unacknowledged_messages() {
     client.ack(&first);
     client.replace_channel().await;
     client.get("orders:new").await;
-    let to = DataDir::new();
-    broker.logmill(&["backup", to.path().to_str().unwrap()]).await.ok();
+    let to = broker.back_up().await;
 
     let restored = Broker::start_with(PROGRAM, Setup::on(&to).with_amqp()).await;
     let mut client = Connection::open(&restored).await;

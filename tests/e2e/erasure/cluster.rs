@@ -130,9 +130,8 @@ async fn long_running_a_restored_cluster_completes_the_erasures_of_its_backup() 
     let planted = Planted::in_broker(broker).await;
     planted.delete(broker).await;
     broker.run(&planted.erase_command()).await.ok();
-    let backup = DataDir::new();
+    let backup = broker.back_up().await;
     let dir = backup.path().to_str().unwrap();
-    broker.logmill(&["backup", dir]).await.ok();
     assert!(
         !planted.deleted.remaining_in(&read_files(backup.path())).contains_key("deleted topic")
     );

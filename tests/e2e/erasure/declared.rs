@@ -77,7 +77,7 @@ fn each_internal_topic_declares_how_an_erasure_treats_it() {
 /// The golden data uses every feature that stores anything.
 #[test]
 fn each_file_of_the_golden_data_declares_how_an_erasure_treats_it() {
-    let file = File::open(repository().join("tests/golden/data.tar.gz")).unwrap();
+    let file = File::open(logmill_tests::golden::archive(logmill_log::FORMAT_VERSION)).unwrap();
     let mut archive = tar::Archive::new(GzDecoder::new(file));
     let mut paths = Vec::new();
     for entry in archive.entries().unwrap().map(Result::unwrap) {

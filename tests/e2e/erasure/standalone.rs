@@ -94,15 +94,19 @@ async fn a_new_backup_has_no_deleted_topic_and_keeps_a_pending_erasure() {
         broker.create_topic(topic, 1).await;
         send(&client, topic, [record("ada", secrets.of(topic)), record("bob", "stays")]).await;
     }
-    let backup = DataDir::new();
-    let back_up = format!("backup {}", backup.path().display());
+    let repository = DataDir::new();
+    let back_up = format!("backup {} --keep 1", repository.path().display());
     broker.run(&back_up).await.ok();
+    let backup = DataDir::restored_from(repository.path());
     assert_eq!(secrets.remaining_in(&read_files(backup.path())).len(), 2);
 
     broker.run("topic delete temporary --yes").await.ok();
     broker.run("erase ada --topic kept --yes").await.ok();
     broker.run(&back_up).await.ok();
-    assert!(!secrets.remaining_in(&read_files(backup.path())).contains_key("temporary"));
+    let backup = DataDir::restored_from(repository.path());
+    for stored in [&backup, &repository] {
+        assert!(!secrets.remaining_in(&read_files(stored.path())).contains_key("temporary"));
+    }
 
     let restored = Broker::start_with(PROGRAM, setup(&backup)).await;
     assert_eq!(restored.values("kept").await, ["stays"]);

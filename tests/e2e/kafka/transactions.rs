@@ -337,8 +337,7 @@ async fn writes_that_an_abort_could_not_undo_are_rejected() {
 async fn a_transaction_that_is_open_in_the_backup_of_a_standalone_broker_is_restored_as_aborted() {
     let (broker, mut producer, _) = start().await;
     producer.write("t", "before").await;
-    let backup = DataDir::new();
-    broker.logmill(&["backup", backup.path().to_str().unwrap()]).await.ok();
+    let backup = broker.back_up().await;
     producer.write("t", "after").await;
 
     let restored = Broker::start_on(PROGRAM, &backup).await;
@@ -360,9 +359,8 @@ async fn a_transaction_that_is_open_in_the_backup_of_a_cluster_is_restored_as_ab
     producer.write("t", "open").await;
     producer.write("far", "open").await;
     assert_eq!((producer.add_group().await, producer.add_offset(-1, "", 7).await), (0, 0));
-    let backup = DataDir::new();
+    let backup = broker.back_up().await;
     let dir = backup.path().to_str().unwrap();
-    broker.logmill(&["backup", dir]).await.ok();
     assert_eq!(producer.commit().await, 0);
     drop(cluster);
 

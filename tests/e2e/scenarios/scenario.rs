@@ -20,15 +20,16 @@ impl Scenario {
         dirs.retain(|dir| dir.join("settings.json").exists());
         dirs.sort();
         assert!(!dirs.is_empty());
-        dirs.into_iter().map(Self::read).collect()
+        dirs.into_iter().map(|dir| Self::read(dir, "expected.ndjson")).collect()
     }
 
-    fn read(dir: PathBuf) -> Self {
+    /// Reads the scenario in a directory, whose file `expected` has the results.
+    pub(super) fn read(dir: PathBuf, expected: &str) -> Self {
         let read = |name| std::fs::read_to_string(dir.join(name)).unwrap();
         Self {
             settings: serde_json::from_str(&read("settings.json")).unwrap(),
             steps: parse_lines(&read("test.ndjson")),
-            expected: parse_lines(&read("expected.ndjson")),
+            expected: parse_lines(&read(expected)),
             dir,
         }
     }

@@ -1,7 +1,7 @@
 //! The scenarios of all clients. Each step is a call and its expected result.
 
 use logmill_client::World;
-use logmill_tests::{Broker, guest};
+use logmill_tests::{Broker, Setup, guest};
 use serde_json::json;
 
 use super::Driver;
@@ -15,13 +15,14 @@ macro_rules! steps {
     )*};
 }
 
-pub(super) async fn run(broker: Broker, mut driver: Driver) {
+/// Runs all scenarios. `setup` starts the broker again.
+pub(super) async fn run(broker: Broker, setup: &Setup, mut driver: Driver) {
     Box::pin(producing(&mut driver)).await;
     Box::pin(subscribing(&broker, &mut driver)).await;
     Box::pin(working(&mut driver)).await;
     Box::pin(modules(&broker, &mut driver)).await;
     Box::pin(erasing(&mut driver)).await;
-    Box::pin(restarting(broker, &mut driver)).await;
+    Box::pin(restarting(broker, setup, &mut driver)).await;
 }
 
 async fn producing(driver: &mut Driver) {
@@ -129,7 +130,7 @@ async fn erasing(driver: &mut Driver) {
 }
 
 /// Each record is stored and read once, although the broker is killed while they are in flight.
-async fn restarting(broker: Broker, driver: &mut Driver) {
+async fn restarting(broker: Broker, setup: &Setup, driver: &mut Driver) {
     let values: Vec<String> = (0..3000).map(|number| number.to_string()).collect();
     steps! { driver;
         "createTopic" { "name": "steady" } => 1;
@@ -139,9 +140,9 @@ async fn restarting(broker: Broker, driver: &mut Driver) {
         "commit" {} => null;
         "enqueue" { "topic": "steady", "values": values[1000..2000] } => null;
     }
-    let data = broker.kill().await;
+    broker.kill().await;
     steps! { driver; "enqueue" { "topic": "steady", "values": values[2000..] } => null; }
-    let (broker, ()) = tokio::join!(Broker::start_on(PROGRAM, &data), async {
+    let (broker, ()) = tokio::join!(Broker::start_with(PROGRAM, setup.clone()), async {
         steps! { driver; "flush" { "topic": "steady" } => null; }
     });
     steps! { driver;
@@ -152,7 +153,8 @@ async fn restarting(broker: Broker, driver: &mut Driver) {
 
     // A worker that is waiting for records continues as well.
     let restart = async {
-        let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
+        broker.kill().await;
+        let broker = Broker::start_with(PROGRAM, setup.clone()).await;
         broker.produce("jobs", &["later"]).await;
         broker
     };

@@ -67,7 +67,7 @@ fn directory_of(url: &str) -> &Path {
     Path::new(url.strip_prefix("file://").unwrap())
 }
 
-/// Checks the cluster that `logmill backup URL` has created. Returns a copy of its store.
+/// Checks the cluster that `logmill restore` has created. Returns a copy of its store.
 async fn check_uploaded(store: ObjectStore, produced: usize) -> DataDir {
     let mut cluster = Cluster::spread(PROGRAM, store, 1, 2).await;
     let broker = cluster.brokers.remove(&0).unwrap();
@@ -104,28 +104,29 @@ async fn a_backup_under_load_restores_all_shards_or_none() {
     produce(&client, &AtomicBool::new(true)).await;
     assert_eq!(check_counts(&client).await, 16);
 
-    let backup = DataDir::new();
-    let dir = backup.path().to_str().unwrap();
+    let repository = DataDir::new();
+    let from = repository.path().to_str().unwrap();
     let stop = AtomicBool::new(false);
     let back_up = async {
         // A shard may still be moving to the second broker, which fails a backup.
-        until("the backup succeeds", async || {
-            fs::remove_dir_all(dir).unwrap();
-            fs::create_dir(dir).unwrap();
-            client.admin().backup(dir.to_owned()).await.ok()
-        })
-        .await;
+        until("the backup succeeds", async || client.admin().backup(from.to_owned()).await.ok())
+            .await;
         stop.store(true, Ordering::Relaxed);
     };
     tokio::join!(produce(&client, &stop), back_up);
-    broker.logmill(&["backup", dir]).await.rejected(1, "is not empty");
-    let uploaded = ObjectStore::directory();
-    until("the backup to a store succeeds", async || {
-        (broker.logmill(&["backup", &uploaded.url()]).await.code == Some(0)).then_some(())
-    })
-    .await;
+    let backup = DataDir::restored_from(repository.path());
+    let dir = backup.path().to_str().unwrap();
+    until("a second backup succeeds", async || client.admin().backup(from.to_owned()).await.ok())
+        .await;
     let produced = read_all(&client, "t").await.len();
     drop(cluster);
+    let data = DataDir::new();
+    let standalone = PROGRAM.run(&["restore", from, "--data", data.path().to_str().unwrap()]).await;
+    standalone.rejected(2, "has 2 shards, so it needs a cluster");
+    let uploaded = ObjectStore::directory();
+    let restore = ["restore", from, "--store", &uploaded.url()].map(str::to_owned);
+    PROGRAM.run(&restore).await.ok();
+    PROGRAM.run(&restore).await.rejected(1, "already contains a cluster's log");
     let used = Box::pin(check_uploaded(uploaded, produced)).await;
 
     let shard = backup.path().join("shard-1");

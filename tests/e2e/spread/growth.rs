@@ -71,12 +71,6 @@ async fn assert_history_is_whole(broker: &Broker) {
     broker.assert_needs_no_repair("m").await;
 }
 
-async fn back_up(broker: &Broker) -> DataDir {
-    let backup = DataDir::new();
-    broker.logmill(&["backup", backup.path().to_str().unwrap()]).await.ok();
-    backup
-}
-
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files(dir).into_iter().map(|path| (path.clone(), fs::read(dir.join(path)).unwrap())).collect()
 }
@@ -150,14 +144,14 @@ async fn an_interrupted_growth_is_repeated_and_keeps_state_and_history() {
     produce(&broker, "gates", "reject").await;
     produce(&broker, "in", "gate KEY; count n").await;
     broker.described("m", |status| status.counts.dead_lettered == KEYS as u64).await;
-    assert_rejected(&back_up(&broker).await, 3, &["m has open dead letters"]).await;
+    assert_rejected(&broker.back_up().await, 3, &["m has open dead letters"]).await;
     produce(&broker, "gates", "a").await;
     broker.run("dlq redrive m").await.ok();
     produce(&broker, "in", "claim c; count n; timer t processing +3600000 say late").await;
     assert_outputs(&broker, &["n=1", "n=2"]).await;
     broker.run("group reset g --topic out --to latest --yes").await.ok();
     let traced = traces(&broker).await;
-    let backup = back_up(&broker).await;
+    let backup = broker.back_up().await;
     broker.kill().await;
 
     let (store, data, original) =
@@ -185,7 +179,7 @@ async fn an_interrupted_growth_is_repeated_and_keeps_state_and_history() {
     })
     .await;
 
-    let backup = back_up(broker).await;
+    let backup = broker.back_up().await;
     drop(three);
     assert_rejected(&backup, 4, &["choose a multiple of 3"]).await;
     let six = grow(ObjectStore::directory(), &backup, 6).await;
@@ -232,14 +226,14 @@ async fn a_growth_rejects_or_confines_what_cannot_spread() {
     broker.deploy("m", World::Consumer, &stream, &settings).await;
     produce(&broker, "in", &format!("http {url}")).await;
     receiver.received(1).await;
-    let backup = back_up(&broker).await;
+    let backup = broker.back_up().await;
     assert_rejected(&backup, 3, &["deployment m", "number of shards that divides 2"]).await;
     assert_rejected(&backup, 2, &["m has pending HTTP requests", "not partitioned by murmur2"])
         .await;
     broker.run("module delete by-key --yes").await.ok();
 
     broker.run("module delete m --yes").await.ok();
-    let cluster = grow(ObjectStore::directory(), &back_up(&broker).await, 2).await;
+    let cluster = grow(ObjectStore::directory(), &broker.back_up().await, 2).await;
     let broker = &cluster.brokers[&0];
     for name in ["in", "out", "rescoped", "unique", "joined", "join.timers", "claimed"] {
         let topic: Value =
@@ -263,7 +257,7 @@ async fn a_growth_is_rejected_while_a_failed_request_could_be_separated_from_its
     produce(&broker, "in", &format!("http {}", receiver.url("/"))).await;
     broker.described("m", |status| status.open_dead_letters == KEYS as u64).await;
 
-    assert_rejected(&back_up(&broker).await, 2, &["m has open dead letters"]).await;
+    assert_rejected(&broker.back_up().await, 2, &["m has open dead letters"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -276,7 +270,7 @@ async fn a_growth_is_rejected_if_it_would_move_pending_requests_to_another_shard
     produce(&broker, "in", &format!("http {}", receiver.url("/"))).await;
     receiver.received(1).await;
 
-    assert_rejected(&back_up(&broker).await, 2, &["m has pending HTTP requests"]).await;
+    assert_rejected(&broker.back_up().await, 2, &["m has pending HTTP requests"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -290,7 +284,7 @@ async fn a_webhook_retries_with_the_same_idempotency_key_after_a_growth() {
         .ok();
     broker.run("module pause w").await.ok();
     broker.produce("in", &["a"]).await;
-    let (store, backup) = (ObjectStore::directory(), back_up(&broker).await);
+    let (store, backup) = (ObjectStore::directory(), broker.back_up().await);
     let mut flags = flags(&store, &backup, 2);
     flags.push(format!(
         "--secrets-key={}",
@@ -317,17 +311,17 @@ async fn a_growth_waits_for_a_repair_and_keeps_its_results() {
     broker.settled("m").await;
     broker.deploy("m", World::Consumer, &module, "--config fixed=1").await;
     broker.prepare_repair("m").await;
-    assert_rejected(&back_up(&broker).await, 2, &["of m is running"]).await;
+    assert_rejected(&broker.back_up().await, 2, &["of m is running"]).await;
     broker.repair("m --from earliest").await;
     produce(&broker, "in", "new count n; old say again").await;
     broker.settled("m").await;
 
-    let cluster = grow(ObjectStore::directory(), &back_up(&broker).await, 2).await;
+    let cluster = grow(ObjectStore::directory(), &broker.back_up().await, 2).await;
     let broker = &cluster.brokers[&0];
     broker.running("m").await;
     broker.assert_needs_no_repair("m").await;
     // A cluster's backup also renumbers the commits.
-    let restored = grow(ObjectStore::directory(), &back_up(broker).await, 2).await;
+    let restored = grow(ObjectStore::directory(), &broker.back_up().await, 2).await;
     restored.brokers[&0].running("m").await;
     restored.brokers[&0].assert_needs_no_repair("m").await;
 

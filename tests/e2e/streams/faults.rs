@@ -142,8 +142,7 @@ async fn a_restore_has_the_entries_timers_and_parked_records_of_its_backup() {
     fixture.send("in", record("parked", "gate open; say released")).await;
     assert_each_key(&fixture, &counts(1)).await;
     fixture.described("s", |found| parked(found) == 1).await;
-    let backup = DataDir::new();
-    fixture.logmill(&["backup", backup.path().to_str().unwrap()]).await.ok();
+    let backup = fixture.back_up().await;
     fixture.send_all("in", for_each_key("delete t; count n")).await;
     assert_each_key(&fixture, &counts(2)).await;
     let (_, _, data) = fixture.broker.terminate().await;

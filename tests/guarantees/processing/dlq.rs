@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logmill_client::{ConsumedRecord, DeadLetter, DeploymentDescription, Record, World};
-use logmill_tests::{Broker, Cluster, DataDir, ObjectStore, guest, read_all, text, until};
+use logmill_tests::{Broker, Cluster, ObjectStore, guest, read_all, text, until};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -484,8 +484,7 @@ async fn a_redrive_never_purges_a_correction() {
 #[tokio::test]
 async fn a_backup_has_the_superseded_dead_letters_of_its_time() {
     let broker = with_superseded_dead_letter().await;
-    let backup = DataDir::new();
-    broker.logmill(&["backup", backup.path().to_str().unwrap()]).await.ok();
+    let backup = broker.back_up().await;
     broker.run("module reset c --to earliest --yes").await.ok();
     broker.described("c", |status| status.counts.done == 3).await;
     assert_eq!(redrive_counts(&broker, "").await, [0, 2, 0]);

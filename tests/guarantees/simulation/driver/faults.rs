@@ -81,7 +81,8 @@ impl Driver {
     pub(super) async fn back_up(&mut self) -> Checked {
         assert!(!self.model.layout.is_cluster(), "the backup of a cluster is not simulated");
         let directory = tempfile::tempdir().unwrap();
-        let backup = self.broker.call(ops::Backup { to: directory.path().display().to_string() });
+        let to = Some(directory.path().display().to_string());
+        let backup = self.broker.call(ops::Backup { to, keep: None, verify_all: false });
         // A backup waits for the cleaner. The broker is idle, so the model has seen all its records.
         self.broker.shard(ShardId::CONTROLLER).admit_cleaner_during(Box::pin(backup)).await?;
         self.backup = Some((directory, self.model.clone()));
@@ -94,7 +95,7 @@ impl Driver {
         self.machines[0].receiver.take();
         self.exchanges.clear();
         self.restored_keys = self.bodies.keys().cloned().collect();
-        self.machines[0].restore(directory.path());
+        self.machines[0].restore(logmill_tests::DataDir::restored_from(directory.path()).path());
         model.exercised = std::mem::take(&mut self.model.exercised);
         self.model = model;
         self.advance(100).await;

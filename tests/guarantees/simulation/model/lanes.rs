@@ -450,7 +450,7 @@ impl Model {
                         );
                         self.topics[deployment.spec.on].had_retention && reports(ProblemKind::Lost)
                     }
-                    Some(LaneState::Corrupt) => false,
+                    Some(LaneState::Corrupt | LaneState::Unlisted) => false,
                 };
                 if !is_excused {
                     self.check_lane_idle(name, *id).map_err(
