@@ -9,23 +9,31 @@ use super::markdown::Page;
 const INTRODUCTION: &str = "
 # Limits
 
-This page lists the limits that an application can reach, next to those of similar systems. Their values are the defaults of
-Kafka 4, RabbitMQ 4, and Amazon SQS and SNS. A dash means that the system has no such limit, or no such feature.
+This page lists the limits that an application can reach, so that you can check a design against them. For comparison, the tables
+also have the default limits of Kafka 4, RabbitMQ 4, and Amazon SQS and SNS. A dash means that the system has no such limit, or no
+such feature. The [glossary](glossary.md) defines the terms in the tables.
 
 ## Memory budgets
 
-What grows with traffic is limited by a budget in bytes, not by a count. All budgets follow the same rules:
+The broker keeps some bookkeeping in memory that grows with traffic, such as the [idempotency keys](glossary.md#idempotency-key) by
+which it recognizes duplicates. Instead of limiting the number of such items, it gives each kind a *budget* in bytes. A topic,
+deployment or token that uses a part of a budget is a *holder*. All budgets follow the same rules:
 
-- **No topic, deployment or token can exhaust a budget.** Its *share* is four fifths of what the others leave. The topics
-  and deployments that a restricted token can make grow together get eight ninths. So give each tenant a token for its own topics.
-- **A budget limits only admission.** At the limit, clients wait or get a retryable error. Nothing that was acknowledged is lost,
-  and a restart with a smaller budget discards nothing. But while more than the whole budget is in use, no holder can grow.
-- **The broker warns first.** From three quarters of a share, `logmill status` names its holder and the setting, and the
-  [metric](metrics.md) `logmill_budget_usage_ratio` is at least 0.75.
+- **No holder can exhaust a budget.** A holder's *share*, which is the most that it may use, is four fifths of the memory that all
+  other holders leave free.
+- **No tenant can exhaust a budget.** A *tenant* is a [token](../operations/access-control.md) that is restricted to some topics,
+  with all the holders that it can make grow. Together, they may use eight ninths of the memory that the others leave free. To keep
+  teams or customers from affecting one another, give each a token for its own topics.
+- **A budget limits only new work.** When a holder has used its share, its clients wait or get a retryable error. Nothing that was
+  acknowledged is lost, and a restart with a smaller budget discards nothing. But while more than the whole budget is in use, no
+  holder can grow.
+- **The broker warns first.** Once a holder uses three quarters of its share, `logmill status` names the holder and the setting to
+  raise, and the [metric](metrics.md) `logmill_budget_usage_ratio` is at least 0.75.
 
-For example, with 16 GiB of memory, `key_memory` is 4 GiB. One topic may use 3.2 GiB, which is 122 million keys: more than a day at
-1,000 per second. To stay below the warning, set `key_memory` to 47 bytes for each key in the largest window, such as
-`--key-memory 12GiB` for three days.
+For example, on a machine with 16 GiB of memory, the budget `key_memory` is 4 GiB. A topic that is its only holder may use 3.2 GiB.
+That is enough for 122 million keys, or a [dedupe window](glossary.md#dedupe-window) of more than a day at 1,000 records per second.
+To stay below the warning, set `key_memory` to 47 bytes for each key in the largest window. For a window of three days at that
+rate, start the broker with `--key-memory 12GiB`.
 ";
 
 /// The name of a limit, its value, and those of Kafka, RabbitMQ, and SQS or SNS.
@@ -93,11 +101,11 @@ fn records() -> Vec<Row> {
         ("Idempotency key", model.bytes("CLAIM_KEY_BYTES_MAX"), ["–", "–", "128 characters"]),
         ("Delay of a record", model.duration("DELAY_MS_MAX"), ["–", "–", "15 minutes"]),
         (
-            "Copies of one batch",
+            "Copies that bindings make of one batch",
             Source::of("execution/runtime").count("COPIES_MAX"),
             ["–", "–", "12.5 million subscriptions"],
         ),
-        ("Modules and storing topics in a row", model.count("HOPS_MAX"), ["–", "–", "–"]),
+        ("Hops of a record through modules and topics", model.count("HOPS_MAX"), ["–", "–", "–"]),
     ]
 }
 

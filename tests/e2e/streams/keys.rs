@@ -119,6 +119,28 @@ async fn entries_are_scanned_expired_and_queried_by_key() {
 }
 
 #[tokio::test]
+async fn an_entry_is_shown_by_its_readable_name_and_found_by_either_name() {
+    let stored = "week/00000001485752400000";
+    let readable = "week/2017-01-30T05:00:00Z";
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script("--on in").await;
+    fixture.send("in", record("k", format!("set {stored} 7; set issue/#3 8; say done"))).await;
+    fixture.outputs(1).await;
+
+    for (name, expected) in [
+        (stored, format!("{readable}  7")),
+        (readable, format!("{readable}  7")),
+        // A stored name may look like a readable one.
+        ("issue/#3", "issue/#3  8".to_owned()),
+    ] {
+        let shown = fixture.run(&format!("module state s get k --entry {name}")).await.ok().stdout;
+        assert_eq!(shown.trim(), format!("lane 0  k  {expected}"));
+    }
+    let json = fixture.run("module state s get k -o json").await.ok().stdout;
+    assert!(json.contains(stored), "{json}");
+}
+
+#[tokio::test]
 async fn a_query_names_lanes_by_number_and_selects_them_by_source() {
     let fixture = Fixture::start(&[("a", 2), ("b", 4)]).await;
     fixture.deploy_script("--on a b").await;

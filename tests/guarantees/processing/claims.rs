@@ -168,7 +168,7 @@ async fn a_record_without_a_usable_key_fails_like_any_other() {
     broker.deploy("r", World::Consumer, &component, &flags).await;
     let counts = broker.settled("r").await.counts;
     assert_eq!(outcomes(&counts), [2, 0, 5, 2]);
-    assert_eq!((counts.retried, counts.errors), (5, 10), "each failing record gets both attempts");
+    assert_eq!((counts.retried, counts.errors), (0, 5), "a malformed record is not retried");
     let dead_letters = dead_letters(&broker).await;
     for (value, reason, detail) in [
         (values[4], "missing-key", "has nothing at /id"),

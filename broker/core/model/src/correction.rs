@@ -320,6 +320,7 @@ impl fmt::Display for CorrectionCause {
         }
         if let Some((name, due)) = &self.timer {
             let key = format_key(self.key.as_deref().unwrap_or_default());
+            let name = crate::format_entry_name(name);
             write!(f, " (timer {name:?} of key {key} at {})", due.to_rfc3339())?;
         }
         Ok(())

@@ -55,6 +55,16 @@ impl HttpOutput {
     /// change in a restore.
     pub const ORIGIN_HEADER: &'static str = "logmill-origin";
 
+    /// The name of the header that a request's dead letter has if one of its tries may have reached
+    /// the receiver.
+    pub const MAY_HAVE_ARRIVED_HEADER: &'static str = "logmill-may-have-arrived";
+
+    /// Returns whether the request of this dead letter may have reached its receiver in any of its
+    /// tries.
+    pub fn may_have_arrived(dead_letter: &Record) -> bool {
+        dead_letter.control(Self::MAY_HAVE_ARRIVED_HEADER).is_some()
+    }
+
     /// Builds the record key of a stored request from its `host` and the key of its `source`
     /// record, so that requests for the same key are sent in order.
     pub fn ordering_key(host: &[u8], source: &[u8]) -> Bytes {

@@ -9,6 +9,7 @@
 mod access;
 mod batch;
 mod budget;
+mod cause;
 mod chunk_map;
 mod compression;
 mod conditions;
@@ -76,6 +77,7 @@ pub use batch::{
     Records,
 };
 pub use budget::BudgetKind;
+pub use cause::{CauseGroup, CauseGroups, cause_of};
 pub use chunk_map::{ChunkMap, ChunkSet};
 pub use compression::Compression;
 pub use conditions::{FilterPolicyScope, RecordConditions, RecordFilter, RecordSelection};
@@ -145,7 +147,7 @@ pub use secret::{SealedSecret, Secret};
 pub use source_position::{is_source_position, split_source_position, without_source_positions};
 pub use stream::{
     Clocks, Due, Entry, EventTime, InvalidEventTime, InvalidTimer, MisplacedKeys, NoEventTime,
-    StreamSpec, TimeDomain, Timer,
+    StreamSpec, TimeDomain, Timer, format_entry_name, parse_entry_name,
 };
 pub use subscription::{
     FanOutSubscriber, FanOutSubscription, SubscriberEndpoint, SubscriberMessageType,

@@ -259,7 +259,8 @@ crate::open_enum! {
         Hops = "hops",
         /// The broker's process repeatedly crashed while handling the record.
         Crash = "crash",
-        /// The record breaks a rule of its deployment, such as an idempotency key above 1 KiB.
+        /// The module cannot decode the record, or the record breaks a rule of its deployment: for
+        /// example, it has no event time, or an idempotency key above 1 KiB.
         InvalidRecord = "invalid-record",
         /// The record's TTL expired before its deployment could handle it.
         Expired = "expired",
@@ -291,6 +292,7 @@ impl FailureReason {
     /// at once.
     pub fn is_permanent(self) -> bool {
         self.is_undelivered()
+            || self.is_malformed()
             || matches!(
                 self,
                 Self::Rejected
@@ -299,6 +301,12 @@ impl FailureReason {
                     | Self::CallChanged
                     | Self::UnrecordedCall
             )
+    }
+
+    /// Returns whether the record itself is at fault: it cannot be decoded, or lacks something that
+    /// its deployment requires, such as a key or an event time.
+    pub fn is_malformed(self) -> bool {
+        matches!(self, Self::InvalidRecord | Self::MissingKey)
     }
 
     /// Returns whether the failure is not the result of an attempt: the record expired or
@@ -325,6 +333,23 @@ pub struct Failure {
     /// but not if the module returned an error. Every further call on such an instance fails as a
     /// trap.
     pub instance_lost: bool,
+}
+
+impl Failure {
+    /// The beginning of the text of a verdict `dead-letter` by which a module reports that it cannot
+    /// decode the record. The WIT types are frozen, so there is no verdict of its own for that.
+    const INVALID_RECORD_PREFIX: &str = "invalid-record: ";
+
+    /// Converts the text of a module's verdict `dead-letter`. The reason is
+    /// [`InvalidRecord`](FailureReason::InvalidRecord) if the text begins with `invalid-record: `,
+    /// and otherwise [`Rejected`](FailureReason::Rejected).
+    pub fn from_dead_letter_verdict(text: String) -> Self {
+        let (reason, detail) = match text.strip_prefix(Self::INVALID_RECORD_PREFIX) {
+            Some(detail) => (FailureReason::InvalidRecord, detail.to_owned()),
+            None => (FailureReason::Rejected, text),
+        };
+        Self { reason, detail, instance_lost: false }
+    }
 }
 
 /// The properties of a WebAssembly module that was uploaded to the broker.

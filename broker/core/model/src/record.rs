@@ -23,6 +23,26 @@ pub struct Record {
 }
 
 impl Record {
+    /// Returns a record whose value is the JSON of `value`, without a key or headers.
+    ///
+    /// # Errors
+    /// If `value` has no JSON form, such as a map whose keys are lists.
+    pub fn from_json(value: &impl Serialize) -> Result<Self, serde_json::Error> {
+        let json = serde_json::to_vec(value)?;
+        Ok(Self { value: Some(json.into()), ..Self::default() })
+    }
+
+    /// Parses the record's value as JSON.
+    ///
+    /// # Errors
+    /// If the record has no value, or the value is not the JSON of a `T`.
+    pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
+        match &self.value {
+            Some(value) => serde_json::from_slice(value),
+            None => Err(serde::de::Error::custom("the record has no value")),
+        }
+    }
+
     /// Returns the value of the first header with this name.
     pub fn header(&self, name: &str) -> Option<&Bytes> {
         self.headers.iter().find(|header| header.name == name).map(|header| &header.value)
@@ -211,5 +231,20 @@ impl<'a> RecordRef<'a> {
                 .collect(),
             create_ts: self.create_ts,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_written_and_read_as_json() {
+        let record = Record::from_json(&("tea", 3)).unwrap();
+        assert_eq!(record.value, Some(Bytes::from_static(br#"["tea",3]"#)));
+        assert_eq!(record.json::<(&str, u32)>().unwrap(), ("tea", 3));
+
+        let error = Record::default().json::<Option<u32>>().unwrap_err();
+        assert_eq!(error.to_string(), "the record has no value");
     }
 }

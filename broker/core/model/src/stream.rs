@@ -8,6 +8,7 @@
 //! the *processing time*, and the *watermark*, which is the event time up to which it considers its
 //! input complete.
 
+mod entry_name;
 mod event_time;
 mod timer;
 
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Timestamp, TopicName, is_default, named_enum, serialize_as_array};
 
+pub use entry_name::{format_entry_name, parse_entry_name};
 pub use event_time::{EventTime, InvalidEventTime, NoEventTime};
 pub use timer::{InvalidTimer, Timer};
 

@@ -33,9 +33,9 @@ pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOf
 pub use describe::{
     BackupProgress, BackupStatus, BrokerStatus, BudgetUsage, CallsDescription, ClockJump,
     DeploymentDescription, DeploymentStatus, ExpressionFailures, ForwardingQueue, HistoryHold,
-    LaneDescription, LaneState, LostOffsets, ModuleLogLine, OpenTransaction, PartitionDescription,
-    RequestsDescription, SkippedLane, StreamLaneDescription, TaskPanics, TopicDescription,
-    UnconfirmedClock, WaitingCall, WaitingReplay,
+    LaneDescription, LaneState, LostOffsets, MalformedShare, ModuleLogLine, OpenTransaction,
+    PartitionDescription, RequestsDescription, SkippedLane, StreamLaneDescription, TaskPanics,
+    TopicDescription, UnconfirmedClock, WaitingCall, WaitingReplay,
 };
 pub use erasure::{
     CleanProgress, CompletedPass, DeletionStatus, ErasedModule, ErasedTopic, ErasureId,

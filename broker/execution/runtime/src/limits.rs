@@ -232,6 +232,9 @@ pub(crate) const CONSUMER_NICENESS: i32 = 5;
 pub(crate) const MODULE_LOG_BYTES_MAX: usize = 1 << 20;
 /// The bytes of the texts of failed attempts that are kept for each deployment.
 pub(crate) const RECENT_FAILURES_BYTES_MAX: usize = 256 << 10;
+/// The number of records after which a new period begins in the measurement of a deployment's share
+/// of malformed records.
+pub(crate) const MALFORMED_PERIOD_RECORDS: u64 = 1000;
 
 /// The maximum number of concurrent runs of one deployment, over all its lanes.
 pub(crate) const RUNS_MAX: usize = 8;

@@ -14,6 +14,7 @@ pub mod handler;
 pub mod in_flight;
 pub(crate) mod instances;
 pub(crate) mod log;
+pub mod malformed;
 pub mod outputs;
 pub mod pool;
 pub mod router;

@@ -7,13 +7,14 @@
 pub mod amqp_properties;
 
 use bytes::Bytes;
-use logmill_model::{DeathHistory, Header};
+use logmill_model::{DeathHistory, Header, Timer, format_entry_name};
 
 use crate::amqp_properties::Properties;
 
 /// Returns a header's value in a form for people to read. A valid [death history](DeathHistory) or
-/// valid [AMQP properties](Properties) are decoded to text, and any other value is returned
-/// unchanged. The result may contain control characters.
+/// valid [AMQP properties](Properties) are decoded to text, the name of a timer is
+/// [made readable](format_entry_name), and any other value is returned unchanged. The result may
+/// contain control characters.
 #[must_use]
 pub fn readable_value(header: &Header) -> Bytes {
     let text = if header.is_control(DeathHistory::HEADER) {
@@ -21,6 +22,8 @@ pub fn readable_value(header: &Header) -> Bytes {
     } else if header.is_control(Header::AMQP_PROPERTIES) {
         let json = Properties::parse(&header.value).and_then(|properties| properties.json());
         json.map(|json| json.to_string())
+    } else if header.name == Timer::NAME_HEADER {
+        std::str::from_utf8(&header.value).ok().map(format_entry_name)
     } else {
         None
     };
@@ -50,6 +53,12 @@ mod tests {
         for end in 0..bytes.len() {
             assert_eq!(readable(&bytes[..end]), bytes[..end].to_vec());
         }
+    }
+
+    #[test]
+    fn the_timer_of_a_window_has_a_readable_name() {
+        let header = Header::new(Timer::NAME_HEADER, "week/00000001485752400000");
+        assert_eq!(readable_value(&header), "week/2017-01-30T05:00:00Z");
     }
 
     #[test]

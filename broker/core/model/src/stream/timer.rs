@@ -55,6 +55,9 @@ pub struct Timer {
 pub struct InvalidTimer(&'static str);
 
 impl Timer {
+    /// The name of the header in which a timer's record, or its dead letter, has the timer's name.
+    pub const NAME_HEADER: &'static str = NAME;
+
     /// Returns the first word of a timer's name, which identifies its kind. The rest of the name
     /// varies, for example with the start of a window.
     pub fn kind_of(name: &str) -> &str {

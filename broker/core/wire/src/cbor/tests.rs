@@ -124,6 +124,7 @@ fn deployment() -> DeploymentDescription {
         sessions: 0,
         own_topics: Vec::new(),
         expression_failures: None,
+        malformed: None,
         name: name("triage"),
         world: World::Consumer,
         state: DeploymentStatus::Failed,

@@ -173,6 +173,10 @@ pub struct DeploymentDescription {
     /// The number of the deployment's open dead letters. If it shares its dead-letter topic, this
     /// counts its own, and any that the broker has not indexed yet.
     pub open_dead_letters: u64,
+    /// The share of malformed records among those that a consumer has recently handled. `None` if it
+    /// has handled no record since the broker started, and for other kinds of deployments.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub malformed: Option<MalformedShare>,
     /// The sources of a consumer whose records a repair has corrected after the consumer read them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stale_sources: BTreeSet<TopicName>,
@@ -194,6 +198,36 @@ pub struct DeploymentDescription {
     /// The project and environment that created the deployment, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
+}
+
+/// The share of *malformed* records among a consumer's recent ones. A record is malformed if the module
+/// cannot decode it, or if it lacks a valid key, idempotency key or event time.
+///
+/// The counts cover about the last 1,000 to 2,000 records of each shard, since its broker started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MalformedShare {
+    /// The number of records that became dead letters because they were malformed.
+    pub malformed: u64,
+    /// The number of records that got a final outcome, including the malformed ones.
+    pub records: u64,
+}
+
+impl MalformedShare {
+    /// Adds the counts of `other`.
+    pub fn add(&mut self, other: Self) {
+        self.malformed += other.malformed;
+        self.records += other.records;
+    }
+}
+
+/// Displays the share as in `164 of the last 1200 records (14%)`.
+impl std::fmt::Display for MalformedShare {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { malformed, records } = *self;
+        let percent = 100.0 * malformed as f64 / records.max(1) as f64;
+        let decimals = if percent < 1.0 { 2 } else { 0 };
+        write!(f, "{malformed} of the last {records} records ({percent:.decimals$}%)")
+    }
 }
 
 /// The evaluations of a deployment's filter expression that failed, so that their records did not

@@ -67,6 +67,9 @@ impl DeploymentDescription {
 
         self.counts.add(&part.counts);
         self.open_dead_letters += part.open_dead_letters;
+        if let Some(more) = part.malformed {
+            self.malformed.get_or_insert_default().add(more);
+        }
         self.stale_sources.extend(part.stale_sources.iter().cloned());
         if let Some(more) = &part.requests {
             self.requests.get_or_insert_default().add(more);

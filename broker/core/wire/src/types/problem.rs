@@ -207,7 +207,12 @@ impl BrokerStatus {
         self.deployments.iter().filter(|found| found.open_dead_letters > 0).map(|deployment| {
             let DeploymentDescription { name, open_dead_letters: open, .. } = deployment;
             let topic = deployment.dlq();
-            let text = format!("{open} open in {topic}; `logmill dlq show {name}` shows why");
+            let share = match deployment.malformed {
+                Some(share) if share.malformed > 0 => format!("malformed: {share}; "),
+                _ => String::new(),
+            };
+            let text =
+                format!("{open} open in {topic}; {share}`logmill dlq show {name}` shows why");
             Problem { kind: ProblemKind::DeadLetters, deployment: Some(name.clone()), text }
         })
     }

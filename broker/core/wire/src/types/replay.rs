@@ -604,7 +604,12 @@ pub struct ReplayDifference {
 
 /// The key, name and time by which the timers of two versions are matched.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
-#[display("timer {name:?} of key {:?} at {} ({clock} time)", String::from_utf8_lossy(key), at.to_rfc3339())]
+#[display(
+    "timer {:?} of key {:?} at {} ({clock} time)",
+    logmill_model::format_entry_name(name),
+    String::from_utf8_lossy(key),
+    at.to_rfc3339()
+)]
 pub struct ReplayTimer {
     /// The record key that the timer belongs to.
     pub key: Bytes,

@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 use logmill_model::{
     DeploymentName, FailureReason, RecordSource, StartPosition, TimeDomain, Timestamp, TopicName,
-    named_enum,
+    format_entry_name, named_enum,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -431,15 +431,18 @@ impl TimelineKind {
                 let edited = if *edited { "edited " } else { "" };
                 format!("{edited}dead letter of {deployment} ({reason}), now {status}")
             }
-            Self::State { deployment, name, change, .. } => match change {
-                TimelineChange::Set => format!("{deployment} set {name}"),
-                TimelineChange::Deleted => format!("{deployment} deleted {name}"),
-                TimelineChange::Expired => format!("entry {name} of {deployment} expired"),
-                TimelineChange::TimerSet => format!("{deployment} set timer {name}"),
-                TimelineChange::TimerCanceled => format!("{deployment} canceled timer {name}"),
-            },
+            Self::State { deployment, name, change, .. } => {
+                let name = format_entry_name(name);
+                match change {
+                    TimelineChange::Set => format!("{deployment} set {name}"),
+                    TimelineChange::Deleted => format!("{deployment} deleted {name}"),
+                    TimelineChange::Expired => format!("entry {name} of {deployment} expired"),
+                    TimelineChange::TimerSet => format!("{deployment} set timer {name}"),
+                    TimelineChange::TimerCanceled => format!("{deployment} canceled timer {name}"),
+                }
+            }
             Self::TimerFired { deployment, name, .. } => {
-                format!("timer {name} of {deployment} fired")
+                format!("timer {} of {deployment} fired", format_entry_name(name))
             }
             Self::Request { deployment, request: Some(request), .. } => {
                 format!("{deployment} requested {request}")

@@ -181,6 +181,7 @@ impl Reports {
                 .settings
                 .dlq()
                 .map_or(0, |dlq| self.dead_letters.count_open_of(catalog, name, dlq)),
+            malformed: running.as_ref().and_then(|running| running.log.malformed.get()),
             stale_sources: match record.world {
                 World::Consumer => self.db.corrections.stale_sources(record.id),
                 _ => BTreeSet::new(),

@@ -170,7 +170,7 @@ impl Reports {
         let (writer, remedy, is_stalled) = match slowest_writer(&self.db, topic) {
             Upstream::At(_, writer) if is_paused(&writer) => (writer, "is paused; resume it", true),
             Upstream::At(_, writer) => {
-                (writer, "has not passed it yet; its description shows why", false)
+                (writer, "has no later watermark yet; describe that module to see why", false)
             }
             Upstream::WithoutEventTime(writer) => {
                 (writer, "has no event time; give it one, or use another --event-time here", true)
@@ -182,7 +182,7 @@ impl Reports {
                 return Straggler { cause, is_stalled: true };
             }
         };
-        let text = format!("{writer}, which writes topic {topic} and {remedy}");
+        let text = format!("the upstream module {writer}, which writes topic {topic} and {remedy}");
         Straggler { cause: format(&WaitReason::for_writer(writer, text)), is_stalled }
     }
 }

@@ -132,6 +132,7 @@ mod tests {
                 [Error, Retry, Trap].map(DeadLettered).to_vec(),
                 4,
             ),
+            ("malformed records", 3, vec![DeadLettered(FailureReason::InvalidRecord); 30], 3),
             ("records without a call", 3, vec![Duplicate, TooManyHops, DeadLettered(Trap)], 4),
             ("a record that is done", 3, vec![DeadLettered(Trap), Done], 0),
             ("a record that is dropped", 3, vec![Dropped, DeadLettered(Trap)], 1),

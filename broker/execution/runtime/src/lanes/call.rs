@@ -697,9 +697,10 @@ impl Consumer {
                 }
             }
             Ok(Verdict::Drop(why)) => CallOutcome::Dropped(why),
-            Ok(Verdict::DeadLetter(reason)) => {
-                self.log(call, LogLevel::Warn, &format!("rejected: {reason}"));
-                self.failed(call, failure(FailureReason::Rejected, reason), None)
+            Ok(Verdict::DeadLetter(text)) => {
+                let failure = Failure::from_dead_letter_verdict(text);
+                self.log(call, LogLevel::Warn, &failure.to_string());
+                self.failed(call, failure, None)
             }
             Ok(Verdict::Retry(RetryRequest { after_ms, reason })) => {
                 self.log(call, LogLevel::Warn, &format!("retry requested: {reason}"));

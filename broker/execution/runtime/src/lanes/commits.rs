@@ -248,6 +248,7 @@ impl Lane {
 
         self.records_max = self.records_max.saturating_mul(2).min(self.context.run_records);
         self.context.breaker.add(result.failures);
+        self.context.spec().log.malformed.add(result.malformed);
         self.claim_waits = 0;
         self.links.announce();
         self.drivers.iter().for_each(|driver| driver.status.report_progress());

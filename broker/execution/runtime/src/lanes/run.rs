@@ -31,7 +31,7 @@ use logmill_state::internal::{DecisionsRecord, RecordWrite, TopicRecord};
 use logmill_state::seed::key_hash;
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::Failure;
-use logmill_wire::Decision;
+use logmill_wire::{Decision, MalformedShare};
 
 use crate::requests::withheld::Withheld;
 use parking_lot::Mutex;
@@ -47,6 +47,7 @@ use crate::calls::history::list_calls;
 use crate::calls::sweep::ObsoleteHistory;
 use crate::limits::BROKEN_RECORDS_MAX;
 use crate::modules::handler::Handler;
+use crate::modules::malformed;
 use crate::modules::outputs::{BatchAccumulator, Writes};
 
 pub(super) use budget::RunBudget;
@@ -130,6 +131,8 @@ pub(super) struct RunResult {
     pub(super) last: Option<InputOffset>,
     pub(super) times: Times,
     pub(super) failures: FailureStreak,
+    /// How many records got their final outcome, and how many of them were malformed.
+    pub(super) malformed: MalformedShare,
     /// The condition that ended the run early, and that would end the next run at once.
     pub(super) blocker: Option<Blocker>,
 }
@@ -336,6 +339,9 @@ impl Run {
 
         self.result.times.count(decision, duration);
         self.result.failures.count(decision);
+        if call.timer().is_none() {
+            malformed::count(&mut self.result.malformed, decision);
+        }
         self.result.last = Some(call.at);
         self.budget.bytes += match self.store.calls.open() {
             Some(_) => self.settle_with_http_calls(call, decision),

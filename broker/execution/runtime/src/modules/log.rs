@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 
 use crate::limits::MODULE_LOG_BYTES_MAX;
 use crate::modules::failures::RecentFailures;
+use crate::modules::malformed::RecentShare;
 
 /// The approximate memory of a log line in addition to its text, in bytes.
 const LINE_OVERHEAD_BYTES: usize = 160;
@@ -24,6 +25,8 @@ pub struct ModuleLog {
     written: Notify,
     /// The deployment's most recent failed attempts, which the module's own lines do not displace.
     pub failures: RecentFailures,
+    /// The share of malformed records among those that the deployment has recently handled.
+    pub malformed: RecentShare,
 }
 
 #[derive(Debug, Default)]

@@ -4,12 +4,10 @@
 //! header that flags it as *withheld*, and the sender turns it into a dead letter. So these
 //! requests are listed, edited, redriven and purged like any failed one.
 
-use logmill_model::{FailureReason, Header, Record};
+use logmill_model::{FailureReason, Header, HttpOutput, Record};
 
 /// The header of a withheld request. Its value is `REASON: DETAIL`.
 const WITHHELD: &str = "logmill-withheld";
-/// The header that a request's dead letter has if one of its tries may have reached the receiver.
-const MAY_HAVE_ARRIVED: &str = "logmill-may-have-arrived";
 
 /// Why a request becomes a dead letter without being sent.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,16 +33,11 @@ impl Withheld {
     }
 }
 
-/// Whether the request of this dead letter may have reached its receiver in any of its tries.
-pub fn may_have_arrived(dead_letter: &Record) -> bool {
-    dead_letter.control(MAY_HAVE_ARRIVED).is_some()
-}
-
 /// Adds a header to a request that is about to become a dead letter, which says that it may have
 /// reached its receiver.
 pub(crate) fn note_may_have_arrived(request: &mut Record) {
-    if !may_have_arrived(request) {
-        request.headers.push(Header::new(MAY_HAVE_ARRIVED, "true"));
+    if !HttpOutput::may_have_arrived(request) {
+        request.headers.push(Header::new(HttpOutput::MAY_HAVE_ARRIVED_HEADER, "true"));
     }
 }
 

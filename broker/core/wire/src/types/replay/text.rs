@@ -120,7 +120,7 @@ impl ReplayDescription {
             ("retracted requests that are withdrawn before they arrive", counts.requests_withdrawn),
             ("dead letters with a new value or reason", counts.dead_letters_updated),
             ("keys that keep a later record of another writer", remaining.overwritten_keys),
-            ("late records, which stay late without --admit-late", remaining.late_records),
+            ("late records that are not admitted (see --admit-late)", remaining.late_records),
         ];
         for (what, count) in others {
             if count > 0 {
@@ -173,7 +173,7 @@ impl ReplayDescription {
             repair.counts.dead_letters_closed > 0 && repair.counts.outputs_added > 0;
         if adds_outputs_of_failures && self.state == ReplayState::Ready {
             lines.push(format!(
-                "added outputs are only corrections; if a reader needs those of failed records, run `logmill dlq redrive {}` first",
+                "the outputs of the failed records become corrections; if a reader that ignores corrections needs them, and they are not late, run `logmill dlq redrive {}` first",
                 self.name
             ));
         }

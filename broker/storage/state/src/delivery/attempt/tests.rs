@@ -50,6 +50,8 @@ fn every_failure_is_retried_until_the_attempts_run_out_unless_it_is_permanent() 
             || matches!(
                 reason,
                 FailureReason::Rejected
+                    | FailureReason::InvalidRecord
+                    | FailureReason::MissingKey
                     | FailureReason::Crash
                     | FailureReason::Hops
                     | FailureReason::CallChanged
