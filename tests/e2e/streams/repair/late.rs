@@ -66,3 +66,38 @@ async fn a_late_record_that_belongs_before_the_start_names_the_start_that_it_nee
     fixture.repair(&format!("s --from {start} --admit-late")).await;
     assert_eq!(fixture.corrected_in_order("out").await, ["k 0:2", "k 1000:2"]);
 }
+
+#[tokio::test]
+async fn a_late_record_is_admitted_with_its_edited_value() {
+    let fixture = with_late_records().await;
+    fixture.send("in", timed("k", 300, "reject")).await;
+    fixture.dead_letters(3).await;
+    let edited = fixture.run("dlq edit s 2 --yes -- echo window 1000").await.ok();
+    assert!(edited.stdout.contains("if their windows have closed"), "{edited}");
+
+    let summary = fixture.repair("s --from earliest --admit-late").await;
+    assert_eq!((summary.counts.late_admitted, summary.remaining.late_records), (3, 0));
+    assert_eq!(fixture.corrected_in_order("out").await, ["k 0:3", "k 1000:2"]);
+    assert_eq!(fixture.describe("s").await.open_dead_letters, 0);
+    fixture.assert_needs_no_repair("s").await;
+}
+
+#[tokio::test]
+async fn an_edited_record_that_a_bug_has_dropped_counts_in_the_window_of_its_arrival() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script(&format!("--on in {TIMED}")).await;
+    let records = [(100, "claim taken; window 1000"), (200, "reject"), (5000, "window 1000")];
+    fixture.send_all("in", records.map(|(ms, script)| timed("k", ms, script))).await;
+    assert_eq!(fixture.outputs(1).await, ["k 0:1"]);
+
+    // The faulty version drops the redriven record, whose window has closed by now.
+    fixture.run("dlq edit s 0 --yes -- echo old claim taken; window 1000").await.ok();
+    fixture.run("dlq redrive s").await.ok();
+    fixture.described("s", |found| found.counts.dropped == 1).await;
+    fixture.run("replay s --from earliest").await.ok();
+
+    fixture.deploy_script("--config fixed=1").await;
+    assert_eq!(fixture.repair(ALL).await.remaining.late_records, 0);
+    assert_eq!(fixture.corrected_in_order("out").await, ["k 0:2"]);
+    fixture.assert_needs_no_repair("s").await;
+}

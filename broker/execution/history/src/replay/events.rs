@@ -575,10 +575,10 @@ impl<'a> Events<'a> {
     /// Builds the inserted attempt at an added, moved or late record. Returns `None` if the record
     /// must keep its recorded attempts instead.
     fn inserted_attempt(
-        &self,
+        &mut self,
         analysis: &LaneAnalysis,
         arrival: &Arrival,
-        stored: StoredRecord,
+        mut stored: StoredRecord,
         place: EffectPlace,
     ) -> Result<Option<Attempt>> {
         let position = arrival.position;
@@ -588,6 +588,7 @@ impl<'a> Events<'a> {
         let is_newly_admitted = arrival.late.is_some_and(|late| late.is_new);
         let mut insertion = Insertion { key, added: None, is_newly_admitted };
         let mut is_selected = false;
+        let mut is_edited = false;
 
         let may_be_withheld;
         if Correction::is_added_id(position.offset) {
@@ -603,16 +604,26 @@ impl<'a> Events<'a> {
             insertion.added = Some(effective);
             is_selected = self.is_addition_selected(analysis, position)?;
         } else {
-            // An operator's edit or purge takes precedence. And a record that the lane will try
-            // again must not take effect twice.
+            // An operator's purge takes precedence. And a record that the lane will try again must
+            // not take effect twice.
             let failure = analysis.last_failure(position)?.unwrap_or_default();
-            let is_edited = failure.dead_letter.is_some_and(|dead_letter| dead_letter.is_edited);
             let is_skipped =
                 failure.skip_reason(self.job.record.mode).is_some() || failure.is_forgotten();
             let is_attempted =
                 analysis.reached.get(&position.partition).is_some_and(|end| position.offset < *end);
-            if is_edited || is_skipped || !is_attempted || analysis.parked.contains_key(&position) {
+            if is_skipped || !is_attempted || analysis.parked.contains_key(&position) {
                 return Ok(None);
+            }
+
+            // An operator's edit takes precedence over a correction that moves the record. A late
+            // record is admitted with its edited value.
+            if let Some(edit) = failure.dead_letter.filter(|dead_letter| dead_letter.is_edited) {
+                if arrival.late.is_none() {
+                    return Ok(None);
+                }
+                let Some(edited) = self.history.record(edit.position)? else { return Ok(None) };
+                stored = edited;
+                is_edited = true;
             }
             may_be_withheld =
                 failure.has_failed() && self.may_withhold(analysis, position, &failure);
@@ -621,6 +632,8 @@ impl<'a> Events<'a> {
         Ok(Some(Attempt {
             now: place.lane.time,
             clocks: arrival.clocks,
+            is_from_dead_letter: is_edited,
+            is_edited,
             may_be_withheld,
             continues: insertion.added.is_none(),
             insertion: Some(Box::new(insertion)),
@@ -908,7 +921,7 @@ impl<'a> Events<'a> {
                 None
             },
             skip_reason: failure.skip_reason(self.job.record.mode),
-            edited_redrive: if is_edited { failure.final_redrive } else { None },
+            edited_redrive: if is_edited { failure.effective_redrive() } else { None },
             is_retried_successfully: decision.runs_again()
                 && analysis.is_retried_successfully(position, commit.csn)?,
             last_call: failure.last_call,

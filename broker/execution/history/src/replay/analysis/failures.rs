@@ -35,6 +35,8 @@ pub(in crate::replay) struct FailureHistory {
     /// The commit in which the last redrive began, if that redrive did not fail: it succeeded, or
     /// found the record to be a duplicate.
     pub(in crate::replay) final_redrive: Option<Csn>,
+    /// Whether the lane's module has dropped the record in its last series of attempts.
+    was_dropped: bool,
     /// The commit in which the record last made an HTTP call, if it has made any.
     pub(in crate::replay) last_call: Option<Csn>,
     /// The record's latest dead letter. `None` if it has none, or retention has removed it.
@@ -115,6 +117,12 @@ impl FailureHistory {
         self.is_dead_letter || self.final_redrive.is_some()
     }
 
+    /// Returns the commit in which the last redrive began, if that redrive has neither failed nor
+    /// dropped the record. A dropped record has had no effect that a reader could have seen.
+    pub(in crate::replay) fn effective_redrive(&self) -> Option<Csn> {
+        self.final_redrive.filter(|_| !self.was_dropped)
+    }
+
     /// Whether the record has become a dead letter that can no longer be found, as after retention,
     /// so that the replay cannot know whether an operator has purged or edited it. Returns `false`
     /// if a repair has closed the dead letter with the record's original value, which settles that
@@ -163,6 +171,7 @@ pub(super) fn add_series(histories: &mut Vec<FailureHistory>, series: &AttemptSe
     history.last_call = last_call.or(history.last_call);
     history.is_dead_letter = series.ends_as_dead_letter();
     history.final_redrive = (is_redriven && !is_dead_letter(decision)).then_some(first_attempt);
+    history.was_dropped = decision == Decision::Dropped;
     history.is_repaired_unedited =
         !history.is_dead_letter && amendment.is_some_and(|amendment| !amendment.is_edited);
     histories.push(history);

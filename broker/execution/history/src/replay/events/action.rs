@@ -41,7 +41,7 @@ pub(super) struct AttemptFacts {
     /// awaits a redrive.
     pub(super) skip_reason: Option<SkipReason>,
     /// The commit in which the record's last redrive began, if an operator had edited its dead
-    /// letter and that redrive did not fail.
+    /// letter and that redrive has neither failed nor dropped the record.
     pub(super) edited_redrive: Option<Csn>,
     /// Whether the attempt failed, and a later retry succeeded.
     pub(super) is_retried_successfully: bool,

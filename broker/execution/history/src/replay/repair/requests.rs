@@ -27,7 +27,7 @@ use logmill_model::{
 };
 use logmill_runtime::requests::origin::RequestSource;
 use logmill_runtime::requests::tries::is_unfinished;
-use logmill_runtime::requests::withheld::{self, Withheld};
+use logmill_runtime::requests::withheld::Withheld;
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordPosition, RecordWrite, SwapStep};
 use logmill_state::views::cursors::LaneCursor;
@@ -229,7 +229,7 @@ impl RequestIndex {
                     return Ok(());
                 }
                 let position = RecordPosition { partition, offset };
-                let may_have_arrived = withheld::may_have_arrived(record);
+                let may_have_arrived = HttpOutput::may_have_arrived(record);
                 index.add(
                     source.offset,
                     record,
