@@ -7,18 +7,7 @@ each payment counts exactly once.
 import logging
 from dataclasses import asdict, dataclass
 
-from logmill import (
-    Config,
-    Consumer,
-    DeadLetter,
-    DecodeError,
-    Done,
-    Drop,
-    Message,
-    Output,
-    Verdict,
-    state,
-)
+from logmill import Config, Consumer, Done, Drop, Message, Output, Verdict, state
 
 logger = logging.getLogger(__name__)
 
@@ -35,10 +24,7 @@ class Scorer(Consumer):
         self.review_from = config.require("review_from", int)
 
     def handle(self, message: Message) -> Verdict:
-        try:
-            payment = message.json(Payment)
-        except DecodeError as error:
-            return DeadLetter(f"not a payment: {error}")
+        payment = message.json(Payment)  # A record of another shape becomes a dead letter.
         if payment.cents <= 0:
             return Drop("nothing was paid")
 

@@ -1,5 +1,5 @@
-from logmill import DeadLetter, Message
-from logmill.testing import TestDriver
+from logmill import Message
+from logmill.testing import Failure, TestDriver
 
 from scorer import Payment, Scorer
 
@@ -17,5 +17,7 @@ def test_an_unusual_payment_is_reviewed() -> None:
 
 
 def test_a_payment_without_an_amount_is_a_dead_letter() -> None:
-    verdict = scorer().send("payments", Message(json={"card": "ada", "shop": "books"}))
-    assert verdict == DeadLetter("not a payment: cents: is missing")
+    result = scorer().send("payments", Message(json={"card": "ada", "shop": "books"}))
+    assert isinstance(result, Failure)
+    assert result.reason == "invalid-record"
+    assert result.detail.startswith("cents: is missing")

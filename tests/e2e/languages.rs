@@ -102,7 +102,7 @@ import Greeter from "./index.js";
 test("a failure has the author's line", async () => {
   const driver = new TestDriver(Greeter, { on: ["names"] });
   const { detail } = await driver.send("names", { value: new Uint8Array([0xff]) });
-  expect(detail).toMatch(/^.* \(src\/index.js:\d+\)\n/);
+  expect(detail).toMatch(/^the value is not UTF-8 \(src\/index.js:\d+\)$/);
   expect(detail).not.toContain("vendor");
 });
 "#;

@@ -85,5 +85,5 @@ async fn malformed_input_becomes_a_dead_letter_with_its_reason() {
         .collect();
     reasons.sort_unstable();
     reasons.dedup();
-    assert_eq!(reasons, ["error", "rejected", "retry"]);
+    assert_eq!(reasons, ["invalid-record", "rejected", "retry"]);
 }

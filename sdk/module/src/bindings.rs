@@ -182,7 +182,8 @@ pub mod logmill {
                 Done(_rt::Vec<Output>),
                 /// The attempt has failed, and its state changes are discarded. After the last attempt, the record becomes a dead letter.
                 Retry(Retry),
-                /// The record can never be handled, for this reason. It becomes a dead letter at once.
+                /// The record can never be handled, for this reason. It becomes a dead letter at once. Begin the text with
+                /// `invalid-record: ` if the record cannot be decoded: the dead letter then has that reason instead of `rejected`.
                 DeadLetter(_rt::String),
                 /// The record is skipped, for this reason. Its claims are committed, and its state changes are discarded.
                 Drop(_rt::String),

@@ -51,7 +51,7 @@ macro_rules! consumer {
     ($module:ty) => {
         $crate::__export! {
             $module: $crate::Consumer, consumer, export_consumer,
-            handle(attempt) -> $crate::guest::types::Verdict, Into::into, batch
+            handle(attempt) -> $crate::guest::types::Verdict, $crate::guest::handled, batch
         }
     };
 }

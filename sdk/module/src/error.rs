@@ -4,6 +4,12 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::panic::Location;
 
+use crate::Verdict;
+
+/// The broker reports a dead-letter verdict whose text has this prefix as the failure
+/// `invalid-record`. The rest of the text is the failure's detail.
+pub(crate) const INVALID_RECORD_PREFIX: &str = "invalid-record: ";
+
 /// The result of a module's functions.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -36,13 +42,39 @@ pub struct Error {
     /// The innermost known line of the module's own code that created or converted the error.
     /// `None` if the error has only passed through the SDK or other dependencies.
     location: Option<&'static Location<'static>>,
+    is_invalid_record: bool,
 }
 
 impl Error {
     /// Creates an error with this text.
     #[track_caller]
     pub fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), location: None }.or_at(Location::caller())
+        Self { text: text.into(), location: None, is_invalid_record: false }
+            .or_at(Location::caller())
+    }
+
+    /// Creates the error for a malformed record, for which another attempt cannot succeed. Begin
+    /// the text with the field, as in `cents: must not be negative`.
+    ///
+    /// If `handle` returns this error, also with added [`Context`], the record becomes a dead
+    /// letter at once, with the reason `invalid-record`. From any other function, it is an ordinary
+    /// error. The methods of [`Message`](crate::Message) that decode the value return such errors.
+    ///
+    /// ```
+    /// use logmill_module::{Context, Error, Result};
+    ///
+    /// let checked: Result<()> = Err(Error::invalid_record("cents: must not be negative"));
+    /// assert!(checked.context("refund").unwrap_err().is_invalid_record());
+    /// ```
+    #[track_caller]
+    pub fn invalid_record(text: impl Into<String>) -> Self {
+        Self { is_invalid_record: true, ..Self::new(text) }
+    }
+
+    /// Returns whether the error was created by [`invalid_record`](Self::invalid_record).
+    #[must_use]
+    pub fn is_invalid_record(&self) -> bool {
+        self.is_invalid_record
     }
 
     /// Sets the error's location to `caller`, unless the error already has one or `caller` is
@@ -61,13 +93,27 @@ impl Error {
     /// `(FILE:LINE)`.
     #[cfg(any(target_arch = "wasm32", test))]
     pub(crate) fn into_detail(self) -> String {
-        let Self { mut text, location } = self;
+        let Self { mut text, location, .. } = self;
         if let Some(location) = location {
             let end = text.lines().next().map_or(0, str::len);
             let file = location.file().replace('\\', "/");
             text.insert_str(end, &format!(" ({file}:{})", location.line()));
         }
         text
+    }
+}
+
+/// Converts the result of a module's `handle` for the broker: an [`Error::invalid_record`] becomes
+/// its dead-letter verdict, with the text that `describe` returns for it.
+pub(crate) fn with_invalid_record_verdict(
+    result: Result<Verdict>,
+    describe: fn(Error) -> String,
+) -> Result<Verdict> {
+    match result {
+        Err(error) if error.is_invalid_record => {
+            Ok(Verdict::DeadLetter(format!("{INVALID_RECORD_PREFIX}{}", describe(error))))
+        }
+        other => other,
     }
 }
 
@@ -144,7 +190,7 @@ impl<T, E: Into<Error>> Context<T> for Result<T, E> {
         let caller = Location::caller();
         self.map_err(|error| {
             let cause: Error = error.into();
-            Error { text: format!("{text}: {cause}"), location: cause.location }.or_at(caller)
+            Error { text: format!("{text}: {cause}"), ..cause }.or_at(caller)
         })
     }
 }
@@ -196,13 +242,24 @@ mod tests {
     #[test]
     fn only_the_broker_gets_the_location() {
         let here = Location::caller();
-        let located = Error { text: "a\nb".to_owned(), location: Some(here) };
+        let located = Error { location: Some(here), ..Error::new("a\nb") };
         let error = Err::<(), _>(located).context("c").unwrap_err();
         assert_eq!(error, Error::new("c: a\nb"));
         assert_eq!(error.to_string(), "c: a\nb");
         let detail = error.into_detail();
         assert!(detail.starts_with("c: a ("), "{detail}");
         assert!(detail.ends_with(&format!(".rs:{})\nb", here.line())), "{detail}");
+    }
+
+    #[test]
+    fn only_an_invalid_record_becomes_a_verdict() {
+        let invalid = Err(Error::invalid_record("cents: is missing")).context("order");
+        assert_eq!(
+            with_invalid_record_verdict(invalid, Error::into_detail),
+            Ok(Verdict::dead_letter("invalid-record: order: cents: is missing"))
+        );
+        let other = Err(Error::new("lost"));
+        assert_eq!(with_invalid_record_verdict(other.clone(), Error::into_detail), other);
     }
 
     #[test]

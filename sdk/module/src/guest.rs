@@ -14,6 +14,7 @@ use crate::batch::{Subject, Times};
 use crate::bindings::common::logmill::module::host;
 use crate::bindings::effects::logmill::module::{http, idempotency};
 use crate::bindings::timers::logmill::module::keyed_state;
+use crate::error::with_invalid_record_verdict;
 use crate::http::{CallError, FetchError, HeaderValue, Request, Response};
 use crate::log::Level;
 use crate::stream::{Due, Entry, TimeDomain, Timer};
@@ -103,7 +104,9 @@ impl<T> Instance<T> {
         let call = |subject, times| {
             TIMES.set(Some(times));
             self.call(|module| match subject {
-                Subject::Record(message) => handle(module, message),
+                Subject::Record(message) => {
+                    with_invalid_record_verdict(handle(module, message), Error::into_detail)
+                }
                 Subject::Timer(timer) => on_timer(module, timer),
             })
         };
@@ -114,9 +117,9 @@ impl<T> Instance<T> {
 
 /// Implements and exports the WIT interfaces of a module.
 ///
-/// `$call` is the function that handles a record, and `$convert` converts its result to `$output`.
-/// `$attempt` is given if that function has an attempt as its second parameter. Each `$extra`
-/// exports more: `batch` the batch call, and `timers` both that and `on-timer`.
+/// `$call` is the function that handles a record, and `$convert` converts its `Result` to one of
+/// `$output`. `$attempt` is given if that function has an attempt as its second parameter. Each
+/// `$extra` exports more: `batch` the batch call, and `timers` both that and `on-timer`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __export {
@@ -144,7 +147,7 @@ macro_rules! __export {
                     let message = $crate::Message::from(message);
                     $(let message = $crate::guest::message_in_attempt(message, $attempt);)?
                     let call = |module: &mut $module| {
-                        <$module as $trait>::$call(module, message).map($convert)
+                        $convert(<$module as $trait>::$call(module, message))
                     };
                     INSTANCE.with(|instance| instance.call(call))
                 }
@@ -330,9 +333,19 @@ impl From<Output> for types::Output {
     }
 }
 
+/// Converts the result of a module's `handle` to the type of the generated bindings. An invalid
+/// record becomes its dead-letter verdict.
+pub fn handled(result: Result<Verdict>) -> Result<types::Verdict> {
+    with_invalid_record_verdict(result, Error::into_detail).map(Into::into)
+}
+
+/// Converts the result of a router's `route` to the type of the generated bindings.
+pub fn routed(result: Result<Vec<Output>>) -> Result<Vec<types::Output>> {
+    result.map(outputs)
+}
+
 /// Converts the SDK's outputs to the type of the generated bindings.
-#[must_use]
-pub fn outputs(outputs: Vec<Output>) -> Vec<types::Output> {
+fn outputs(outputs: Vec<Output>) -> Vec<types::Output> {
     outputs.into_iter().map(Into::into).collect()
 }
 

@@ -7,10 +7,11 @@ use std::ops::{Deref, DerefMut};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_path_to_error::Segment;
 
 use crate::http::{Request, Response};
 use crate::stream::Codec;
-use crate::{Context, Message, Output, Result};
+use crate::{Context, Error, Message, Output, Result};
 
 /// Stores a value as JSON. Needs the feature `json`.
 ///
@@ -66,11 +67,52 @@ impl Message {
     /// Parses the record's value as JSON. Needs the feature `json`.
     ///
     /// # Errors
-    /// If the record has no value, or the value is not the JSON of a `T`.
+    /// An [`Error::invalid_record`] if the record has no value, or the value is not the JSON of a
+    /// `T`. Its text begins with the field that does not fit, as in `customer.id: is missing`.
     #[track_caller]
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T> {
-        serde_json::from_slice(self.value_bytes()?).context("invalid value")
+        let bytes = self.value_bytes()?;
+        match serde_json::from_slice(bytes) {
+            Ok(value) => Ok(value),
+            Err(error) => Err(Error::invalid_record(describe(&error, path_of_error::<T>(bytes)))),
+        }
     }
+}
+
+/// Returns the path to the field at which `bytes` fail to parse as a `T`. Tracking the path is slow,
+/// so only a value that has been rejected is parsed in this way.
+#[cold]
+fn path_of_error<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Vec<Segment> {
+    let mut parser = serde_json::Deserializer::from_slice(bytes);
+    match serde_path_to_error::deserialize::<_, T>(&mut parser) {
+        Ok(_) => Vec::new(),
+        Err(error) => error.path().iter().cloned().collect(),
+    }
+}
+
+/// Describes why a record's value was rejected at `path`, as in `lines[2].cents: PROBLEM`.
+fn describe(error: &serde_json::Error, mut path: Vec<Segment>) -> String {
+    let text = error.to_string();
+    if !error.is_data() {
+        return format!("invalid JSON: {text}");
+    }
+
+    let position = format!(" at line {} column {}", error.line(), error.column());
+    let mut problem = text.strip_suffix(position.as_str()).unwrap_or(&text);
+    // Serde reports a missing field at the path of its parent.
+    if let Some(name) = problem.strip_prefix("missing field `") {
+        path.push(Segment::Map { key: name.trim_end_matches('`').to_owned() });
+        problem = "is missing";
+    }
+
+    let mut field = String::new();
+    for segment in &path {
+        if !field.is_empty() && !matches!(segment, Segment::Seq { .. }) {
+            field.push('.');
+        }
+        field.push_str(&segment.to_string());
+    }
+    if field.is_empty() { problem.to_owned() } else { format!("{field}: {problem}") }
 }
 
 impl Output {
@@ -117,6 +159,7 @@ impl Response {
 mod tests {
     use std::collections::BTreeMap;
     use std::fmt::Debug;
+    use std::time::Duration;
 
     use serde_json::{Value, json};
 
@@ -128,6 +171,28 @@ mod tests {
         let Ok(bytes) = value.to_bytes() else { return false };
         assert_eq!(Json::decode(&bytes), Ok(value));
         true
+    }
+
+    #[test]
+    fn an_invalid_record_names_the_field_and_the_problem() {
+        type Order = BTreeMap<String, Vec<BTreeMap<String, Duration>>>;
+        for (value, expected) in [
+            ("not JSON", "invalid JSON: expected ident at line 1 column 2"),
+            ("{} x", "invalid JSON: trailing characters at line 1 column 4"),
+            ("7", "invalid type: integer `7`, expected a map"),
+            (r#"{"lines": 7}"#, "lines: invalid type: integer `7`, expected a sequence"),
+            (r#"{"lines": [{}, {"wait": {"secs": 1}}]}"#, "lines[1].wait.nanos: is missing"),
+        ] {
+            let error = Message::new(value).json::<Order>().unwrap_err();
+            assert_eq!(error.to_string(), expected);
+            assert!(error.is_invalid_record(), "{error}");
+        }
+    }
+
+    #[test]
+    fn invalid_state_or_an_invalid_response_is_an_ordinary_error() {
+        assert!(!Json::<u32>::decode(b"x").unwrap_err().is_invalid_record());
+        assert!(!Response::new(200, "x").json::<u32>().unwrap_err().is_invalid_record());
     }
 
     #[test]

@@ -23,7 +23,7 @@
 //!     }
 //!
 //!     fn handle(&mut self, message: Message) -> Result<Verdict> {
-//!         let text = message.text()?; // `?`: an error is a failed attempt with its text
+//!         let text = message.text()?; // `?`: a value that is not text becomes a dead letter
 //!         if text.is_empty() {
 //!             return Ok(Verdict::drop("empty"));
 //!         }

@@ -2,7 +2,7 @@
 
 use std::str;
 
-use crate::{Context, Result};
+use crate::{Error, Result};
 
 /// A header of a record: a name and its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -122,19 +122,25 @@ impl Message {
     /// Returns the bytes of the record's value.
     ///
     /// # Errors
-    /// If the record is a tombstone, which has no value.
+    /// An [`Error::invalid_record`] if the record is a tombstone, which has no value.
     #[track_caller]
     pub fn value_bytes(&self) -> Result<&[u8]> {
-        self.value.as_deref().context("the record has no value")
+        match &self.value {
+            Some(value) => Ok(value),
+            None => Err(Error::invalid_record("the record has no value")),
+        }
     }
 
     /// Returns the record's value as text.
     ///
     /// # Errors
-    /// If the record has no value, or the value is not UTF-8.
+    /// An [`Error::invalid_record`] if the record has no value, or the value is not UTF-8.
     #[track_caller]
     pub fn text(&self) -> Result<&str> {
-        str::from_utf8(self.value_bytes()?).ok().context("the value is not UTF-8")
+        match str::from_utf8(self.value_bytes()?) {
+            Ok(text) => Ok(text),
+            Err(_) => Err(Error::invalid_record("the value is not UTF-8")),
+        }
     }
 
     /// Returns the record's key as text, or `None` if the key is missing or not UTF-8.
@@ -161,7 +167,6 @@ impl Message {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Error;
 
     #[test]
     fn a_missing_or_binary_value_is_reported_as_an_error() {
@@ -169,6 +174,8 @@ mod tests {
         assert_eq!(tombstone.text(), Err(Error::new("the record has no value")));
         let bytes = Message::new([0xff]).with_key([0xff]).with_header("h", [0xff]);
         assert_eq!(bytes.text(), Err(Error::new("the value is not UTF-8")));
+        assert!(tombstone.text().unwrap_err().is_invalid_record());
+        assert!(bytes.text().unwrap_err().is_invalid_record());
         assert_eq!((bytes.key_text(), bytes.header_text("h")), (None, None));
     }
 

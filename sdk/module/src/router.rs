@@ -55,7 +55,7 @@ macro_rules! router {
     ($module:ty) => {
         $crate::__export! {
             $module: $crate::Router, router, export_router,
-            route() -> Vec<$crate::guest::types::Output>, $crate::guest::outputs
+            route() -> Vec<$crate::guest::types::Output>, $crate::guest::routed
         }
     };
 }

@@ -158,7 +158,7 @@ macro_rules! stream {
     ($module:ty) => {
         $crate::__export! {
             $module: $crate::stream::StreamModule, consumer, export_consumer,
-            handle(attempt) -> $crate::guest::types::Verdict, Into::into, timers
+            handle(attempt) -> $crate::guest::types::Verdict, $crate::guest::handled, timers
         }
     };
 }

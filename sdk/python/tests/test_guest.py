@@ -12,6 +12,7 @@ from unittest.mock import MagicMock
 import pytest
 from logmill import (
     Done,
+    InvalidRecord,
     Message,
     StreamModule,
     TimeDomain,
@@ -143,3 +144,23 @@ def test_a_single_record_or_timer_has_its_attempt(bindings: MagicMock) -> None:
     assert (message.attempt, message.is_last_attempt, message.first_failed_time_ms) == (3, True, 9)
     assert message.headers == (("h", None),)
     assert timer == Timer(b"k", "n", b"v", TimeDomain.EVENT, 6, 3, is_last_attempt=True)
+
+
+def test_an_invalid_record_is_a_verdict_in_both_calls_but_not_for_a_timer(
+    bindings: MagicMock,
+) -> None:
+    def handle(_: object) -> Verdict:
+        raise InvalidRecord("cents: is missing")
+
+    expected = "invalid-record: cents: is missing ("
+    timer = b"\1" + bytes(79)
+    bindings.settle.side_effect = [timer, b""]
+    exports = exports_for(handle)
+
+    exports.handle_batch(bytes(80))
+    of_record, of_timer = (call.args[0] for call in bindings.settle.call_args_list)
+    assert of_record.startswith(b"\2" + expected.encode())
+    assert of_timer.startswith(batch.encode_error("InvalidRecord: cents: is missing ("))
+
+    exports.handle(MagicMock(), MagicMock())
+    assert bindings.types.Verdict_DeadLetter.call_args.args[0].startswith(expected)

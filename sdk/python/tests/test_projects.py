@@ -12,6 +12,7 @@ PROJECTS = [
     *(f"broker/cli/templates/python/{kind}" for kind in KINDS),
     "examples/llm-enrichment",
     "examples/python-scorer",
+    "examples/schemas/python",
     "tests/scenarios/python",
 ]
 

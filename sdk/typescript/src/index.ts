@@ -13,6 +13,7 @@ export {
   type Secret,
   http,
 } from "./http.js";
+export { InvalidRecord } from "./invalid-record.js";
 export { type Schema, ValidationError } from "./json.js";
 export { type Header, type HeadersInit, Message, type MessageInit } from "./message.js";
 export { Consumer, Filter, type ModuleClass, Router, StreamModule } from "./module.js";

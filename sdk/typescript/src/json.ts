@@ -36,9 +36,13 @@ export class ValidationError extends Error {
   }
 }
 
-function describeIssue({ message, path = [] }: Issue): string {
-  const keys = Array.from(path, (part) => String(typeof part === "object" ? part.key : part));
-  return keys.length > 0 ? `${keys.join(".")}: ${message}` : message;
+/** Describes an issue with the path of its field, as in `lines[2].cents: expected a number`. */
+export function describeIssue({ message, path = [] }: Issue): string {
+  const steps = Array.from(path, (part) => {
+    const key = typeof part === "object" ? part.key : part;
+    return typeof key === "number" ? `[${key}]` : `.${String(key)}`;
+  });
+  return steps.length > 0 ? `${steps.join("").replace(/^\./, "")}: ${message}` : message;
 }
 
 export function validate<T>(value: unknown, schema: Schema<T> | undefined): T {

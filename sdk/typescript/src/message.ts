@@ -1,8 +1,9 @@
 /** A record as passed to a module. */
 
-import { type Bytes, type Data, toBytes, toText, tryText } from "./bytes.js";
+import { type Bytes, type Data, toBytes, tryText } from "./bytes.js";
 import { checkFields, mismatch } from "./check.js";
-import { type Schema, parse, stringify, validate } from "./json.js";
+import { asInvalidRecord } from "./invalid-record.js";
+import { type Schema, ValidationError, parse, stringify, validate } from "./json.js";
 
 /**
  * A record's header: a name and its value. Names can repeat and keep their order. Only Kafka
@@ -92,24 +93,41 @@ export class Message {
       init.firstFailedTimeMs ?? (this.attempt > 1 ? this.createTimeMs : undefined);
   }
 
-  /** Returns the record's value. Throws if the record is a tombstone. */
+  /** Returns the record's value. Throws an `InvalidRecord` if the record is a tombstone. */
   valueBytes(): Bytes {
-    if (this.value === undefined) throw new TypeError("the record has no value");
+    if (this.value === undefined) throw asInvalidRecord(new TypeError("the record has no value"));
     return this.value;
   }
 
-  /** Returns the record's value as text. Throws if it is a tombstone, or is not UTF-8. */
+  /** Returns the record's value as text. Throws an `InvalidRecord` if it is a tombstone, or is not UTF-8. */
   text(): string {
-    return toText("the value", this.valueBytes());
+    const text = tryText(this.value ?? this.valueBytes());
+    if (text === undefined) throw asInvalidRecord(new TypeError("the value is not UTF-8"));
+    return text;
   }
 
   /**
    * Parses the value as JSON. Throws as `text` does, a `SyntaxError`, or a `ValidationError` if it
-   * does not match the schema. Without a schema, nothing checks that it is a `T`.
+   * does not match the schema. Each of these errors is also an `InvalidRecord`. Without a schema,
+   * nothing checks that the value is a `T`.
    */
   json<T = unknown>(schema?: Schema<T>): T {
-    const value = parse(toText("the value", this.value ?? this.valueBytes()));
-    return schema === undefined ? (value as T) : validate(value, schema);
+    const text = this.text();
+    let value;
+    try {
+      value = parse(text);
+    } catch (error) {
+      // Each JavaScript engine has its own messages, so they get a common beginning.
+      const problem = (error as Error).message.replace(/^(JSON\.parse|invalid JSON): /, "");
+      throw asInvalidRecord(new SyntaxError(`invalid JSON: ${problem}`));
+    }
+
+    if (schema === undefined) return value as T;
+    try {
+      return validate(value, schema);
+    } catch (error) {
+      throw error instanceof ValidationError ? asInvalidRecord(error) : error;
+    }
   }
 
   /** Returns the key as text; undefined if there is none, or it is not UTF-8. */

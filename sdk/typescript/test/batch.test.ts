@@ -276,3 +276,18 @@ test("a router returns its outputs", () => {
   expect([0, 12, 20].map((at) => engine.readAt(headers + at)).join("")).toBe("abc");
   expect([8, 28].map((at) => engine.memory[headers + at])).toEqual([1, 0]);
 });
+
+test("an invalid record is a dead-letter verdict in both calls, and is not logged", () => {
+  const { verdicts, logs } = handleBatch(record('throw new sdk.InvalidRecord("too old")'));
+  expect(verdicts).toEqual(["\x02invalid-record: too old"]);
+  expect(logs).toEqual([[]]);
+
+  const engine = new Engine();
+  const exports = engine.load("Consumer", "async handle(message) { message.text(); }");
+  const result = engine.allocate(48);
+  exports.init(0, 0, result);
+  const tombstone = engine.words(...Array<number>(28).fill(0));
+  exports.handle(tombstone, result);
+  expect([engine.memory[result], engine.memory[result + 8]]).toEqual([0, 2]);
+  expect(engine.readAt(result + 16)).toBe("invalid-record: the record has no value");
+});

@@ -189,7 +189,9 @@ test("a test cannot overlook a failure or a missing await", async () => {
   const sent = driver.send("in", { value: "{" });
   expect(() => driver.takeCalls()).toThrow("await it first");
   await sent;
-  expect(() => driver.takeOutputs()).toThrow("an attempt has failed as error: SyntaxError");
+  expect(() => driver.takeOutputs()).toThrow(
+    "an attempt has failed as invalid-record: invalid JSON",
+  );
 });
 
 test("event time is read as the deployment specifies", async () => {

@@ -12,7 +12,10 @@ export default defineConfig({
     alias: {
       "@logmill/module/testing": path("../src/testing.ts"),
       "@logmill/module": path("../src/index.ts"),
+      avsc: path("node_modules/avsc"),
       "moment-timezone": path("node_modules/moment-timezone"),
+      protobufjs: path("node_modules/protobufjs"),
+      zod: path("node_modules/zod"),
     },
   },
   test: {
@@ -21,6 +24,7 @@ export default defineConfig({
       "sdk/typescript/test/samples/*.test.ts",
       "sdk/typescript/test/upstream/*.test.ts",
       "examples/js-redactor/*.test.js",
+      "examples/schemas/typescript/src/*.test.ts",
       "broker/cli/templates/{typescript,javascript}/*/src/*.test.{ts,js}",
       "tests/scenarios/typescript/src/*.test.ts",
     ],

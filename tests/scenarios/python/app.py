@@ -5,6 +5,7 @@ import random
 import time
 import uuid
 from collections.abc import Iterable
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -20,6 +21,7 @@ from logmill import (
     Due,
     Hopping,
     IntervalJoin,
+    InvalidRecord,
     Late,
     ListState,
     MapState,
@@ -65,6 +67,18 @@ DAYS = {
 }
 
 
+@dataclass
+class Line:
+    cents: int
+
+
+@dataclass
+class Order:
+    """The value of a record for the command `total`."""
+
+    lines: list[Line]
+
+
 class Conformance(StreamModule):
     def __init__(self, config: Config) -> None:
         late = config.parse("late", Late, Late.DEAD_LETTER)
@@ -96,7 +110,8 @@ class Conformance(StreamModule):
     def handle(self, message: Message) -> Verdict:
         self.calls += 1
         header = message.header("commands")
-        return self.run(json.decode(message.text if header is None else header, list), message)
+        commands = message.json(list) if header is None else json.decode(header, list)
+        return self.run(commands, message)
 
     def on_timer(self, timer: Timer) -> Verdict:
         if keyed.get("broken") == b"":
@@ -152,6 +167,10 @@ class Conformance(StreamModule):
                 return self.fetch(input.attempt, *arguments)
             case ["fail", text]:
                 raise ValueError(text)
+            case ["invalid", text]:
+                raise InvalidRecord(text)
+            case ["total"] if isinstance(input, Message):
+                return str(sum(line.cents for line in input.json(Order).lines))
             case ["retry", reason]:
                 return Retry(reason)
             case ["retry", reason, ms]:

@@ -158,7 +158,9 @@ def verdict(call: Call) -> Json:
     match call.result:
         case Drop(reason):
             return {"verdict": "drop", "reason": reason}
-        case DeadLetter(reason) | Failure("call-changed" as reason):
+        case DeadLetter(reason):
+            return {"verdict": "dead-letter", "reason": reason}
+        case Failure("call-changed" | "invalid-record" | "missing-key" as reason):
             return {"verdict": "dead-letter", "reason": reason}
         case Retry(reason) | Failure(reason) if call.input.is_last_attempt:
             return {"verdict": "dead-letter", "reason": reason}

@@ -42,7 +42,7 @@ impl Consumer for Triage {
             Some("pull_request") => Kind::PullRequest,
             _ => return Ok(Verdict::drop("neither an issue nor a pull request")),
         };
-        // A record without a value is an error, and so a failed attempt: `?` is enough.
+        // A record without a value becomes a dead letter at once: `?` is enough.
         let deleted_author = self.deleted_author.as_deref();
         let event = match Event::read(kind, message.value_bytes()?, deleted_author) {
             Ok(event) => event,

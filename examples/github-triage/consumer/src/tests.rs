@@ -111,6 +111,9 @@ fn run(triage: &mut Triage, line: usize, message: &Message) -> Outcome {
             Ok(Verdict::Drop(reason)) => (Attempt::new("drop", reason), true),
             Ok(Verdict::DeadLetter(reason)) => (Attempt::new("dead-letter", reason), true),
             Ok(Verdict::Retry(retry)) => (Attempt::new("retry", retry.reason), false),
+            Err(error) if error.is_invalid_record() => {
+                (Attempt::new("invalid-record", error.to_string()), true)
+            }
             Err(error) => (Attempt::new("error", error.to_string()), false),
         };
         outcome.attempts.push(attempt);
@@ -199,7 +202,7 @@ fn malformed_records_are_dead_lettered_with_their_own_reason() {
             outcome(1, "dead-letter", "not JSON: expected ident at line 1 column 2"),
             outcome(1, "dead-letter", "no repository"),
             outcome(1, "dead-letter", "no pull request"),
-            outcome(4, "error", "the record has no value"),
+            outcome(1, "invalid-record", "the record has no value"),
             outcome(1, "drop", "neither an issue nor a pull request"),
             outcome(4, "retry", "it is merged, but its commit is not known yet"),
         ]

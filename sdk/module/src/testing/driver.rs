@@ -14,6 +14,7 @@ use super::checks::Checks;
 use super::entries::{Attempt, EntryId, Stored};
 use super::times::parse_time_ms;
 use super::{Fetch, State, TestHost, with_state};
+use crate::error::{INVALID_RECORD_PREFIX, with_invalid_record_verdict};
 use crate::http::{CallError, Response};
 use crate::stream::{StreamModule, TimeDomain, Timer, as_ms};
 use crate::{Consumer, Context, Message, Output, Position, Result, Verdict};
@@ -155,6 +156,9 @@ struct Progress {
 /// - Due timers fire before a method returns: those in processing time first, then by time, key and name.
 /// - A record or timer that is not done changes nothing, and is not retried until you call
 ///   [`retry`](Self::retry). A panic of the module is a panic of the test.
+/// - An [`Error::invalid_record`](crate::Error::invalid_record) from `handle` is the [`Failure`]
+///   `invalid-record`. The broker retries neither that failure nor `missing-key`, so
+///   [`retry`](Self::retry) stands for a redrive after them.
 /// - The module does not read its own outputs.
 /// - An HTTP call gets the result that you have supplied with [`respond`](Self::respond). As in the
 ///   broker, the handler then runs again from its start, and unsafe calls are pinned.
@@ -559,7 +563,9 @@ impl<M> TestDriver<M> {
             with_state(|state| state.state = self.states.remove(topic).unwrap_or_default());
         }
         let handle = self.handle;
-        let result = self.attempt(progress, attempt, |module| handle(module, message.clone()));
+        let result = self.attempt(progress, attempt, |module| {
+            with_invalid_record_verdict(handle(module, message.clone()), |error| error.to_string())
+        });
         if is_consumer {
             self.states.insert(topic.clone(), self.host.state());
         }
@@ -658,6 +664,11 @@ impl<M> TestDriver<M> {
             }
 
             let result = returned.and_then(|verdict| {
+                if let Verdict::DeadLetter(text) = &verdict
+                    && let Some(detail) = text.strip_prefix(INVALID_RECORD_PREFIX)
+                {
+                    return Err(Failure { reason: "invalid-record", detail: detail.to_owned() });
+                }
                 if matches!(verdict, Verdict::Done(_) | Verdict::Drop(_)) {
                     run.check_completion()?;
                 }

@@ -12,7 +12,7 @@ from ._collecting import Collecting
 from ._config import Config, ConfigError
 from ._join import IntervalJoin, Pair, Unmatched
 from ._list import ListState
-from ._message import Message, Output
+from ._message import InvalidRecord, Message, Output
 from ._module import Consumer, Filter, Router, StreamModule
 from ._owner import MapKey
 from ._table import Table
@@ -41,6 +41,7 @@ __all__ = [
     "Filter",
     "Hopping",
     "IntervalJoin",
+    "InvalidRecord",
     "Late",
     "ListState",
     "MapKey",

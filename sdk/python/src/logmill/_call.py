@@ -6,12 +6,31 @@ from typing import Any
 
 from . import _host, _trace
 from ._convert import wrong_type
-from ._message import Message, Output
+from ._message import InvalidRecord, Message, Output
 from ._module import Filter, Router
 from ._verdict import DeadLetter, Done, Drop, Retry, Verdict
 from .log import Level
 
 _VERDICTS = (Done, Retry, DeadLetter, Drop)
+
+INVALID_RECORD_PREFIX = "invalid-record: "
+"""The broker reports a `DeadLetter` whose text has this prefix as the failure `invalid-record`. The
+rest of the text is the failure's detail.
+"""
+
+
+def handle_record(handle: Callable[[Any], object], message: Message) -> Verdict:
+    """Calls a module's `handle` like `decide`, but converts an `InvalidRecord` to its verdict."""
+    try:
+        return decide(handle, message)
+    except InvalidRecord as error:
+        return invalid_record_verdict(error, handle)
+
+
+def invalid_record_verdict(error: InvalidRecord, handle: object) -> DeadLetter:
+    """Returns the verdict for a record for which a module's `handle` has raised `error`."""
+    trace = _trace.Trace(error, handle)
+    return DeadLetter(INVALID_RECORD_PREFIX + trace.with_location(str(error)))
 
 
 def decide(handler: Callable[[Any], object], argument: object) -> Verdict:

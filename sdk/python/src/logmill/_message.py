@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, ClassVar, NamedTuple, TypeVar, overload
 
 from ._convert import (
     Data,
@@ -25,6 +25,17 @@ UNSET: Any = object()
 """The default value of an optional argument for which None is a meaningful value."""
 
 
+class InvalidRecord(DecodeError):
+    """The record that a module handles is malformed, so that another attempt cannot succeed.
+
+    `Message.value_bytes`, `Message.text` and `Message.json` raise this exception. Raise it yourself
+    for your own checks, with the field first: `InvalidRecord("cents: must not be negative")`.
+
+    If it leaves `handle`, the record becomes a dead letter at once, with the reason
+    `invalid-record`. In any other method, it is an ordinary exception.
+    """
+
+
 class _Record:
     """The methods for reading a record's key, value and headers, shared by `Message` and
     `Output`.
@@ -32,24 +43,31 @@ class _Record:
 
     __slots__ = ()
 
+    _decode_error: ClassVar[type[DecodeError]] = DecodeError
+    """The class of the exception for a value that cannot be decoded."""
+
     key: bytes | None
     value: bytes | None
     headers: tuple[Header, ...]
 
     @property
     def value_bytes(self) -> bytes:
-        """The record's value. Raises `DecodeError` for a tombstone, which has none."""
+        """The record's value. Raises `DecodeError` for a tombstone, which has none. For a
+        `Message`, that error is an `InvalidRecord`.
+        """
         if self.value is None:
-            raise DecodeError("the record has no value")
+            raise self._decode_error("the record has no value")
         return self.value
 
     @property
     def text(self) -> str:
-        """The value as text. Raises `DecodeError` for a tombstone, or if it is not UTF-8."""
+        """The value as text. Raises `DecodeError` for a tombstone, or if it is not UTF-8. For a
+        `Message`, that error is an `InvalidRecord`.
+        """
         try:
             return self.value_bytes.decode()
         except UnicodeDecodeError:
-            raise DecodeError("the value is not UTF-8") from None
+            raise self._decode_error("the value is not UTF-8") from None
 
     @overload
     def json(self) -> Any: ...
@@ -57,13 +75,16 @@ class _Record:
     def json(self, type: type[T]) -> T: ...
     def json(self, type: Any = Any) -> Any:
         """Parses the record's value as JSON, with `logmill.json.decode`. Raises `DecodeError` if
-        the value is missing or is not a `type`.
+        the value is missing or is not a `type`. For a `Message`, that error is an `InvalidRecord`.
         """
         try:
             text = self.text if self.value is None else self.value.decode()
         except UnicodeDecodeError:
-            raise DecodeError("the value is not UTF-8") from None
-        return decode(text, type)
+            raise self._decode_error("the value is not UTF-8") from None
+        try:
+            return decode(text, type)
+        except DecodeError as error:
+            raise self._decode_error(error.problem, error.path) from error.__cause__
 
     @property
     def key_text(self) -> str | None:
@@ -89,6 +110,8 @@ class _Record:
 @dataclass(init=False, slots=True)
 class Message(_Record):
     """A record as passed to a module. In a test, create one: `Message("hello", key="ada")`."""
+
+    _decode_error = InvalidRecord
 
     topic: str
     partition: int

@@ -97,6 +97,10 @@ class Trace:
         lines = [heading, *_fit(_stack(self.frames), room), *causes]
         return _shorten("\n".join(lines), BRIEF_BYTES_MAX)
 
+    def with_location(self, message: str) -> str:
+        """Formats a message on one line that ends with the location of the exception."""
+        return _shorten(_one_line(message), _MESSAGE_BYTES_MAX) + _location(self.frames)
+
     def _frames(self, error: BaseException) -> list[Frame]:
         frames = (
             self._frame(frame.f_code.co_filename, line or 0, frame.f_code.co_name)
@@ -168,9 +172,13 @@ def _heading(error: BaseException, frames: list[Frame], message_bytes_max: int) 
     if isinstance(error, ImportError) and error.path:
         message = message.replace(f" ({error.path})", "")
     text = type(error).__name__ + (f": {_one_line(message)}" if message else "")
-    text = _shorten(text, message_bytes_max)
+    return _shorten(text, message_bytes_max) + _location(frames)
+
+
+def _location(frames: list[Frame]) -> str:
+    """Formats the author's innermost frame as ` (FILE:LINE)`. Returns no text if there is none."""
     own = [frame for frame in frames if frame.is_authors]
-    return f"{text} ({printable(own[-1].file)}:{own[-1].line})" if own else text
+    return f" ({printable(own[-1].file)}:{own[-1].line})" if own else ""
 
 
 def _stack(frames: list[Frame]) -> list[str]:

@@ -5,9 +5,11 @@
 
 import type { Config } from "../config.js";
 import type { Host } from "../host.js";
+import { InvalidRecord } from "../invalid-record.js";
 import type { Message } from "../message.js";
 import { type ModuleClass, kindOf } from "../module.js";
 import { Timer } from "../stream/keyed.js";
+import type { Verdict } from "../verdict.js";
 import { putError, putVerdict, takeAttempt, withAttemptClocks } from "./batch.js";
 import {
   storeBoolean,
@@ -18,7 +20,15 @@ import {
   takeMessage,
 } from "./bindings.js";
 import type { Address, Core, FlatMessage } from "./core.js";
-import { type Handler, checkInstance, handle, matches, onTimer, route } from "./handlers.js";
+import {
+  type Handler,
+  checkInstance,
+  handle,
+  invalidRecordVerdict,
+  matches,
+  onTimer,
+  route,
+} from "./handlers.js";
 import { toHost } from "./imports.js";
 import {
   buffer,
@@ -58,6 +68,16 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
     call: (_, config) => void (module = checkInstance(kind, new moduleClass(config))),
     check() {},
   };
+
+  /** Runs the module's `handle`, and converts an `InvalidRecord` to its verdict. */
+  function handleRecord(host: Host, message: Message): Verdict {
+    try {
+      return run(host, handle, module, message);
+    } catch (thrown) {
+      if (thrown instanceof InvalidRecord) return invalidRecordVerdict(thrown);
+      throw thrown;
+    }
+  }
 
   /** Logs an exception, and returns the text for the failed attempt. */
   function report(thrown: unknown): string {
@@ -100,7 +120,7 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
 
     handle(messageAndAttempt: Address, result: Address): void {
       respond(result, VERDICT_OFFSET, (at) =>
-        storeVerdict(at, run(handling, handle, module, takeMessage(messageAndAttempt))),
+        storeVerdict(at, handleRecord(handling, takeMessage(messageAndAttempt))),
       );
     },
 
@@ -139,7 +159,7 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
           putVerdict(
             input instanceof Timer
               ? run(batching, onTimer, module, input)
-              : run(batching, handle, module, input),
+              : handleRecord(batching, input),
           );
         } catch (thrown) {
           putError(report(thrown));

@@ -212,3 +212,8 @@ export function describe(thrown: unknown): { complete: string; detail: string } 
   const sections = toSections(thrown);
   return { complete: renderComplete(sections), detail: fit(sections) };
 }
+
+/** Puts a message on one line that ends with the location of a thrown value. */
+export function withLocation(message: string, thrown: unknown): string {
+  return shorten(message, MESSAGE_BYTES_MAX) + toSections(thrown)[0]!.where;
+}

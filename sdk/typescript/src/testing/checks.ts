@@ -38,7 +38,7 @@ const TOKEN = /^[\w!#$%&'*+.^`|~-]+$/;
 /** A failed attempt at a record or timer. */
 export interface Failure {
   readonly kind: "failed";
-  /** The broker's name for the cause, such as `error`, `missing-key`, `not-granted` or `call-changed`. */
+  /** The broker's name for the cause, such as `error`, `invalid-record`, `not-granted` or `call-changed`. */
   readonly reason: string;
   /** The text that the broker would store with a dead letter. */
   readonly detail: string;

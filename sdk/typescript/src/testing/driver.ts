@@ -8,13 +8,16 @@
 import { type Bytes, type Data, toBytes } from "../bytes.js";
 import { checkFields, checkInteger, mismatch } from "../check.js";
 import { Config, type ConfigValue } from "../config.js";
+import { InvalidRecord } from "../invalid-record.js";
 import { Message, type MessageInit } from "../message.js";
 import { type Kind, type ModuleClass, kindOf } from "../module.js";
 import type { CallError } from "../response.js";
 import {
   type Handler,
+  INVALID_RECORD_PREFIX,
   checkInstance,
   handle,
+  invalidRecordVerdict,
   matches,
   onTimer,
   route,
@@ -124,6 +127,8 @@ const HANDLERS: Record<Kind, Handler<Message, Verdict>> = {
  * - Time passes only in `advance`. It starts at 2030-01-01T00:00:00Z.
  * - Due timers fire before a method returns: those in processing time first, then by time, key and name.
  * - A record or timer that is not done changes nothing, and is not retried until the test calls `retry`.
+ * - An `InvalidRecord` from `handle` is the failure `invalid-record`. The broker retries neither that
+ *   failure nor `missing-key`, so `retry` stands for a redrive after them.
  * - The module does not read its outputs.
  * - The handler runs again after each `http.fetch`, which gets its result from `respond`.
  * - Outputs and requests are checked as in the broker, except that all hosts and secrets are granted.
@@ -471,6 +476,8 @@ export class TestDriver {
       return run.aborted ?? handler.check(returned);
     } catch (error) {
       if (run.aborted) return { ...run.aborted, error };
+      if (error instanceof InvalidRecord && Object.is(handler, handle))
+        return invalidRecordVerdict(error);
       const { complete, detail } = describe(error);
       host.log("error", complete);
       return { kind: "failed", reason: "error", detail, error };
@@ -480,6 +487,9 @@ export class TestDriver {
   /** Returns the result of a run, or the failure for which the broker would reject its verdict. */
   #check(result: Result, run: Run, history: CallHistory): Result {
     if (result.kind === "failed") return result;
+    if (result.kind === "dead-letter" && result.reason.startsWith(INVALID_RECORD_PREFIX)) {
+      return failed("invalid-record", result.reason.slice(INVALID_RECORD_PREFIX.length));
+    }
     if (result.kind === "done" || result.kind === "drop") {
       const failure = history.checkRepeated(`returned ${result.kind}`);
       if (failure) return failure;

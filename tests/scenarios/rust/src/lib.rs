@@ -8,6 +8,7 @@ use std::fmt::Display;
 
 use logmill_module::prelude::*;
 use logmill_module::stream::*;
+use serde::Deserialize;
 use serde_json::Value;
 
 const TEN_SECONDS: Duration = Duration::from_secs(10);
@@ -38,6 +39,17 @@ struct Conformance {
 struct Attempt {
     number: u32,
     is_last: bool,
+}
+
+/// The value of a record for the command `total`.
+#[derive(Deserialize)]
+struct Order {
+    lines: Vec<Line>,
+}
+
+#[derive(Deserialize)]
+struct Line {
+    cents: i64,
 }
 
 /// What a command results in.
@@ -167,6 +179,12 @@ impl Conformance {
             "is-last" => return Ok(Effect::Answer(attempt.is_last.to_string())),
             "fetch" | "fetch-or-fail" => return self.fetch(args, attempt).map(Effect::Answer),
             "fail" => return Err(Error::new(args.text(1))),
+            "invalid" => return Err(Error::invalid_record(args.text(1))),
+            "total" => {
+                let order: Order = record()?.json()?;
+                let cents: i64 = order.lines.iter().map(|line| line.cents).sum();
+                return Ok(Effect::Answer(cents.to_string()));
+            }
             "retry" => match command[2].as_u64() {
                 Some(ms) => Verdict::retry_after(Duration::from_millis(ms), args.text(1)),
                 None => Verdict::retry(args.text(1)),

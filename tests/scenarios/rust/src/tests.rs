@@ -11,6 +11,8 @@ use serde_json::json;
 use super::*;
 
 const START_MS: u64 = 1_767_225_600_000;
+/// The reasons of the failures that the broker does not retry.
+const PERMANENT_FAILURES: [&str; 3] = ["call-changed", "invalid-record", "missing-key"];
 
 #[test]
 fn the_test_host_has_the_expected_results() {
@@ -125,7 +127,7 @@ impl Runner {
                 Ok(Verdict::Retry(Retry { after, reason })) => {
                     (retry, Some(reason.as_str()), *after)
                 }
-                Err(Failure { reason: reason @ "call-changed", .. }) => {
+                Err(Failure { reason, .. }) if PERMANENT_FAILURES.contains(reason) => {
                     ("dead-letter", Some(*reason), None)
                 }
                 Err(Failure { reason, .. }) => (retry, Some(*reason), None),

@@ -9,6 +9,7 @@ import {
   Due,
   Hopping,
   IntervalJoin,
+  InvalidRecord,
   type Late,
   ListState,
   MapKey,
@@ -17,6 +18,7 @@ import {
   type Output,
   type Pair,
   type Period,
+  type Schema,
   Sessions,
   StreamModule,
   Table,
@@ -37,7 +39,8 @@ import {
 } from "@logmill/module";
 import moment from "moment-timezone";
 
-const count = new ValueState<number>("count");
+// The default codec would read a value that is not JSON as a string, instead of failing.
+const count = new ValueState("count", { codec: Codec.json<number>() });
 const note = new ValueState<string>("note", { ttl: { domain: "processing", ms: 10_000 } });
 const alarm = new ValueState<string>("alarm");
 const scores = new MapState<number, number>("scores", { key: MapKey.integer });
@@ -48,6 +51,20 @@ const lists: Record<string, ListState<string>> = {
 };
 const periods = new ValueState<string>("periods");
 const decoder = new TextDecoder();
+
+/** The value of a record for the command `total`. A library would slow down the module's build. */
+const Order: Schema<{ lines: { cents: number }[] }> = {
+  "~standard": {
+    validate(value: any) {
+      const lines = value?.lines;
+      if (!Array.isArray(lines))
+        return { issues: [{ path: ["lines"], message: "expected an array" }] };
+      const index = lines.findIndex((line) => !Number.isInteger(line?.cents));
+      if (index < 0) return { value };
+      return { issues: [{ path: ["lines", index, "cents"], message: "expected an integer" }] };
+    },
+  },
+};
 
 /** A name and its arguments. */
 type Command = [name: string, ...args: any[]];
@@ -89,7 +106,8 @@ export default class Conformance extends StreamModule {
 
   handle(message: Message): Promise<Verdict> {
     this.calls++;
-    return this.run(JSON.parse(message.headerText("commands") ?? message.text()), message);
+    const header = message.headerText("commands");
+    return this.run(header === undefined ? message.json() : JSON.parse(header), message);
   }
 
   override onTimer(timer: Timer): Verdict | Promise<Verdict> {
@@ -136,6 +154,12 @@ export default class Conformance extends StreamModule {
         return void random.bytes(a);
       case "fail":
         throw new Error(a);
+      case "invalid":
+        throw new InvalidRecord(a);
+      case "total": {
+        const { lines } = record(input).json(Order);
+        return String(lines.reduce((sum, line) => sum + line.cents, 0));
+      }
       case "retry":
         return Verdict.retry(a, { afterMs: b });
       case "dead-letter":

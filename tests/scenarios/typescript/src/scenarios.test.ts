@@ -144,11 +144,14 @@ class Runner {
   }
 }
 
+/** The reasons of the failures that the broker does not retry. */
+const PERMANENT_FAILURES = ["call-changed", "invalid-record", "missing-key"];
+
 /** The verdict that the broker would record for an attempt. */
 function verdictOf({ input, result }: Call): string {
   if (result.kind !== "failed" && result.kind !== "retry") return result.kind;
-  const isCallChanged = result.kind === "failed" && result.reason === "call-changed";
-  return isCallChanged || input.isLastAttempt ? "dead-letter" : "retry";
+  const isPermanent = result.kind === "failed" && PERMANENT_FAILURES.includes(result.reason);
+  return isPermanent || input.isLastAttempt ? "dead-letter" : "retry";
 }
 
 function showRequest({ method, url, headers, body }: HttpRequest): Json {

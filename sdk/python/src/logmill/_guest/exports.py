@@ -12,7 +12,7 @@ from .. import _call, _host
 from .._config import Config
 from .._convert import duration_ms
 from .._host import Pending
-from .._message import Message, Output
+from .._message import InvalidRecord, Message, Output
 from .._verdict import DeadLetter, Done, Drop, Retry, Verdict
 from ..keyed import TimeDomain, Timer
 from . import batch, stdlib
@@ -51,7 +51,7 @@ class Exports:
         message.is_last_attempt = attempt.is_last
         message.first_failed_time_ms = attempt.first_failed_time
         handle = self.module.handle
-        return _attempt(handle, lambda: _to_verdict(_call.decide(handle, message)))
+        return _attempt(handle, lambda: _to_verdict(_call.handle_record(handle, message)))
 
     def handle_batch(self, attempt: bytes) -> None:
         """Handles the encoded `attempt`, and then each one that the broker returns for a
@@ -63,7 +63,13 @@ class Exports:
             input = batch.decode_attempt(attempt)
             handler = handle if type(input) is Message else self.module.on_timer
             try:
-                result = handler(input)
+                # This is `_call.handle_record` or `_call.decide`, without the cost of their calls.
+                try:
+                    result = handler(input)
+                except InvalidRecord as error:
+                    if type(input) is not Message:
+                        raise
+                    result = _call.invalid_record_verdict(error, handler)
                 if type(result) is not Done:
                     _call.check_verdict(handler, result)
                 verdict = batch.encode_verdict(result)

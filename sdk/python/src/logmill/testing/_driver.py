@@ -19,7 +19,7 @@ from .._convert import Data, duration_ms, time_ms, to_bytes, to_datetime, to_uns
 from .._host import Pending
 from .._message import Message, Output
 from .._module import Consumer, Filter, Module, Router, StreamModule
-from .._verdict import Done, Drop, Verdict
+from .._verdict import DeadLetter, Done, Drop, Verdict
 from ..http import CallError, Request, Response
 from ..idempotency import Position
 from ..keyed import TimeDomain, Timer
@@ -67,6 +67,8 @@ class TestDriver(Generic[M]):
     - Due timers fire before a method returns: those in processing time first, then by time, key
       and name.
     - A record or timer that is not done changes no state, and is retried only by `retry`.
+    - An `InvalidRecord` from `handle` is the `Failure` `invalid-record`. The broker retries neither
+      that failure nor `missing-key`, so `retry` stands for a redrive after them.
     - `http.fetch` gets the results from `respond`, and the handler runs again after each call.
     - The module does not read its own outputs.
     - Outputs and requests are checked as in the broker, but all hosts and secrets are granted.
@@ -358,6 +360,9 @@ class TestDriver(Generic[M]):
         first_log_line = len(host.log)
 
         result = self._call_module(input, run)
+        if isinstance(result, DeadLetter) and result.reason.startswith(_call.INVALID_RECORD_PREFIX):
+            detail = result.reason.removeprefix(_call.INVALID_RECORD_PREFIX)
+            result = Failure("invalid-record", detail)
         if isinstance(result, (Done, Drop)):
             result = run.check_completion() or result
         if isinstance(result, Verdict):
@@ -414,4 +419,4 @@ def _method(module: Module, input: Message | Timer) -> tuple[object, Callable[[]
     if isinstance(module, Filter):
         return module.matches, lambda: Done() if _call.matches(module, input) else Drop("no match")
     assert isinstance(module, Consumer)
-    return module.handle, lambda: _call.decide(module.handle, input)
+    return module.handle, lambda: _call.handle_record(module.handle, input)

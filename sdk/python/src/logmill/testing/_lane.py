@@ -37,9 +37,9 @@ class Failure:
     """The cause of a failed attempt at a record or timer."""
 
     reason: str
-    """The broker's name for the cause: `error`, `missing-key`, `state-limit`, and others."""
+    """The broker's name for the cause: `error`, `invalid-record`, `missing-key`, and others."""
     detail: str
-    """A description of the cause. For `error`, this is the text that a dead letter would have."""
+    """A description of the cause. For an exception, this is the text of its dead letter."""
     exception: BaseException | None = field(default=None, compare=False, repr=False)
     """The exception that the module raised, if the reason is `error`."""
 
