@@ -243,6 +243,83 @@ async fn an_edited_dead_letter_replaces_the_original() {
 }
 
 #[tokio::test]
+async fn show_groups_by_cause_and_all_commands_select_alike() {
+    let broker = with_dead_letters(&["reject", "reject", "fail"], 30, "").await;
+    let shown = broker.run("dlq show c").await.ok().stdout;
+    let table: Vec<Vec<&str>> =
+        shown.lines().take(3).map(|line| line.split_whitespace().take(2).collect()).collect();
+    assert_eq!(table, [["COUNT", "REASON"], ["20", "rejected"], ["10", "error"]], "{shown}");
+    assert!(shown.contains("6 of 30 dead letters are shown"), "{shown}");
+
+    // Exactly the records with the key `k2` have failed.
+    for (selection, count) in [
+        ("--key k2", 10),
+        ("--key k0 --key k1", 20),
+        ("--key k2 --reason rejected", 0),
+        ("--cause no-such-text", 0),
+        ("--offset 4 --offset 7", 2),
+    ] {
+        let shown: Vec<Value> =
+            broker.run(&format!("dlq show c {selection} -o json")).await.ok().json();
+        assert_eq!(shown.len(), count, "{selection}");
+        assert_eq!(redrive(&broker, &format!("{selection} --dry-run")).await["redriven"], count);
+        let edit = format!("dlq edit c {selection} --dry-run -o json -- echo new");
+        assert_eq!(broker.run(&edit).await.ok().json_line::<Value>()["edited"], count);
+    }
+    let purged: Value = broker.json("dlq purge c --key k2 --yes").await;
+    assert_eq!((&purged["purged"], open(&broker).await), (&json!(10), 20));
+}
+
+#[tokio::test]
+async fn a_selection_is_edited_through_a_program_only_once_and_after_a_preview() {
+    let broker = with_dead_letters(&["reject", "reject", "fail"], 12, "").await;
+    let edit = async |flags: &[&str], program: &[&str]| {
+        broker.logmill(&[&["dlq", "edit", "c"], flags, &["--"], program].concat()).await
+    };
+    let fix = ["sed", "s/reject/done 1/"];
+    let preview = edit(&["--dry-run"], &fix).await.ok().stdout;
+    for part in ["- 0 reject", "+ 0 done 1", "and 3 more", "4 unchanged", "would be edited: 8"] {
+        assert!(preview.contains(part), "{preview}");
+    }
+    assert!(edit(&[], &fix).await.stderr.contains("this would edit 8 dead letters of c"));
+    assert!(
+        edit(&["--yes"], &["false"]).await.stderr.contains("12 dead letters could not be edited")
+    );
+    assert_eq!(statuses(&broker).await.len(), 12, "nothing was edited so far");
+
+    assert!(edit(&["--yes"], &fix).await.ok().stdout.contains("edited: 8 of c.dlq"));
+    let append = ["sed", "s/done 1/done 1 x/"];
+    let repeated = edit(&["--yes"], &append).await.ok().stdout;
+    assert!(repeated.contains("8 skipped: already edited"), "{repeated}");
+    assert!(edit(&["--yes", "--again"], &append).await.ok().stdout.contains("edited: 8 of"));
+
+    assert_eq!(redrive(&broker, "--reason rejected").await["redriven"], 8);
+    broker.described("c", |status| status.counts.done == 8).await;
+    let outputs = read(&broker, "out").await;
+    let values: Vec<&str> = outputs.iter().map(|output| text(&output.record)).collect();
+    assert_eq!(values, [0, 1, 3, 4, 6, 7, 9, 10].map(|at| format!("{at} done 1 x")));
+}
+
+#[tokio::test]
+async fn malformed_records_are_tried_once_never_pause_and_have_their_share_reported() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 1).await;
+    let record = |id: u32| match id {
+        0..30 => json!({"value": "0 done 1"}),
+        _ => json!({"key": id.to_string(), "value": "0 done 1"}),
+    };
+    produce(&broker, &(0..120).map(|id| format!("{}\n", record(id))).collect::<String>()).await;
+    deploy(&broker, "--from earliest --idempotency key").await;
+    let counts = broker.described("c", |status| status.counts.done == 90).await.counts;
+    assert_eq!((counts.dead_lettered, counts.retried), (30, 0));
+    until("the status has the share of malformed records", async || {
+        let status = broker.run("status").await.ok().stdout;
+        status.contains("malformed: 30 of the last 120 records (25%)").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn purged_dead_letters_are_neither_counted_nor_redriven() {
     let broker = with_dead_letters(&["reject", "fail"], 6, "").await;
     broker.run("dlq purge c").await.rejected(2, "--yes");
@@ -361,11 +438,11 @@ async fn an_interrupted_redrive_reports_its_progress_and_a_rerun_does_the_rest()
 }
 
 #[tokio::test]
-async fn a_purge_that_fails_partway_reports_its_progress() {
+async fn a_purge_with_a_wrong_offset_purges_nothing() {
     let broker = with_dead_letters(&["reject"], 2, "").await;
     let failed = broker.run("dlq purge c --offset 0 --offset 9 --yes").await;
-    failed.rejected(1, "purged before the command stopped: at least 1;");
-    assert_eq!(open(&broker).await, 1);
+    failed.rejected(1, "offset 9 of c.dlq/0 is not a dead letter");
+    assert_eq!(open(&broker).await, 2);
 }
 
 /// Redrives, and returns the numbers of redriven, superseded and skipped dead letters.

@@ -11,8 +11,6 @@ mod selection;
 mod show;
 
 use clap::Subcommand;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
-use logmill_model::FailureReason;
 
 use crate::{Result, Session};
 
@@ -29,11 +27,6 @@ pub(crate) enum Commands {
     Redrive(redrive::Args),
     Edit(edit::Args),
     Purge(purge::Args),
-}
-
-/// Returns the parser for `--reason`, which accepts the name of any failure reason.
-fn reasons() -> impl TypedValueParser<Value = String> {
-    PossibleValuesParser::new(FailureReason::ALL.map(FailureReason::as_str))
 }
 
 impl Commands {

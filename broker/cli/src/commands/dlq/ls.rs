@@ -31,7 +31,8 @@ struct Summary {
 }
 
 pub(super) async fn run(session: &mut Session) -> Result<()> {
-    let admin = session.admin().await?;
+    let client = session.client().await?;
+    let admin = client.admin();
     let mut summaries = Vec::new();
     let mut deployments = admin.deployments().await?;
     deployments.retain(|deployment| deployment.world.has_lanes());
@@ -46,7 +47,7 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
         }
 
         let mut selection =
-            match Selection::open(admin.clone(), &deployment, Filter::default()).await {
+            match Selection::open(client.clone(), &deployment, Filter::default()).await {
                 Err(error)
                     if error.downcast_ref().and_then(Error::code) == Some(ErrorCode::Forbidden) =>
                 {
@@ -58,7 +59,7 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
                 selection => selection?,
             };
 
-        while let Some((_, dead_letters)) = selection.next().await? {
+        while let Some((_, dead_letters)) = selection.next_batch().await? {
             for dead_letter in dead_letters {
                 let label = match &dead_letter.latest_reason {
                     Some(latest) => format!("{latest} (first: {})", dead_letter.reason),

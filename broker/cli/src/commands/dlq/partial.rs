@@ -1,4 +1,4 @@
-//! Reports the progress of a redrive or purge that stops early. These commands make many requests,
+//! Reports the progress of a redrive, edit or purge that stops early. These commands make many requests,
 //! and the changes of the completed ones remain.
 
 use logmill_client::Error;

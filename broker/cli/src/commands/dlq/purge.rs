@@ -38,8 +38,9 @@ struct Purged<'a> {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { name, filter, confirm } = self;
-        let admin = session.admin().await?;
-        let mut selection = Selection::open(admin.clone(), &name, filter).await?;
+        let client = session.client().await?;
+        let admin = client.admin();
+        let mut selection = Selection::open(client, &name, filter).await?;
         let mut what = format!("purge dead letters of {name}, which cannot be redriven afterwards");
         if selection.deployment.counts.calls > 0 {
             what += ", even if `logmill dlq show` lists a pinned call that has had its effect";
@@ -50,7 +51,7 @@ impl Args {
         let mut purged = 0;
         let mut not_open = 0;
         let purge_all = async {
-            while let Some((partition, dead_letters)) = selection.next().await? {
+            while let Some((partition, dead_letters)) = selection.next_batch().await? {
                 let offsets: Vec<Offset> =
                     dead_letters.iter().map(|summary| summary.offset).collect();
                 for chunk in offsets.chunks(DEAD_LETTERS_MAX) {

@@ -122,10 +122,11 @@ struct Work {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { name, filter, rate, dry_run, force, calls, accept } = self;
-        let admin = session.admin().await?;
+        let client = session.client().await?;
+        let admin = client.admin();
         let is_named = filter.has_offsets();
         let reason = filter.reason();
-        let mut selection = Selection::open(admin.clone(), &name, filter).await?;
+        let mut selection = Selection::open(client, &name, filter).await?;
 
         let report = Report { deployment: name.to_string(), dry_run, ..Report::default() };
         let mut work = Work {
@@ -165,7 +166,7 @@ impl Work {
     async fn redrive_all(&mut self, selection: &mut Selection) -> Result<()> {
         let mut has_warned = false;
         while self.report.left == 0
-            && let Some((partition, dead_letters)) = selection.next().await?
+            && let Some((partition, dead_letters)) = selection.next_batch().await?
         {
             if !has_warned
                 && dead_letters.iter().any(|dead_letter| selection.deployment.is_late(dead_letter))

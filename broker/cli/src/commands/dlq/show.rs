@@ -1,29 +1,46 @@
 //! `logmill dlq show`: prints dead letters with their causes.
 
+use std::collections::HashMap;
+
 use logmill_client::{ConsumedRecord, DeadLetterEntry};
-use logmill_model::{DeadLetter, DeploymentName, HttpOutput, LaterFailure};
+use logmill_model::{
+    CauseGroup, CauseGroups, DeadLetter, DeploymentName, HttpOutput, LaterFailure,
+};
 use logmill_wire::DeadLetterStatus;
 
-use super::dead_letters::require_topic;
-use super::reasons;
+use super::selection::{Filter, Selection};
+use crate::output::row;
 use crate::quantity::{counted, format_time};
 use crate::record_json::PositionedRecord;
 use crate::{Output, Result, Session, record_text, terminal};
 
-/// Show a deployment's open dead letters
+/// The number of dead letters that are printed as examples of each cause.
+const EXAMPLES_MAX: u64 = 3;
+/// The maximum number of causes that are told apart. Dead letters with further causes are only
+/// counted.
+const CAUSES_MAX: usize = 1000;
+/// The number of causes that are printed, beginning with the most frequent.
+const CAUSES_SHOWN: usize = 20;
+
+/// Show a deployment's open dead letters, grouped by cause
 ///
-/// Long keys, headers and values are truncated; -o json prints them in full.
+/// Prints a table of the causes, and three dead letters of each. Two dead letters have the same
+/// cause if their errors differ only in values, such as IDs and amounts.
+///
+/// With --cause, --key, --offset, --max or -o json, lists all selected dead letters instead. Long
+/// keys, headers and values are truncated; -o json prints them in full.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  logmill dlq show triage --reason rejected --max 10")]
+#[command(after_help = "Example:\n  logmill dlq show triage\n  \
+    logmill dlq show triage --key customer-7\n  \
+    logmill dlq show triage --reason rejected --max 10")]
 pub(crate) struct Args {
     /// The deployment
     name: DeploymentName,
-    /// Only dead letters whose first or latest failure has this reason
-    #[arg(long, value_name = "R", value_parser = reasons())]
-    reason: Option<String>,
+    #[command(flatten)]
+    filter: Filter,
     /// Maximum number of dead letters
     #[arg(long, value_name = "N")]
-    max: Option<usize>,
+    max: Option<u64>,
     /// Include redriven and purged dead letters
     #[arg(long)]
     all: bool,
@@ -31,42 +48,106 @@ pub(crate) struct Args {
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let client = session.client().await?;
-        let deployment = client.admin().deployment(self.name.clone()).await?;
-        Box::pin(require_topic(&client.admin(), &deployment)).await?;
-        let topic = deployment.dlq().to_string();
-        let mut dead_letters = client.dead_letters(&deployment).await?;
-
-        let max = self.max.unwrap_or(usize::MAX);
-        let mut shown = 0;
-        while shown < max {
-            let Some(dead_letter) = dead_letters.next().await? else { break };
-            let is_wanted = self.all || dead_letter.status == DeadLetterStatus::Open;
-            let cause = &dead_letter.cause;
-            let has_reason = |reason: &String| {
-                *reason == cause.reason || *reason == cause.clone().latest().reason
-            };
-            if is_wanted && self.reason.as_ref().is_none_or(has_reason) {
-                show(&mut session.output, &topic, &dead_letter)?;
-                shown += 1;
-            }
+        let Self { name, filter, max, all } = self;
+        let is_narrow = filter.has_offsets() || filter.needs_records() || max.is_some();
+        // An offset names one dead letter, which the user wants to see whatever its status is.
+        let includes_closed = all || filter.has_offsets();
+        let mut selection = Selection::open(session.client().await?, &name, filter).await?;
+        if includes_closed {
+            selection.include_closed();
         }
-        if shown == 0 && max > 0 && !session.output.is_json() {
-            terminal::note(&format!("{} has no matching dead letters", self.name));
+
+        let output = &mut session.output;
+        let found = if is_narrow || output.is_json() {
+            Box::pin(list(output, &mut selection, max.unwrap_or(u64::MAX))).await?
+        } else {
+            Box::pin(show_by_cause(output, &mut selection)).await?
+        };
+        if found == 0 && max != Some(0) && !output.is_json() {
+            terminal::note(&format!("{name} has no matching dead letters"));
         }
         Ok(())
     }
 }
 
-/// Prints a dead letter: its latest failure, its source, earlier failures from newest to oldest,
-/// its HTTP calls, and an excerpt of its record.
-fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Result<()> {
-    let DeadLetterEntry { consumed, cause, status } = dead_letter;
-    if output.is_json() {
-        let record = PositionedRecord::new(topic, consumed).with_dead_letter(cause, *status);
-        return output.json(&record);
+/// Prints up to `max` selected dead letters, and returns their number.
+async fn list(output: &mut Output, selection: &mut Selection, max: u64) -> Result<u64> {
+    let mut shown = 0;
+    while shown < max
+        && let Some(dead_letter) = selection.next_entry().await?
+    {
+        let topic = selection.topic.as_str();
+        if output.is_json() {
+            let DeadLetterEntry { consumed, cause, status } = &dead_letter;
+            output
+                .json(&PositionedRecord::new(topic, consumed).with_dead_letter(cause, *status))?;
+        } else {
+            describe(topic, &dead_letter).iter().try_for_each(|block| output.block(block))?;
+        }
+        shown += 1;
+    }
+    Ok(shown)
+}
+
+/// Prints a table of the causes of the selected dead letters, followed by examples of each. Returns
+/// the number of selected dead letters.
+async fn show_by_cause(output: &mut Output, selection: &mut Selection) -> Result<u64> {
+    let mut groups = CauseGroups::new(CAUSES_MAX);
+    // The text of the examples, by reason and cause. A whole record could take 16 MiB.
+    let mut examples = HashMap::<(String, String), Vec<String>>::new();
+    let mut total = 0;
+    let progress = terminal::counter("dead letters read");
+    while let Some(dead_letter) = selection.next_entry().await? {
+        total += 1;
+        progress.set_position(total);
+        if let Some(group) = groups.add(&dead_letter.cause.clone().latest())
+            && group.count <= EXAMPLES_MAX
+        {
+            let blocks = examples.entry((group.reason.clone(), group.cause.clone())).or_default();
+            blocks.extend(describe(selection.topic.as_str(), &dead_letter));
+        }
+    }
+    progress.finish_and_clear();
+
+    let mut groups = groups.into_sorted();
+    groups.truncate(CAUSES_SHOWN);
+    if total > 1 {
+        output.table(&["count", "reason", "cause"], groups.iter().map(cause_row))?;
+        let others = total - groups.iter().map(|group| group.count).sum::<u64>();
+        if others > 0 {
+            output.text(format_args!("and {others} with other causes"))?;
+        }
+        output.text("")?;
     }
 
+    let mut shown = 0;
+    for CauseGroup { reason, cause, count, .. } in groups {
+        shown += count.min(EXAMPLES_MAX);
+        for block in examples.remove(&(reason, cause)).unwrap_or_default() {
+            output.block(block)?;
+        }
+    }
+    if shown < total {
+        output.text("")?;
+        output.text(format_args!(
+            "{shown} of {total} dead letters are shown; for others, add --cause TEXT, --key KEY or --max N"
+        ))?;
+    }
+    Ok(total)
+}
+
+/// Returns a group's row in the table of causes. If all its errors are equal, the row has their
+/// values instead of placeholders.
+fn cause_row(group: &CauseGroup) -> Vec<String> {
+    let first_line = group.example.trim_start().lines().next().unwrap_or_default();
+    let cause = if group.has_variants { &group.cause } else { first_line };
+    row![group.count, group.reason, cause]
+}
+
+/// Describes a dead letter in [blocks](Output::block) of text: its latest failure, its source, earlier
+/// failures from newest to oldest, its HTTP calls, and an excerpt of its record.
+fn describe(topic: &str, dead_letter: &DeadLetterEntry) -> Vec<String> {
+    let DeadLetterEntry { consumed, cause, status } = dead_letter;
     let ConsumedRecord { partition, offset, .. } = consumed;
     let DeadLetter { reason, detail, source, deployment, attempts, last_failed_ts, .. } =
         cause.clone().latest();
@@ -78,27 +159,31 @@ fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Resu
         status => format!("{}: ", status.as_str()),
     };
     let failure = format!("{reason} after {}: {detail}", counted(attempts, "attempt"));
-    output.block(format_args!("{topic}/{partition}@{offset}  {at}  {status}{failure}"))?;
+    let mut blocks = vec![format!("{topic}/{partition}@{offset}  {at}  {status}{failure}")];
 
     let record = DeadLetter::original(&consumed.record);
     let source = match HttpOutput::from_record(&record) {
         Ok(request) if source.topic == HttpOutput::TOPIC => request.line_without_query(),
         _ => source.to_string(),
     };
-    output
-        .text(format_args!("  source {source}, dead-lettered by {deployment} version {version}"))?;
+    blocks.push(format!("  source {source}, dead-lettered by {deployment} version {version}"));
 
-    // The last entry of the history was printed above.
+    if let Some(edited_ts) = DeadLetter::edited_ts(&consumed.record) {
+        blocks.push(format!("  its value was edited at {}", format_time(edited_ts)));
+    }
+
+    // The last entry of the history is the first block.
     for later in cause.history.iter().rev().skip(usize::from(last.is_some())) {
-        output.block(format_args!("  {}", later_failure(later)))?;
+        blocks.push(format!("  {}", later_failure(later)));
     }
     if last.is_some() {
-        output.block(format_args!("  {}", first_failure(cause)))?;
+        blocks.push(format!("  {}", first_failure(cause)));
     }
     for call in DeadLetter::calls(&consumed.record) {
-        output.text(format_args!("  {call}"))?;
+        blocks.push(format!("  {call}"));
     }
-    output.text(format_args!("  {}", record_text::excerpt(&record)))
+    blocks.push(format!("  {}", record_text::excerpt(&record)));
+    blocks
 }
 
 fn first_failure(cause: &DeadLetter) -> String {

@@ -1,7 +1,7 @@
 //! Formats the differences that a replay has found as lines of text: the old and the new outcome of
 //! a record, and the old and the new value of a state key.
 
-use logmill_model::{Header, HttpOutput};
+use logmill_model::{Header, HttpOutput, format_entry_name};
 use logmill_wire::{
     BytesJson, OutputPair, ReplayDifference, ReplayOutput, StateDifference, StateValue,
 };
@@ -9,12 +9,11 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::commands::module::state::due_text;
+use crate::json_diff::changed_fields;
 use crate::record_text;
 
 /// The headers of a W3C trace context, which the broker passes from a record to its outputs.
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
-/// The maximum number of changed fields that are listed for one JSON value.
-const FIELDS_MAX: usize = 20;
 
 /// Formats the difference of one record or timer: a line with its old and new verdict, followed by
 /// any stack traces and by its changed, removed and added outputs.
@@ -52,7 +51,8 @@ pub(super) fn state_lines(StateDifference { before, after, .. }: &StateDifferenc
     let Some(StateValue { lane, key, name, .. }) = before.as_ref().or(after.as_ref()) else {
         return Vec::new();
     };
-    let name = name.as_ref().map(|name| format!(", entry {name}")).unwrap_or_default();
+    let name = name.as_deref().map(format_entry_name);
+    let name = name.map(|name| format!(", entry {name}")).unwrap_or_default();
     let subject = format!("state of {lane}, key {}{name}", record_text::text(key));
 
     if let (Some(old), Some(new)) = (before, after)
@@ -157,57 +157,6 @@ fn output_changes(before: &ReplayOutput, after: &ReplayOutput) -> Vec<String> {
     lines
 }
 
-/// Returns one line for each field that differs between two JSON objects or two JSON arrays.
-/// Returns `None` for other values, and if no field differs.
-fn changed_fields(old: &[u8], new: &[u8]) -> Option<Vec<String>> {
-    let old: Value = serde_json::from_slice(old).ok()?;
-    let new: Value = serde_json::from_slice(new).ok()?;
-    let have_fields = (old.is_object() && new.is_object()) || (old.is_array() && new.is_array());
-    if !have_fields || old == new {
-        return None;
-    }
-
-    let mut parts = Vec::new();
-    compare("", &old, &new, &mut parts);
-    if parts.len() > FIELDS_MAX {
-        let more = parts.len() - FIELDS_MAX;
-        parts.truncate(FIELDS_MAX);
-        parts.push(format!("and {more} more"));
-    }
-    Some(parts)
-}
-
-/// Compares two JSON values recursively, and adds a line to `parts` for each difference. `path` is
-/// their location in the document, such as `/items/0`.
-fn compare(path: &str, old: &Value, new: &Value, parts: &mut Vec<String>) {
-    match (old, new) {
-        (Value::Object(old), Value::Object(new)) => {
-            for (name, value) in old {
-                let path = format!("{path}/{name}");
-                match new.get(name) {
-                    Some(after) => compare(&path, value, after, parts),
-                    None => parts.push(format!("- {path}: {value}")),
-                }
-            }
-            let added = new.iter().filter(|(name, _)| !old.contains_key(*name));
-            parts.extend(added.map(|(name, value)| format!("+ {path}/{name}: {value}")));
-        }
-        (Value::Array(old), Value::Array(new)) => {
-            for (index, (old, new)) in old.iter().zip(new).enumerate() {
-                compare(&format!("{path}/{index}"), old, new, parts);
-            }
-            for (index, value) in old.iter().enumerate().skip(new.len()) {
-                parts.push(format!("- {path}/{index}: {value}"));
-            }
-            for (index, value) in new.iter().enumerate().skip(old.len()) {
-                parts.push(format!("+ {path}/{index}: {value}"));
-            }
-        }
-        (old, new) if old == new => {}
-        (old, new) => parts.push(format!("{path}: {old} → {new}")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use logmill_model::{FailureReason, Offset, TimeDomain, Timestamp, TopicName};
@@ -244,7 +193,8 @@ mod tests {
     #[test]
     fn a_new_timer_is_shown_by_its_key_name_and_time() {
         let at = Timestamp(60_000);
-        let timer = ReplayTimer { key: "k".into(), name: "t".into(), clock: TimeDomain::Event, at };
+        let name = "t/00000001485752400000".to_owned();
+        let timer = ReplayTimer { key: "k".into(), name, clock: TimeDomain::Event, at };
         let after = outcome(Decision::Done, &[]);
         let difference = ReplayDifference {
             topic: "m.timers".parse().unwrap(),
@@ -256,8 +206,8 @@ mod tests {
             after,
         };
         let at = at.to_rfc3339();
-        let line =
-            format!(r#"m.timers/1, timer "t" of key "k" at {at} (event time): not fired → done"#);
+        let timer = r#"timer "t/2017-01-30T05:00:00Z" of key "k""#;
+        let line = format!("m.timers/1, {timer} at {at} (event time): not fired → done");
         assert_eq!(lines(&difference), [line]);
     }
 
