@@ -205,6 +205,76 @@ async fn dev_shows_the_log_and_verdicts_of_a_module_that_is_added_later() {
     assert!(dev.interrupt().await.success());
 }
 
+#[tokio::test]
+async fn dev_survives_a_broken_project_and_summarizes_a_load() {
+    const RECORDS: usize = 500;
+    let component = guest("scripted").await;
+    let project = format!(
+        "name = 'm'\nworld = 'consumer'\ncomponent = {component:?}\n\
+         input = {{ file = 'in.ndjson', topic = 'in', value = '/v' }}\n\
+         deploy = {{ on = ['in'], out = ['out'], max_attempts = 2, backoff = 'fixed:1ms' }}\n"
+    );
+    let dir = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
+    write("logmill.toml", "name = ");
+    // Errors go to stderr.
+    let mut command = Command::new("sh");
+    let program = PROGRAM.command();
+    let program = program.as_std();
+    command.args(["-c", r#"exec "$0" dev . 2>&1"#]).arg(program.get_program());
+    command.envs(program.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let mut dev = Terminal::spawn(command.current_dir(dir.path()).kill_on_drop(true));
+    dev.wait_for_line(&["error:", "logmill.toml:1:"]).await;
+
+    write("logmill.toml", &project);
+    dev.wait_for_line(&["error: cannot read the input"]).await;
+    assert!(run(dir.path(), "logmill module ls -o json").await.stdout.is_empty());
+
+    let line = |at: usize| format!("{{\"v\":\"{at} {}\"}}\n", ["done 1", "fail"][at % 2]);
+    write("in.ndjson", &(0..RECORDS).map(line).collect::<String>());
+    dev.wait_for_line(&["fed 500 records"]).await;
+    let mut missing = vec!["attempt failed", "more error lines like", "250 open in m.dlq"];
+    let mut lines = 0;
+    while !missing.is_empty() {
+        let line = dev.wait_for_line(&[]).await;
+        missing.retain(|text| !line.contains(text));
+        lines += 1;
+        assert!(lines < RECORDS / 5, "the events are not summarized: {line}");
+    }
+
+    // Deleting a module by hand does not end the command either.
+    run(dir.path(), "logmill module delete m --yes").await;
+    write("logmill.toml", &format!("{project}# changed\n"));
+    dev.wait_for_line(&["deployed", "m"]).await;
+    assert!(dev.interrupt().await.success());
+}
+
+#[tokio::test]
+async fn reading_a_misspelled_topic_suggests_the_right_name_and_creates_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = Terminal::start(PROGRAM, dir.path(), "logmill dev");
+    dev.wait_for_line(&["ready"]).await;
+    run(dir.path(), "logmill produce orders 1").await;
+    for (command, error) in [
+        ("consume ordres", "did you mean orders?"),
+        ("consume ordres -f", "did you mean orders?"),
+        ("consume ordres --partition 0", "did you mean orders?"),
+        ("consume ordres --group g", "did you mean orders?"),
+        ("consume ordres --corrected", "did you mean orders?"),
+        ("topic describe order", "did you mean orders?"),
+        ("schedule ls --topic ordres", "did you mean orders?"),
+        ("consume ordres.corrections", "ordres"),
+        ("trace ordres 0 0", "did you mean orders?"),
+        ("timeline k --topic ordres", "did you mean orders?"),
+        ("consume invoices", "topic invoices does not exist; list topics"),
+    ] {
+        let mut command = PROGRAM.command_line(dir.path(), &format!("logmill {command}"));
+        CommandResult::run(&mut command, b"").await.rejected(1, error);
+    }
+    assert_eq!(run(dir.path(), "logmill topic ls -o json").await.stdout.lines().count(), 1);
+    assert!(dev.interrupt().await.success());
+}
+
 /// `dev` uses temporary data, so the topic is recreated after the restart.
 #[tokio::test]
 async fn consume_follow_continues_after_dev_restarts() {

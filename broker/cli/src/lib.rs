@@ -19,6 +19,7 @@ mod error;
 mod help;
 mod hooks;
 mod input;
+mod json_diff;
 mod lane_flags;
 mod logging;
 mod mapping;
@@ -34,6 +35,7 @@ mod session;
 mod terminal;
 #[cfg(test)]
 mod test_args;
+mod unknown_topic;
 
 use std::ffi::OsString;
 use std::io::Write as _;

@@ -1,10 +1,10 @@
 //! The program's log, on stderr. `LOGMILL_LOG` sets its level like `RUST_LOG` elsewhere:
 //! `LOGMILL_LOG=debug`, `LOGMILL_LOG=logmill_engine=trace,info`.
 
-use std::fmt::Debug;
+mod warning;
+
 use std::io::IsTerminal as _;
 
-use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::fmt::MakeWriter;
@@ -14,6 +14,7 @@ use tracing_subscriber::{EnvFilter, Layer};
 
 use crate::terminal::escaped;
 use crate::{Result, usage};
+use warning::Warning;
 
 /// The environment variable that sets the log's filter.
 pub(crate) const VARIABLE: &str = "LOGMILL_LOG";
@@ -40,13 +41,9 @@ impl<S: Subscriber> Layer<S> for Warnings {
         if *event.metadata().level() > Level::WARN {
             return;
         }
-        let mut message = String::new();
-        let mut fields = String::new();
-        event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {
-            "message" => message = format!("{value:?}"),
-            name => fields.push_str(&format!(" {name}={value:?}")),
-        });
-        logmill_server::add_warning(format!("{message}{fields}"));
+        let mut warning = Warning::default();
+        event.record(&mut warning);
+        logmill_server::add_warning(warning.to_sentences());
     }
 }
 

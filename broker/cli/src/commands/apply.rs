@@ -162,8 +162,10 @@ pub(crate) async fn develop(
 ) -> Result<()> {
     let admin = session.admin().await?;
     let desired = Box::pin(Desired::load(dir, declarations, environment, builds)).await?;
-    let options = Options { uploads: true, resumes_changed_modules: true, ..Options::default() };
-    let changes = Box::pin(plan(&admin, &desired, options)).await?;
+    let options = Options { resumes_changed_modules: true, ..Options::default() };
+    // An upload makes the broker compile, which can take a minute. Most mistakes are found without it.
+    Box::pin(validate(&admin, &desired, options)).await?;
+    let changes = Box::pin(plan(&admin, &desired, Options { uploads: true, ..options })).await?;
     match consequences(&changes) {
         Some(what) if may_destroy => terminal::note(&format!("this will {what}")),
         Some(what) => bail!("this would {what}; `logmill dev --yes` allows that"),
@@ -180,9 +182,23 @@ fn consequences(changes: &Changes<'_>) -> Option<String> {
     (!all.is_empty()).then_some(all)
 }
 
-/// Has the broker validate all declared resources in a dry run, and returns the steps that would
-/// change anything. Prints the plan's notes on stderr.
+/// Returns the steps that would change anything, as [`validate`] does, and prints the plan's notes on
+/// stderr.
 async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Result<Changes<'a>> {
+    let changes = Box::pin(validate(admin, desired, options)).await?;
+    for note in &changes.notes {
+        terminal::note(&terminal::escaped(note));
+    }
+    Ok(changes)
+}
+
+/// Has the broker validate all declared resources in a dry run, and returns the steps that would
+/// change anything.
+async fn validate<'a>(
+    admin: &Admin,
+    desired: &'a Desired,
+    options: Options,
+) -> Result<Changes<'a>> {
     let live = Live::read(admin).await?;
     let Proposal { declared: mut proposed, deletions: mut undeclared } =
         steps::propose(desired, &live, options, Clock::machine().now())?;
@@ -221,9 +237,6 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
     changes.steps.sort_by_key(|step| execute::is_own_token(admin, step));
     if let Some(last_ms) = options.check_last_ms {
         replay_changed_consumers(admin, &mut changes.steps, last_ms).await?;
-    }
-    for note in &changes.notes {
-        terminal::note(&terminal::escaped(note));
     }
     Ok(changes)
 }

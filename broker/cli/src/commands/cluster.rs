@@ -31,6 +31,7 @@ const SKEW_MIN: usize = 8;
 #[command(after_help = "Example:\n  logmill cluster status")]
 pub(crate) enum Commands {
     /// Show live and dead brokers, and the owners of shards
+    ///
     /// Also reports if partitions are distributed unevenly over the shards.
     /// A standalone broker has no cluster; `logmill serve --store` starts one.
     #[command(after_help = "Example:\n  logmill cluster status")]

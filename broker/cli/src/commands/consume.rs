@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use crate::broker::Stop;
 use crate::quantity::counted;
 use crate::record_json::PositionedRecord;
-use crate::{Output, Result, Session, record_text, terminal, usage};
+use crate::{Output, Result, Session, record_text, terminal, unknown_topic, usage};
 
 /// How long output is buffered, so that many records are written at once.
 const BUFFER_TIME: Duration = Duration::from_millis(20);
@@ -134,6 +134,11 @@ impl Args {
             return Ok(());
         }
         let client = if self.follow { session.follower().await? } else { session.client().await? };
+        // Corrections can be read before the first repair has created their topic. The broker
+        // creates it only for something that exists, and so never for a misspelled name.
+        if self.topic.corrected_topic().is_none() {
+            unknown_topic::check(&client.admin(), &self.topic).await?;
+        }
         if self.has_offset() && self.partition.is_none() {
             let topic = &self.topic;
             let partitions = client.admin().topic(topic.clone()).await?.partitions.len();
@@ -146,9 +151,10 @@ impl Args {
         self.print(&mut session.output, &client).await
     }
 
-    /// Opens the subscription at `from`. If the topic is unknown, first reads its partition 0: a
-    /// broker that creates topics on demand does so for such a read, but not when the client
-    /// requests the partition count.
+    /// Opens the subscription at `from`. The topic may be unknown if it holds corrections, or if
+    /// `logmill dev` has restarted. This then first reads its partition 0: a broker that creates
+    /// topics on demand does so for such a read, but not when the client requests the partition
+    /// count.
     async fn open(&self, client: &Client, from: StartPosition) -> Result<Subscriber> {
         match client.subscribe(self.options().from(from)).await {
             Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => {

@@ -1,6 +1,9 @@
 //! `logmill dev`: runs a development broker and, optionally, a project.
 
 mod development;
+mod digest;
+mod screen;
+mod sources;
 mod watch;
 
 use std::net::{Ipv4Addr, TcpListener};
@@ -26,8 +29,9 @@ const JOURNAL_FILE_BYTES: ByteSize = ByteSize::mib(32);
 ///
 /// Runs the same broker as `serve`, on loopback, and creates topics on demand. Commands in this
 /// directory and below find it automatically. With DIR, it also applies that directory's logmill.toml
-/// like `logmill apply`, feeds the input once, and shows the logs and verdicts of the modules. It applies
-/// the project again when a file changes. Type r and Enter to feed the input again; press Ctrl-C to stop.
+/// like `logmill apply`, feeds the input once, and shows the logs and verdicts of the modules. Repeated
+/// lines are summarized; `logmill module logs` has all of them. It applies the project again when a file
+/// changes, also after an error. Type r and Enter to feed the input again; press Ctrl-C to stop.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dev\n  logmill dev examples/github-triage")]
 pub(crate) struct Args {
@@ -64,13 +68,12 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
-        // The project is checked first, so that a wrong path starts nothing.
         let project = match self.dir {
             Some(dir) => {
                 let may_destroy = self.yes || self.data.is_none();
                 let project =
                     Development { dir, environment: self.environment.name()?, may_destroy };
-                project.load()?;
+                project.require_file()?;
                 Some(project)
             }
             None if self.environment.env.is_some() => {

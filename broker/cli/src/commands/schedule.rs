@@ -89,7 +89,11 @@ impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
             Self::Ls { topic, max } => {
-                let page = session.admin().await?.schedules(topic, max).await?;
+                let admin = session.admin().await?;
+                let page = admin.schedules(topic.clone(), max).await?;
+                if let (Some(topic), 0) = (&topic, page.total) {
+                    crate::unknown_topic::check(&admin, topic).await?;
+                }
                 session.output.list(&page.schedules, &["id", "topic", "delivery"], |schedule| {
                     row![schedule.id, schedule.topic, format_time(schedule.deliver_ts)]
                 })?;

@@ -40,8 +40,12 @@ impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { key, topics, from, to, max } = self;
         let query = TimelineQuery { key, topics, from, to, max: Some(max) };
-        let page = session.admin().await?.timeline(query.clone()).await?;
+        let admin = session.admin().await?;
+        let page = admin.timeline(query.clone()).await?;
         if let Some(topic) = query.missing_topic(&page) {
+            if let Some(error) = crate::unknown_topic::suggestion(&admin, topic).await {
+                return Err(error);
+            }
             bail!("topic {topic} does not exist; list topics with `logmill topic ls`");
         }
 

@@ -16,7 +16,7 @@ use logmill_wire::{Mode, PartitionDescription, TopicDescription, ops};
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::{counted, format_bytes, format_time};
-use crate::{Output, Result, Session, usage};
+use crate::{Output, Result, Session, unknown_topic, usage};
 use kafka::KafkaFlags;
 use labels::LabelFlags;
 use policy::{policy_change, show_policy};
@@ -201,8 +201,9 @@ impl Commands {
                 list(&mut session.output, &topics)
             }
             Self::Describe { topic } => {
-                let topic = session.admin().await?.topic(topic).await?;
-                describe(&mut session.output, &topic)
+                let admin = session.admin().await?;
+                unknown_topic::check(&admin, &topic).await?;
+                describe(&mut session.output, &admin.topic(topic).await?)
             }
             Self::Delete { topic, confirm } => delete(session, topic, confirm).await,
         }

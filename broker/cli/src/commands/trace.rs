@@ -96,6 +96,7 @@ impl Args {
 
         let (topic, partition, offset) = self.position()?;
         let admin = session.admin().await?;
+        crate::unknown_topic::check(&admin, &topic).await?;
         let trace = admin.trace(topic.clone(), partition, offset).await?;
         if let Err(error) =
             Box::pin(show_earlier_failures(session, &topic, partition, offset)).await

@@ -150,6 +150,15 @@ async fn an_added_record_from_before_the_active_version_needs_a_repair_by_name()
 }
 
 #[tokio::test]
+async fn the_final_report_names_the_dead_letters_that_the_repair_has_created() {
+    let fixture = start("").await;
+    send_and_fix(&fixture, &["new reject; forward k say a"]).await;
+    let repaired = fixture.run(&format!("{REPAIR} --accept new-failures")).await.ok();
+    let (_, report) = repaired.stdout.rsplit_once("STAGE").unwrap();
+    assert!(report.contains("new dead letters, which the results lack: 1"), "{repaired}");
+}
+
+#[tokio::test]
 async fn records_that_a_wrong_event_time_has_made_late_are_reported_until_they_are_admitted() {
     let fixture = Fixture::start(&[("in", 1), ("mid", 1)]).await;
     deploy(&fixture, "first", "--on in --out mid --event-time create-time --grace 1h").await;

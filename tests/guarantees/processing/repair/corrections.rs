@@ -80,6 +80,7 @@ async fn reading_the_corrections_of_requests_needs_the_state_and_all_destination
     let broker = start().await;
     deploy(&broker, "--allow-http example.com --yes").await;
     broker.run("queue create q --on r.requests.corrections").await.ok();
+    broker.run("consume r.requests.corrections").await.ok();
     let all = ["read-state:topic:*", "consume:topic:out", "consume:topic:r.dlq"];
     for omitted in 0..=all.len() {
         let mut grants = Vec::from(all);

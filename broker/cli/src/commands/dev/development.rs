@@ -1,31 +1,27 @@
 //! Runs a project for `logmill dev`: applies it, *feeds* its sample input to its topic, and shows
 //! what its modules do.
 //!
-//! Background tasks poll the broker, watch the files and read the keyboard. They send [`Event`]s to
-//! one loop, which alone prints. A *decision* is the outcome of a module's attempt at a record.
+//! A mistake in the project does not end the command. It is reported, and the project is applied again
+//! once a file changes.
 
-use std::collections::{HashMap, HashSet};
-use std::io::BufRead as _;
+use std::collections::HashSet;
+use std::fs::File;
 use std::path::PathBuf;
-use std::time::Duration;
 
+use anyhow::Context as _;
 use logmill_build::Project;
 use logmill_build::project::Declarations;
-use logmill_client::{Admin, Client};
+use logmill_client::{Client, Error, ErrorCode};
 use logmill_engine::clock::Clock;
-use logmill_model::{DeploymentName, EnvironmentName, StartPosition, Timestamp, World};
-use logmill_wire::{DecisionQuery, DeploymentDescription, ModuleLogLine, TracedDecision};
+use logmill_model::{DeploymentName, EnvironmentName, Timestamp};
+use logmill_wire::BrokerStatus;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::MissedTickBehavior;
 
-use logmill_wire::TracedVerdict;
-
-use super::watch::{Scope, Watched};
+use super::screen::Screen;
+use super::sources::{self, Event};
+use super::watch::Scope;
 use crate::commands::apply;
-use crate::commands::deployment::describe::counts;
-use crate::commands::deployment::logs;
-use crate::commands::deployment::logs::ModuleLog;
 use crate::commands::produce::{Sent, send_all};
 use crate::error::message;
 use crate::input::Records;
@@ -33,38 +29,8 @@ use crate::project::{Builds, ProjectInput};
 use crate::quantity::counted;
 use crate::{Output, Result, Session, terminal};
 
-/// How long one request waits for a new line in a module's log.
-const LOG_WAIT: Duration = Duration::from_secs(10);
-/// The interval for polling the states and counts of the deployments.
-const COUNTS_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval for polling record outcomes.
-const DECISIONS_INTERVAL: Duration = Duration::from_millis(200);
-/// The maximum number of record outcomes that are printed per poll. The rest are only counted.
-const DECISIONS_SHOWN: usize = 20;
 /// The maximum number of events that wait for the main loop.
 const EVENTS_MAX: usize = 64;
-
-/// Something that a background task reports to the main loop.
-enum Event {
-    /// A module has logged these lines.
-    Logged(DeploymentName, Vec<ModuleLogLine>),
-    /// The current state of all deployments.
-    Deployments(Vec<DeploymentDescription>),
-    /// A consumer has handled records.
-    Decided(DeploymentName, Vec<TracedDecision>),
-    /// A file of the project has changed.
-    Changed,
-    /// The user wants to feed the input again.
-    Feed,
-}
-
-/// The parts of an applied project that the main loop needs.
-struct Applied {
-    /// The names of the project's modules.
-    modules: Vec<DeploymentName>,
-    /// The project's sample input, if it declares one.
-    input: Option<ProjectInput>,
-}
 
 /// A project that is being developed.
 pub(super) struct Development {
@@ -75,134 +41,203 @@ pub(super) struct Development {
 }
 
 impl Development {
-    /// Reads the project file.
-    pub(super) fn load(&self) -> Result<Declarations> {
-        Ok(Declarations::load(&self.dir, self.environment.as_str())?)
-    }
-
-    /// Applies the project, and updates the watched files from its builds.
-    async fn apply(&self, session: &mut Session, scope: &mut Scope) -> Result<Applied> {
-        let started = Scope::now();
-        let mut builds = Builds::default();
-        let result = self.apply_with(session, &mut builds).await;
-        scope.update(builds.inputs, started, result.is_ok());
-        result
-    }
-
-    /// Reads the project file again, builds its modules, and applies it.
-    async fn apply_with(&self, session: &mut Session, builds: &mut Builds) -> Result<Applied> {
-        let Self { dir, environment, may_destroy, .. } = self;
-        let declarations = self.load()?;
-        let input = Project::new(dir, &declarations).input;
-        let input = input.as_ref().map(ProjectInput::new).transpose()?;
-        Box::pin(apply::develop(
-            session,
-            dir,
-            &declarations,
-            environment.clone(),
-            *may_destroy,
-            builds,
-        ))
-        .await?;
-        let modules = declarations.modules.iter().map(|module| module.name.clone()).collect();
-        Ok(Applied { modules, input })
+    /// Fails if the directory has no project file, so that a wrong path starts nothing. A mistake
+    /// within that file is reported once the broker runs.
+    pub(super) fn require_file(&self) -> Result<()> {
+        match Declarations::load(&self.dir, self.environment.as_str()) {
+            Err(error @ logmill_build::Error::NoProjectFile { .. }) => Err(error.into()),
+            _ => Ok(()),
+        }
     }
 }
 
-/// Applies the project, feeds it and shows what its modules do, until an error occurs.
+/// The state of the main loop.
+struct Running {
+    project: Development,
+    client: Client,
+    /// When the command started. Earlier attempts, in the data of `--data`, are not shown.
+    started: Timestamp,
+    scope: Scope,
+    screen: Screen,
+    /// The modules that the project file declared when it was last valid.
+    modules: Vec<DeploymentName>,
+    /// The sample input that the project file declared when it was last applied.
+    input: Option<ProjectInput>,
+    /// Whether the input has been fed. Only the first time is automatic.
+    is_fed: bool,
+    /// The modules that have a task in `followers`.
+    followed: HashSet<DeploymentName>,
+    /// For each deployed module, the task that reports its log and its attempts. A task returns the
+    /// module's name and the error that has ended it.
+    followers: JoinSet<(DeploymentName, Result<()>)>,
+    events: mpsc::Sender<Event>,
+}
+
+/// Applies the project, feeds it and shows what its modules do. Returns only if the broker or stdout
+/// fails.
 pub(super) async fn run(session: &mut Session, project: Development) -> Result<()> {
     let client = session.client().await?;
-    let started = Clock::machine().now();
     // Watching starts before the first build, so that an edit during that build is noticed.
-    let (mut scope, watched) = Scope::new(project.dir.canonicalize()?);
-    let mut applied = project.apply(session, &mut scope).await?;
-
+    let (scope, watched) = Scope::new(project.dir.canonicalize()?);
     let (sender, mut events) = mpsc::channel(EVENTS_MAX);
-    let mut sources = JoinSet::new();
-    sources.spawn(poll_counts(client.admin(), sender.clone()));
-    sources.spawn(watch_files(watched, sender.clone()));
-    let keys = sender.clone();
-    tokio::task::spawn_blocking(move || read_keys(&keys));
+    let mut running = Running {
+        project,
+        client: client.clone(),
+        started: Clock::machine().now(),
+        scope,
+        screen: Screen::new(),
+        modules: Vec::new(),
+        input: None,
+        is_fed: false,
+        followed: HashSet::new(),
+        followers: JoinSet::new(),
+        events: sender.clone(),
+    };
+    Box::pin(running.apply(session)).await?;
 
-    let mut followed = HashSet::new();
-    // The last line shown for each deployment.
-    let mut shown = HashMap::new();
-    feed(&mut session.output, &client, applied.input.as_ref()).await?;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(sources::poll_status(client.admin(), sender.clone()));
+    tasks.spawn(sources::watch_files(watched, sender.clone()));
+    tokio::task::spawn_blocking(move || sources::read_keys(&sender));
+
     loop {
-        // A redeploy may add modules.
-        for name in applied.modules.iter().filter(|name| followed.insert((*name).clone())) {
-            sources.spawn(follow_log(client.admin(), name.clone(), sender.clone()));
-            sources.spawn(follow_decisions(client.admin(), name.clone(), started, sender.clone()));
+        if events.is_empty() {
+            session.output.flush()?;
         }
+        tokio::select! {
+            Some(event) = events.recv() => Box::pin(running.handle(session, event)).await?,
+            Some(ended) = running.followers.join_next() => {
+                let (name, result) = ended?;
+                running.stop_following(&name, result)?;
+            }
+            // These tasks end only if they fail.
+            Some(failed) = tasks.join_next() => return failed?,
+        }
+    }
+}
+
+impl Running {
+    async fn handle(&mut self, session: &mut Session, event: Event) -> Result<()> {
+        let output = &mut session.output;
+        match event {
+            Event::Logged(name, lines) => self.screen.show_log(output, &name, &lines),
+            Event::Decided(name, decisions) => {
+                self.screen.show_decisions(output, &name, &decisions)
+            }
+            Event::Status(status) => self.show_status(output, &status),
+            Event::Changed => self.apply(session).await,
+            Event::Feed => {
+                self.feed(output).await?;
+                output.flush()?;
+                self.screen.repeat_error();
+                Ok(())
+            }
+        }
+    }
+
+    /// Applies the project, and feeds its input unless that has happened before. Reports a mistake in
+    /// the project instead of returning it.
+    async fn apply(&mut self, session: &mut Session) -> Result<()> {
+        let started = Scope::now();
+        let mut builds = Builds::default();
+        let result = Box::pin(self.build_and_deploy(session, &mut builds)).await;
+        self.scope.update(builds.inputs, started, result.is_ok());
 
         let output = &mut session.output;
-        if events.is_empty() {
-            output.flush()?;
+        output.flush()?;
+        if let Err(error) = result {
+            self.screen.set_error(describe(error)?);
+            return Ok(());
         }
-        let event = tokio::select! {
-            Some(event) = events.recv() => event,
-            // A source ends only if it fails.
-            Some(failed) = sources.join_next() => return failed?,
-        };
+        self.screen.clear_error();
+        if self.is_fed {
+            output.text("type r and Enter to feed the input again")
+        } else {
+            self.feed(output).await
+        }
+    }
 
-        match event {
-            Event::Logged(name, lines) => {
-                lines.iter().try_for_each(|line| logs::show(output, &name, line))?;
+    /// Reads the project file, checks its input, builds its modules, and applies it.
+    async fn build_and_deploy(&mut self, session: &mut Session, builds: &mut Builds) -> Result<()> {
+        let Development { dir, environment, may_destroy } = &self.project;
+        let declarations = Declarations::load(dir, environment.as_str())?;
+        self.modules = declarations.modules.iter().map(|module| module.name.clone()).collect();
+
+        let input = Project::new(dir, &declarations).input;
+        let input = input.as_ref().map(ProjectInput::new).transpose()?;
+        if let Some(ProjectInput { file, .. }) = &input {
+            builds.inputs.paths.insert(std::path::absolute(file)?);
+            File::open(file)
+                .with_context(|| format!("cannot read the input {}", file.display()))?;
+        }
+
+        let environment = environment.clone();
+        apply::develop(session, dir, &declarations, environment, *may_destroy, builds).await?;
+        self.input = input;
+        Ok(())
+    }
+
+    /// Feeds the project's sample input, if it has one. Reports a mistake in that input instead of
+    /// returning it.
+    async fn feed(&mut self, output: &mut Output) -> Result<()> {
+        let Some(input) = &self.input else { return Ok(()) };
+        // A feed that fails may have produced some records, so it is not repeated unasked.
+        self.is_fed = true;
+        if let Err(error) = produce(output, &self.client, input).await {
+            terminal::note(&format!("error: {}", describe(error)?));
+            terminal::note("correct the input, then type r and Enter to feed it again");
+        }
+        Ok(())
+    }
+
+    /// Shows what has changed about the project's modules, and starts to follow new ones.
+    fn show_status(&mut self, output: &mut Output, status: &BrokerStatus) -> Result<()> {
+        self.screen.show_summary(output)?;
+        let problems = status.problems();
+        for deployment in &status.deployments {
+            if self.modules.contains(&deployment.name) {
+                self.screen.show_module(output, deployment, &problems)?;
+                self.follow(&deployment.name);
             }
-            Event::Deployments(deployments) => {
-                for deployment in &deployments {
-                    if applied.modules.contains(&deployment.name) {
-                        show(output, deployment, &mut shown)?;
-                    }
-                }
-            }
-            Event::Decided(name, decisions) => show_decisions(output, &name, &decisions)?,
-            Event::Changed => match project.apply(session, &mut scope).await {
-                Ok(reapplied) => {
-                    applied = reapplied;
-                    if applied.input.is_some() {
-                        session.output.text("type r and Enter to feed the input again")?;
-                    }
-                }
-                // The next change may correct it.
-                Err(error) => terminal::note(&message(&error).unwrap_or_default()),
-            },
-            Event::Feed => feed(output, &client, applied.input.as_ref()).await?,
+        }
+        Ok(())
+    }
+
+    /// Starts the task that reports a module's log and attempts, unless it is running.
+    fn follow(&mut self, name: &DeploymentName) {
+        if !self.followed.insert(name.clone()) {
+            return;
+        }
+        let admin = self.client.admin();
+        let log = sources::follow_log(admin.clone(), name.clone(), self.events.clone());
+        let decisions =
+            sources::follow_decisions(admin, name.clone(), self.started, self.events.clone());
+        let name = name.clone();
+        self.followers.spawn(async move {
+            let ended = tokio::try_join!(Box::pin(log), Box::pin(decisions));
+            (name, ended.map(|_| ()))
+        });
+    }
+
+    /// Handles the end of a module's task. It is no error if the user has deleted the module, which
+    /// is followed again once it is back.
+    fn stop_following(&mut self, name: &DeploymentName, result: Result<()>) -> Result<()> {
+        self.followed.remove(name);
+        let Err(error) = result else { return Ok(()) };
+        match error.downcast_ref().and_then(Error::code) {
+            Some(ErrorCode::UnknownDeployment | ErrorCode::UnknownTopic) => Ok(()),
+            _ => Err(error),
         }
     }
 }
 
-/// Prints the outcomes of the first [`DECISIONS_SHOWN`] records, and the number of the others.
-fn show_decisions(
-    output: &mut Output,
-    name: &DeploymentName,
-    decisions: &[TracedDecision],
-) -> Result<()> {
-    for decision in decisions.iter().take(DECISIONS_SHOWN) {
-        let TracedDecision { topic, partition, offset, verdict, reason, .. } = decision;
-        let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
-        let mut object = serde_json::to_value(decision)?;
-        object["deployment"] = serde_json::json!(name);
-        let outcome = match verdict {
-            TracedVerdict::Waiting => "made an HTTP call".to_owned(),
-            _ => format!("{verdict}{reason}"),
-        };
-        let text = format!("{name}: {topic}/{partition}@{offset} {outcome}");
-        output.show(&object, text)?;
-    }
-    let more = decisions.len().saturating_sub(DECISIONS_SHOWN);
-    if more > 0 {
-        output.text(format_args!("{name}: and {more} more"))?;
-    }
-    Ok(())
-}
-
-/// Produces all records of the project's sample input, if it has one, and reports their number.
-async fn feed(output: &mut Output, client: &Client, input: Option<&ProjectInput>) -> Result<()> {
-    let Some(ProjectInput { topic, file, mapping }) = input else { return Ok(()) };
+/// Produces all records of a sample input, and reports their number.
+async fn produce(output: &mut Output, client: &Client, input: &ProjectInput) -> Result<()> {
+    let ProjectInput { topic, file, mapping } = input;
     let records = Records::open(file, mapping.clone())?;
     let producer = client.producer(topic.clone()).await?;
     let Sent { records, misses, .. } = send_all(&producer, None, records, &mut |_| {}).await?;
+
     let missing = misses.pointers();
     output.json(&serde_json::json!({"topic": topic, "records": records, "missing": missing}))?;
     misses.sentences().try_for_each(|line| output.text(line))?;
@@ -210,101 +245,8 @@ async fn feed(output: &mut Output, client: &Client, input: Option<&ProjectInput>
     output.text(format_args!("fed {records} to {topic}; type r and Enter to feed them again"))
 }
 
-/// Prints the state and counts of a deployment, unless they equal its last text in `shown`.
-fn show(
-    output: &mut Output,
-    deployment: &DeploymentDescription,
-    shown: &mut HashMap<DeploymentName, String>,
-) -> Result<()> {
-    let DeploymentDescription { name, state, reason, .. } = deployment;
-    // A reason's first line is the error, and any others are its stack trace.
-    let mut why = reason.as_deref().unwrap_or_default().lines();
-    let mut now = match why.next() {
-        Some(error) => format!("{state}: {error}"),
-        None => state.to_string(),
-    };
-    let lag = deployment.lag();
-    if deployment.world == World::Consumer {
-        now = format!("{now}, {}, lag {lag}", counts(&deployment.counts));
-    }
-    now.extend(why.flat_map(|frame| ["\n", frame]));
-
-    if shown.get(name) == Some(&now) {
-        return Ok(());
-    }
-    let object = serde_json::json!({
-        "deployment": name, "state": state, "reason": reason, "counts": deployment.counts, "lag": lag,
-    });
-    output.show_block(&object, format_args!("{name}: {now}"))?;
-    shown.insert(name.clone(), now);
-    Ok(())
-}
-
-async fn watch_files(mut watched: Watched, events: mpsc::Sender<Event>) -> Result<()> {
-    loop {
-        watched = watched.changed().await?;
-        events.send(Event::Changed).await?;
-    }
-}
-
-async fn follow_log(admin: Admin, name: DeploymentName, events: mpsc::Sender<Event>) -> Result<()> {
-    let mut log = ModuleLog::new(admin, name.clone());
-    loop {
-        let lines = log.next(LOG_WAIT).await?;
-        events.send(Event::Logged(name.clone(), lines)).await?;
-    }
-}
-
-/// Polls for the outcomes of a deployment's records from the time `since` on, and sends them to
-/// `events`.
-async fn follow_decisions(
-    admin: Admin,
-    name: DeploymentName,
-    since: Timestamp,
-    events: mpsc::Sender<Event>,
-) -> Result<()> {
-    let from = StartPosition::Time(since);
-    let all = DecisionQuery { name, version: None, reason: None, from, next: None, shard: None };
-    let sources = admin.deployment(all.name.clone()).await?.sources;
-    let shards = match sources.into_iter().next() {
-        Some(source) => admin.topic(source).await?.shards,
-        None => Vec::new(),
-    };
-    // Each shard needs its own query, since one query's position cannot return to a shard that it
-    // has passed.
-    let mut queries: Vec<_> = shards
-        .into_iter()
-        .map(|shard| DecisionQuery { shard: Some(shard), ..all.clone() })
-        .collect();
-    if queries.is_empty() {
-        queries.push(all);
-    }
-    loop {
-        tokio::time::sleep(DECISIONS_INTERVAL).await;
-        for query in &mut queries {
-            let page = admin.decisions(query.clone()).await?;
-            query.next = page.next.or(query.next);
-            events.send(Event::Decided(query.name.clone(), page.decisions)).await?;
-        }
-    }
-}
-
-async fn poll_counts(admin: Admin, events: mpsc::Sender<Event>) -> Result<()> {
-    let mut clock = tokio::time::interval(COUNTS_INTERVAL);
-    clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        clock.tick().await;
-        events.send(Event::Deployments(admin.deployments().await?)).await?;
-    }
-}
-
-/// Sends [`Event::Feed`] for each line `r` on stdin. The end of stdin is no error, because there
-/// may be no terminal.
-fn read_keys(events: &mpsc::Sender<Event>) {
-    for line in std::io::stdin().lock().lines() {
-        let Ok(line) = line else { return };
-        if line.trim() == "r" && events.blocking_send(Event::Feed).is_err() {
-            return;
-        }
-    }
+/// Returns the message of an error that the command survives. An error without one, such as a closed
+/// stdout, ends the command.
+fn describe(error: anyhow::Error) -> Result<String> {
+    message(&error).ok_or(error)
 }

@@ -297,6 +297,19 @@ mod tests {
         }
     }
 
+    /// The broker deploys a stream module as a consumer, which it infers from the component. That word
+    /// in the project file would seem to contradict `--world stream`.
+    #[test]
+    fn the_project_file_of_a_stream_module_names_no_world() {
+        for lang in [Lang::Rust, Lang::Python, Lang::Ts, Lang::Js] {
+            let files = files("clicks", Kind::Stream, lang);
+            let found = files.iter().find(|(path, _)| path == Path::new("logmill.toml"));
+            let (_, content) = found.unwrap();
+            let text = String::from_utf8_lossy(content);
+            assert!(!text.contains("world") && !text.contains("consumer"), "{text}");
+        }
+    }
+
     #[test]
     fn languages_have_short_and_long_names() {
         for (names, lang) in [

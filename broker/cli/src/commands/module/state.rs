@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use bytes::Bytes;
 use clap::Subcommand;
-use logmill_model::{DeploymentName, Due, TopicName};
+use logmill_client::Admin;
+use logmill_model::{DeploymentName, Due, TopicName, format_entry_name, parse_entry_name};
 use logmill_wire::{SourceOffset, StateJson, StateRequest, StateValue};
 
 use crate::quantity::{format_time, parse_ms};
@@ -88,21 +89,24 @@ impl Args {
             Commands::Ls { prefix, flags } => (StateRequest { prefix, ..all }, flags),
         };
         let ReadFlags { topic, partition, unkeyed, processed, wait } = flags;
-        let mut request = StateRequest { topic, partition, unkeyed, ..request };
+        let request = StateRequest { topic, partition, unkeyed, ..request };
 
         let admin = session.admin().await?;
         if let Some(record) = processed {
             admin.wait_until_processed(name.clone(), record, Duration::from_millis(wait)).await?;
         }
 
-        let is_brief = request.key.is_none();
-        let mut is_found = false;
-        loop {
-            let page = admin.read_state(request.clone()).await?;
-            is_found |= !page.values.is_empty();
-            page.values.iter().try_for_each(|value| show(&mut session.output, value, is_brief))?;
-            let Some(next) = page.next else { break };
-            request.after = Some(next);
+        let mut is_found = show_all(&admin, &mut session.output, request.clone()).await?;
+        if !is_found {
+            // The user may have copied a name from the text output, which differs from the stored one.
+            let with_stored_names = StateRequest {
+                entry: request.entry.as_deref().map(parse_entry_name),
+                entry_prefix: request.entry_prefix.as_deref().map(parse_entry_name),
+                ..request.clone()
+            };
+            if with_stored_names != request {
+                is_found = show_all(&admin, &mut session.output, with_stored_names).await?;
+            }
         }
 
         if is_found {
@@ -124,12 +128,25 @@ impl Args {
     }
 }
 
+/// Prints the values that a request selects, page by page. Returns whether there were any.
+async fn show_all(admin: &Admin, output: &mut Output, mut request: StateRequest) -> Result<bool> {
+    let is_brief = request.key.is_none();
+    let mut is_found = false;
+    loop {
+        let page = admin.read_state(request.clone()).await?;
+        is_found |= !page.values.is_empty();
+        page.values.iter().try_for_each(|value| show(output, value, is_brief))?;
+        let Some(next) = page.next else { return Ok(is_found) };
+        request.after = Some(next);
+    }
+}
+
 /// Prints one value with its lane and key. If `is_brief`, a long value is truncated in the text
 /// output.
 fn show(output: &mut Output, found: &StateValue, is_brief: bool) -> Result<()> {
     let StateValue { lane, key, name, value, due } = found;
     let mut columns = vec![lane.to_string(), record_text::text(key)];
-    columns.extend(name.clone());
+    columns.extend(name.as_deref().map(format_entry_name));
     columns.push(if is_brief { record_text::excerpt_of(value) } else { record_text::text(value) });
     columns.extend(due.map(due_text));
     output.show(&StateJson::from(found), columns.join("  "))

@@ -332,7 +332,7 @@ fn name_of(stage: &PipelineStage) -> String {
     stage.name.as_ref().map_or_else(|| "a hidden stage".to_owned(), ToString::to_string)
 }
 
-/// Describes the records of a stage that retention has removed, that still fail, or that were late,
+/// Describes the records of a stage that retention has removed, that fail, or that were late,
 /// one line for each kind.
 fn notes(replay: &ReplayDescription, summary: &RepairSummary) -> Vec<String> {
     let name = &replay.name;
@@ -349,10 +349,16 @@ fn notes(replay: &ReplayDescription, summary: &RepairSummary) -> Vec<String> {
             "records that still fail: {failing}; `logmill dlq show {name}` shows why"
         ));
     }
+    let new_failures = summary.counts.new_failures;
+    if new_failures > 0 {
+        notes.push(format!(
+            "new dead letters, which the results lack: {new_failures}; `logmill dlq show {name}` shows why; fix the module or edit them, and repair again"
+        ));
+    }
     let late = summary.remaining.late_records;
     if late > 0 {
         notes.push(format!(
-            "records behind the watermark: {late}; a repair of {name} with --admit-late admits them"
+            "records behind the watermark: {late}; a repair of {name} with --admit-late admits those that succeed on time, unless their event time was edited"
         ));
     }
     notes

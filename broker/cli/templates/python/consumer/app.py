@@ -18,7 +18,7 @@ class Greeter(Consumer):
         self.greeting = config.get("greeting", "hello")
 
     def handle(self, message: Message) -> Verdict:
-        name = message.text  # An exception fails the attempt, with its file and line.
+        name = message.text  # A value that is not text becomes a dead letter.
         if not name.strip():
             return DeadLetter("the name is blank")
         logger.info("greeting %s", name)

@@ -273,7 +273,7 @@ impl Run<'_> {
                 ensure!(
                     self.timers <= TIMERS_MAX,
                     "more than {TIMERS_MAX} timers fired, the last being {:?} of {}; advance the clock in smaller steps, or check for a timer that sets itself again endlessly",
-                    fired.timer.entry.name,
+                    logmill_model::format_entry_name(&fired.timer.entry.name),
                     module.module.name
                 );
                 module.timers += 1;

@@ -11,7 +11,7 @@ export default class Greeter extends Consumer {
 
   /** @param {Message} message */
   handle(message) {
-    const name = message.text(); // an exception fails the attempt, with its message and line
+    const name = message.text(); // a value that is not text becomes a dead letter
     if (name.trim() === "") {
       return Verdict.deadLetter("the name is blank");
     }

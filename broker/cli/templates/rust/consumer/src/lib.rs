@@ -16,7 +16,7 @@ impl Consumer for Greeter {
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
-        let name = message.text()?; // an error fails the attempt, with its text as the reason
+        let name = message.text()?; // a value that is not text becomes a dead letter
         if name.trim().is_empty() {
             return Ok(Verdict::dead_letter("the name is blank"));
         }
