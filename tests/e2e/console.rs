@@ -1,5 +1,6 @@
 //! The console: browser tests, authentication and read-only mode.
 
+use std::path::Path;
 use std::process::Command;
 
 use logmill_client::World;
@@ -27,6 +28,8 @@ async fn busy_broker() -> Broker {
     broker.run("queue create mails --on in").await.ok();
     add_orders(&broker).await;
     add_users(&broker).await;
+    add_busy_key(&broker).await;
+    add_pipeline(&broker, &component).await;
     // The module reports the unknown command, which makes a failure of several lines.
     broker.create_topic("payments", 1).await;
     let value = "0 KeyError\n\tapp.py:9\n\tapp.py:17";
@@ -58,6 +61,24 @@ async fn add_users(broker: &Broker) {
         broker.logmill(&["produce", "clicks", script, "--key", key]).await.ok();
     }
     broker.described("users", |status| status.counts.done == 2).await;
+}
+
+/// Creates the topic `visits`, with 300 records of the key `busy`.
+async fn add_busy_key(broker: &Broker) {
+    broker.create_topic("visits", 1).await;
+    let lines = "{\"user\":\"busy\"}\n".repeat(300);
+    let produce = ["produce", "visits", "--file", "-", "--format", "ndjson", "--key-from", "/user"];
+    broker.logmill_with_stdin(&produce, lines.as_bytes()).await.ok();
+}
+
+/// Deploys a pipeline of four stages, the last of which may call an API.
+async fn add_pipeline(broker: &Broker, component: &Path) {
+    broker.create_topic("step.0", 1).await;
+    for stage in 1..=4 {
+        let api = if stage == 4 { " --allow-http tax.example" } else { "" };
+        let flags = format!("--on step.{} --out step.{stage}{api}", stage - 1);
+        broker.deploy(&format!("stage-{stage}"), World::Consumer, component, &flags).await;
+    }
 }
 
 async fn link(broker: &Broker) -> String {

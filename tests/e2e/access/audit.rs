@@ -113,8 +113,8 @@ async fn the_console_lists_audit_entries_after_a_restart_and_only_for_administra
         let cookie = console::sign_in(&broker, token).await;
         let page = http(&broker, "GET /", &[("cookie", &cookie)], b"").await;
         assert_eq!(page.status, 200);
-        for operation in ["token.create", "module.deploy"] {
-            assert_eq!(page.body.contains(operation), is_listed, "{page:?}");
+        for event in ["created token monitor.", "deployed a version of deployment "] {
+            assert_eq!(page.body.contains(event), is_listed, "{page:?}");
         }
     }
 }

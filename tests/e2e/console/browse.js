@@ -13,10 +13,26 @@ const PAGES = [
 ];
 const SEARCH = "/topics/orders/search?where=value.amount+>=+10";
 const STATE = "/deployments/users/state";
-PAGES.push(SEARCH, `${SEARCH}+=`, "/state", STATE, `${STATE}?key=anna`, "/timeline", "/timeline?key=anna");
+PAGES.push(SEARCH, `${SEARCH}+=`, "/state", STATE, `${STATE}?key=anna`, "/timeline", "/timeline?key=anna", "/timeline?key=busy");
+PAGES.push("/deployments/users", "/deployments/stage-4");
+const SCREENS = { laptop: { width: 1366, height: 768 }, phone: { width: 390, height: 844 } };
 const problems = [];
 let where = "";
 const problem = text => problems.push(`${where}: ${text}`);
+
+// Runs in the page. Describes each horizontal overflow of the page or of a panel. A panel scrolls by itself, so its
+// overflow hides content without widening the page.
+async function findOverflows() {
+  // Charts follow a new width in the next frame.
+  await new Promise(resolve => requestAnimationFrame(() => requestAnimationFrame(resolve)));
+  const found = [];
+  for (const element of [document.documentElement, ...document.querySelectorAll(".panel")]) {
+    const excess = element.scrollWidth - element.clientWidth;
+    const name = element.matches(".panel") ? `the panel ${JSON.stringify(element.innerText.slice(0, 40))}` : "the page";
+    if (excess > 0) found.push(`${name} is ${excess} pixels too wide`);
+  }
+  return found;
+}
 
 async function look(page, path) {
   await page.goto(path);
@@ -26,9 +42,10 @@ async function look(page, path) {
     const { violations } = await page.evaluate(() => axe.run({ runOnly: ["wcag2a", "wcag2aa"] }));
     for (const { id, nodes } of violations) problem(`${colorScheme}: ${id}: ${nodes[0].html.slice(0, 200)} ${nodes[0].failureSummary}`);
   }
-  await page.setViewportSize({ width: 390, height: 800 });
-  const [wide, width] = await page.evaluate(() => [document.documentElement.scrollWidth, document.documentElement.clientWidth]);
-  if (wide > width) problem(`on a phone, it is ${wide - width} pixels too wide`);
+  for (const [name, size] of Object.entries(SCREENS)) {
+    await page.setViewportSize(size);
+    for (const text of await page.evaluate(findOverflows)) problem(`on a ${name}, ${text}`);
+  }
   await page.setViewportSize({ width: 1280, height: 900 });
   await page.emulateMedia({ colorScheme: "light" });
 }
@@ -73,6 +90,13 @@ async function searchAndBrowseState(page) {
   for (const text of ["clicks", "cart", "remind"]) await page.getByRole("listitem").filter({ hasText: text }).first().waitFor();
   if (await page.locator("main[data-live]").count()) problem("the search is repeated");
   await save("timeline");
+
+  where = "timeline of a busy key";
+  await page.goto("/timeline?key=busy");
+  const height = await page.evaluate(() => document.documentElement.scrollHeight);
+  if (height > 2500) problem(`it is ${height} pixels tall`);
+  await page.locator(".timeline summary").first().click();
+  await page.getByRole("link", { name: /^visits\/0@/ }).first().waitFor();
 }
 
 async function followTopology(page) {
@@ -80,7 +104,8 @@ async function followTopology(page) {
   await page.goto("/topology");
   const node = path => page.locator(`.graph a[href="${path}"]`);
   const [source, module] = [await node("/topics/in").boundingBox(), await node("/deployments/triage").boundingBox()];
-  if (source.x + source.width >= module.x) problem("a topic is not left of its reader");
+  if (source.y + source.height >= module.y) problem("a topic is not above its reader");
+  await page.locator(".graph .api", { hasText: "tax.example" }).waitFor();
   await page.locator(".graph .warn", { hasText: "ledger" }).getByText("dead letters").waitFor();
   await node("/topics/triage.dlq").waitFor();
   if (await node("/topics/mails.dlq").count() > 0) problem("an empty dead-letter topic is shown");

@@ -16,14 +16,14 @@ use askama::Template;
 use axum::extract::{Path, Query};
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{DeploymentName, Offset, Timestamp, World};
+use logmill_model::{CauseGroup, DeploymentName, Offset, Timestamp, World, cause_of};
 use logmill_wire::{DeploymentDescription, DeploymentStatus, ops};
 use serde::Deserialize;
 
 use crate::broker::{Broker, BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, done, render};
-use crate::{History, deployments, failure, form};
-use search::{Entry, Group, apply_action};
+use crate::{History, deployments, form};
+use search::{Entry, apply_action};
 
 /// The maximum number of dead letters that a page lists.
 const ENTRIES_SHOWN: usize = 50;
@@ -59,7 +59,7 @@ struct Selected {
     /// The reason of the selected cause, or empty to select all open dead letters.
     reason: String,
     /// The error text of the selected cause, with its variable parts replaced by
-    /// [`failure::pattern`].
+    /// [`cause_of`].
     detail: String,
     /// The failure time of the newest dead letter that the user has seen, in milliseconds. Actions
     /// ignore later ones.
@@ -72,9 +72,9 @@ struct Selected {
 
 impl Selected {
     fn matches(&self, entry: &Entry) -> bool {
+        let (reason, detail) = (&entry.cause.reason, &entry.cause.detail);
         self.reason.is_empty()
-            || (self.reason == entry.cause.reason
-                && self.detail == failure::pattern(&entry.cause.detail))
+            || (self.reason == *reason && self.detail == cause_of(reason, detail))
     }
 }
 
@@ -105,7 +105,7 @@ fn parse_oldest(field: &str) -> Result<BTreeMap<u32, Offset>, ErrorResponse> {
 struct Show {
     frame: Frame,
     deployment: DeploymentDescription,
-    groups: Vec<Group>,
+    groups: Vec<CauseGroup>,
     /// The number of causes that are not shown.
     more_groups: usize,
     selected: Selected,

@@ -164,15 +164,19 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
 fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     let settings = &deployment.settings;
     let joined = |all: Vec<String>| all.join(", ");
+    let lines = |all: Vec<String>| all.join("\n");
     let mut all = vec![
         ("writes to", joined(settings.outputs().map(ToString::to_string).collect())),
+        ("may call", joined(settings.http().hosts.clone())),
         (
             "configuration",
-            joined(settings.config.iter().map(|(k, v)| format!("{k}={v}")).collect()),
+            lines(settings.config.iter().map(|(name, value)| format!("{name}: {value}")).collect()),
         ),
         (
             "annotations",
-            joined(settings.annotations.iter().map(|(k, v)| format!("{k}={v}")).collect()),
+            lines(
+                settings.annotations.iter().map(|(name, text)| format!("{name}: {text}")).collect(),
+            ),
         ),
     ];
 

@@ -1,13 +1,9 @@
-//! Displays the text of failures and log entries, which may be a stack trace, and groups failures
-//! by their cause. Does no IO.
+//! Displays the text of failures and log entries, which may be a stack trace. Does no IO.
 //!
 //! The first line of such a text is its summary, such as `KeyError: 'amount' (app.py:17)`.
 
 use askama::Template;
-use logmill_model::{is_source_position, is_unsafe_to_display, split_source_position};
-
-/// The placeholder for a variable part of a message in a [`pattern`].
-const ANY: &str = "…";
+use logmill_model::is_unsafe_to_display;
 
 /// Untrusted text of any number of lines, which renders itself as HTML.
 #[derive(Template)]
@@ -56,46 +52,6 @@ pub(crate) fn printable(text: &str) -> String {
     shown
 }
 
-/// Reduces the text of a failure to one line that is equal for failures with the same cause.
-///
-/// An exception is identified by its type and source position. Any other failure is identified by
-/// its first line, without quoted strings and words that contain digits.
-pub(crate) fn pattern(detail: &str) -> String {
-    let line = first_line(detail);
-    if let Some((message, position)) = split_source_position(&line) {
-        let name = message.split_once(": ").map_or(message, |(name, _)| name);
-        return format!("{}: {ANY} ({position})", without_values(name));
-    }
-    without_values(&line)
-}
-
-/// Replaces the quoted strings and the words with digits in a line by [`ANY`]. Source positions and
-/// HTTP status codes stay.
-fn without_values(line: &str) -> String {
-    let mut words: Vec<&str> = Vec::new();
-    let mut open_quote: Option<char> = None;
-    for word in line.split_whitespace() {
-        // The rest of a quoted string belongs to the placeholder of its first word.
-        if let Some(quote) = open_quote {
-            if word.contains(quote) {
-                open_quote = None;
-            }
-            continue;
-        }
-
-        // An apostrophe within a word opens no string.
-        let quote = word.chars().find(|&c| c == '"' || (c == '\'' && word.starts_with(c)));
-        open_quote = quote.filter(|&quote| word.matches(quote).count() == 1);
-
-        // The status code of an HTTP response is a cause, not a value.
-        let is_status = words.ends_with(&["responded", "with"]);
-        let has_digit = word.contains(|c: char| c.is_ascii_digit());
-        let is_value = quote.is_some() || (has_digit && !is_status && !is_source_position(word));
-        words.push(if is_value { ANY } else { word });
-    }
-    words.join(" ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -114,20 +70,5 @@ mod tests {
         let html = folded(text).to_string();
         assert!(html.contains(r#"</summary><pre class="trace" tabindex="0">  at a"#), "{html}");
         assert_eq!(folded("short").to_string(), r#"<span class="reason">short</span>"#);
-    }
-
-    #[test]
-    fn a_pattern_omits_values_and_keeps_causes() {
-        for (detail, expected) in [
-            ("KeyError: 'amount' (app.py:17)\n  app.py:17 in handle", "KeyError: … (app.py:17)"),
-            ("Error: no rate (yet) for EUR (src/index.ts:4)", "Error: … (src/index.ts:4)"),
-            ("order o-17 isn't 'paid in full', but \"new\"", "order … isn't … but …"),
-            ("missing field `id` at line 1 column 20", "missing field `id` at line … column …"),
-            ("panicked at src/lib.rs:7:5: / index 9", "panicked at src/lib.rs:7:5: / index …"),
-            ("the receiver responded with 410: id 7", "the receiver responded with 410: id …"),
-            ("", ""),
-        ] {
-            assert_eq!(pattern(detail), expected);
-        }
     }
 }

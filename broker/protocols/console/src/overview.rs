@@ -78,6 +78,8 @@ fn stats(history: &History) -> [Stat; 3] {
 struct Disk {
     title: String,
     value: String,
+    /// The used and the free space, as text. Empty if the log is in an object store.
+    space: String,
     /// The width of the usage bar, out of [`DISK_BAR_WIDTH`].
     width: f32,
 }
@@ -88,7 +90,8 @@ impl Disk {
         let free = status.disk_free_bytes;
         if !status.is_on_disk() {
             let value = text::bytes(&status.journal_bytes);
-            return Self { title: "Log, in the cluster's store".into(), value, width: 0.0 };
+            let title = "Log, in the cluster's store".to_owned();
+            return Self { title, value, space: String::new(), width: 0.0 };
         }
 
         // Early samples only reflect the allocations of the startup.
@@ -104,7 +107,12 @@ impl Disk {
         };
 
         let usage = used as f32 / (used + free) as f32;
-        Self { title, value: format!("{:.0} %", usage * 100.0), width: usage * DISK_BAR_WIDTH }
+        Self {
+            title,
+            value: format!("{:.0} %", usage * 100.0),
+            space: format!("{} used, {} free", text::bytes(&used), text::bytes(&free)),
+            width: usage * DISK_BAR_WIDTH,
+        }
     }
 }
 
@@ -169,7 +177,7 @@ async fn recent_events(broker: &dyn Broker, now: Timestamp) -> Vec<Event> {
         match broker.call_all(ops::AuditLs(query)).await {
             Ok(entries) => events.extend(entries.into_iter().rev().map(Event::from)),
             Err(rejection) => {
-                events.push(Event { at: now, who: None, text: rejection.text, count: 1 })
+                events.push(Event { at: now, protocol: None, text: rejection.text, count: 1 })
             }
         }
     }

@@ -9,7 +9,7 @@ use askama::Template;
 use axum::extract::{Path, Query};
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{DeploymentName, StartPosition, World};
+use logmill_model::{DeploymentName, StartPosition, World, format_entry_name};
 use logmill_wire::{
     RepairChoices, ReplayBaseline, ReplayDescription, ReplayDifference, ReplayId, ReplayMode,
     ReplayOutcome, ReplayRequest, ReplayState, StateDifference, StateValue, VersionDescription,
@@ -143,6 +143,18 @@ struct Show {
     active: Option<u32>,
 }
 
+impl Show {
+    /// Returns the CSS class that colors the tag of the replay's state.
+    fn state_class(&self) -> &'static str {
+        match self.description.state {
+            ReplayState::Done => "",
+            ReplayState::Incomplete => "warn",
+            ReplayState::Failed => "bad",
+            _ => "off",
+        }
+    }
+}
+
 async fn show(
     Extension(broker): BrokerExt,
     Path(id): Path<String>,
@@ -219,7 +231,7 @@ impl From<&StateDifference> for StateRow {
             value::text(Some(value)) + &due.unwrap_or_default()
         });
         let key = value::key(either.map(|entry| &entry.key[..]));
-        let name = either.and_then(|entry| entry.name.clone()).unwrap_or_default();
+        let name = format_entry_name(either.and_then(|entry| entry.name.as_deref()).unwrap_or(""));
         Self { key, name, before, after }
     }
 }

@@ -14,7 +14,7 @@ use axum::extract::{Path, Query};
 use axum::response::{IntoResponse as _, Redirect};
 use axum::routing::get;
 use axum::{Extension, Router};
-use logmill_model::{DeploymentName, Due, TimeDomain, Timestamp, World};
+use logmill_model::{DeploymentName, Due, TimeDomain, Timestamp, World, format_entry_name};
 use logmill_wire::{DeploymentDescription, StateLane, StateValue, StreamLaneDescription, ops};
 use serde::Deserialize;
 
@@ -99,7 +99,7 @@ impl KeyRow {
     fn new(values: &[StateValue], selection: &Selection, clocks: &Clocks<'_>) -> Self {
         let first = &values[0];
         let describe = |found: &StateValue| match &found.name {
-            Some(name) => format!("{name} = {}", value::summary(&found.value)),
+            Some(name) => format!("{} = {}", format_entry_name(name), value::summary(&found.value)),
             None => value::summary(&found.value),
         };
         let described: Vec<String> = values.iter().map(describe).collect();
@@ -136,7 +136,7 @@ impl Entry {
         let bytes_max = if selection.complete { usize::MAX } else { EXCERPT_BYTES_MAX };
         let (shown, is_complete) = value::excerpt(&found.value, bytes_max);
         let name = match &found.name {
-            Some(name) => label(name.as_bytes()),
+            Some(name) => label(format_entry_name(name).as_bytes()),
             None => "Value".to_owned(),
         };
         Self {

@@ -25,6 +25,8 @@ use crate::{Broker, ErrorResponse, Event, History, SAMPLE_INTERVAL, Visitor, pag
 
 /// Included in every untrusted string.
 const HOSTILE: &str = "<script>alert('x')</script>";
+/// The stored name of a window's entry.
+const WINDOW: &str = "week/00000001485752400000";
 
 struct FakeBroker {
     visitor: Visitor,
@@ -49,7 +51,8 @@ fn deployment() -> Value {
         "settings": {"world": "consumer", "on": ["in"], "config": [["k", HOSTILE]], "from": "latest",
             "max_attempts": 5, "backoff": "fixed:1s", "on_failure": "dead-letter", "dlq": "triage.dlq", "out": [],
             "order": Order::default(), "max_parked": DeliverySpec::UNLIMITED,
-            "idempotency": Idempotency::None, "idempotency_window_ms": Idempotency::WINDOW_MS},
+            "idempotency": Idempotency::None, "idempotency_window_ms": Idempotency::WINDOW_MS,
+            "http": {"hosts": ["tax.example:8443"]}},
         "limits": {"memory_bytes": 1 << 26, "deadline_ms": 1000, "max_state_bytes": 8_u64 << 30},
         "sources": ["in"],
         "lanes": [{"topic": "in", "partition": 0, "cursor": 1, "lag": 1204, "parked": 1, "in_flight": 0,
@@ -136,7 +139,8 @@ fn respond(request: &Request) -> Value {
         R::StateRead(_) => (
             "state_page",
             json!({"values": [{"topic": "in", "partition": 0, "key": HOSTILE, "name": HOSTILE,
-                "value": HOSTILE, "due": ["event", 1, true]}], "next": "x"}),
+                "value": HOSTILE, "due": ["event", 1, true]},
+                {"lane": 0, "key": "ada", "name": WINDOW, "value": "7"}], "next": "x"}),
         ),
         R::ModuleLogs(_) => (
             "log",
@@ -200,6 +204,8 @@ fn timeline() -> Value {
             "attempt": 1, "verdict": "retry", "reason": "error", "detail": HOSTILE},
         {"ts": 3000, "event": "state", "deployment": "triage", "name": HOSTILE, "change": "set",
             "before": value, "after": value, "attempts": 2},
+        {"ts": 2500, "event": "timer-fired", "deployment": "triage", "name": WINDOW, "record": record,
+            "due_ts": 1, "clock": "event"},
         {"ts": 2000, "event": "record", "record": record, "value": value},
     ]})
 }
@@ -355,7 +361,7 @@ impl Broker for FakeBroker {
 
     fn warnings(&self) -> Vec<Event> {
         let at = Timestamp(SAMPLE_INTERVAL.as_millis() as u64);
-        vec![Event { at, who: Some(HOSTILE.into()), text: HOSTILE.into(), count: 2 }]
+        vec![Event { at, protocol: None, text: HOSTILE.into(), count: 2 }]
     }
 
     fn history<'a>(&'a self, chart: Option<&'a DeploymentName>) -> BoxFuture<'a, History> {
@@ -581,6 +587,17 @@ async fn a_timeline_searches_once_and_says_that_it_is_partial() {
 }
 
 #[tokio::test]
+async fn a_window_is_named_by_its_time() {
+    let (console, _) = console(false);
+    for path in ["/deployments/triage/state", "/deployments/triage/state?key=k", "/timeline?key=k"]
+    {
+        let (_, page) = get(&console, path).await;
+        assert!(page.contains("week/2017-01-30T05:00:00Z"), "{path}: {page}");
+        assert!(!page.contains(WINDOW), "{path}: {page}");
+    }
+}
+
+#[tokio::test]
 async fn a_search_reports_what_it_left_out_and_is_not_live() {
     let (console, _) = console(false);
     let (_, page) = get(&console, "/topics/in/search?where=true&from=-30s").await;
@@ -629,6 +646,8 @@ async fn the_topology_links_visible_nodes_and_marks_problems() {
         "consumer · paused",
         "lag 1,204",
         "in → triage",
+        "triage → tax.example:8443",
+        r#"<a href="/topology?focus=tax.example%3A8443">"#,
     ] {
         assert!(page.contains(text), "{text}: {page}");
     }

@@ -1,5 +1,11 @@
 //! The timeline page: the events of one record key, newest first. Its search is expensive, so the
 //! page does not update live.
+//!
+//! A busy key has thousands of events, so the page limits its height in three ways. It requests
+//! [`EVENTS_MAX`] events at a time, each event is one line until the user opens it, and the events
+//! of a large commit are folded.
+
+use std::collections::BTreeMap;
 
 use askama::Template;
 use axum::extract::Query;
@@ -16,6 +22,12 @@ use serde::Deserialize;
 use crate::broker::{BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, render};
 use crate::{failure, form, text, value};
+
+/// The number of events after which a page ends. The broker adds all other events of the page's
+/// oldest millisecond, of which a large commit can have hundreds.
+const EVENTS_MAX: u32 = 40;
+/// The number of events that stay visible when those with the same time are folded into one line.
+const UNFOLDED_MAX: usize = 4;
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/timeline", get(show))
@@ -48,7 +60,7 @@ struct Show {
 }
 
 struct Found {
-    rows: Vec<Row>,
+    moments: Vec<Moment>,
     /// The start of the time range that was searched, as text.
     since: String,
     /// The end of the time range that was searched, as text.
@@ -61,6 +73,14 @@ struct Found {
     command: String,
 }
 
+/// The events that have the same time, usually because they are in one commit.
+struct Moment {
+    /// The events that the page always shows.
+    rows: Vec<Row>,
+    /// The other events, which the page shows on request.
+    folded: Vec<Row>,
+}
+
 /// One event, formatted for display.
 struct Row {
     /// A short name for the kind of event.
@@ -70,6 +90,8 @@ struct Row {
     time: String,
     ago: String,
     summary: String,
+    /// The start of the event's error text or values, which follows the summary on its line.
+    preview: String,
     links: Vec<Link>,
     /// The state value before the event, if it is known.
     before: Option<String>,
@@ -101,8 +123,9 @@ async fn show(Extension(broker): BrokerExt, Query(selection): Query<Selection>) 
     }
 
     let now = broker.now();
+    let moments = page.events.chunk_by(|a, b| a.ts == b.ts);
     let found = Found {
-        rows: page.events.iter().map(|event| Row::new(event, now)).collect(),
+        moments: moments.map(|events| Moment::new(events, now)).collect(),
         since: text::time(&page.next.unwrap_or(page.from)),
         until: text::time(&page.to),
         earlier: selection.earlier(&page),
@@ -122,7 +145,7 @@ impl Selection {
             topics: topics.map(str::parse::<TopicName>).collect::<Result<_, _>>()?,
             from: form::position(&self.from)?,
             to: form::position(&self.to)?,
-            max: None,
+            max: Some(EVENTS_MAX),
         })
     }
 
@@ -146,6 +169,26 @@ fn command(key: &str, query: &TimelineQuery) -> String {
     words.join(" ")
 }
 
+impl Moment {
+    fn new(events: &[TimelineEvent], now: Timestamp) -> Self {
+        let mut rows: Vec<Row> = events.iter().map(|event| Row::new(event, now)).collect();
+        // Folding a single event would save no line.
+        let has_many = rows.len() > UNFOLDED_MAX + 1;
+        let folded = if has_many { rows.split_off(UNFOLDED_MAX) } else { Vec::new() };
+        Self { rows, folded }
+    }
+
+    /// Counts the folded events by their kind, as in `50 × attempt, 2 × dead letter`.
+    fn folded_kinds(&self) -> String {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for row in &self.folded {
+            *counts.entry(row.label).or_default() += 1;
+        }
+        let counts = counts.iter().map(|(label, count)| format!("{count} × {label}"));
+        counts.collect::<Vec<_>>().join(", ")
+    }
+}
+
 impl Row {
     fn new(TimelineEvent { ts, kind }: &TimelineEvent, now: Timestamp) -> Self {
         let (label, class) = label_and_class(kind);
@@ -157,6 +200,7 @@ impl Row {
             time: format!("{}.{:03}", text::time(ts), ts.0 % 1000),
             ago: text::ago(ts, &now),
             summary: failure::printable(&kind.summary()),
+            preview: preview(kind),
             links: links(kind),
             before: before.map(shown),
             after: after.map(shown),
@@ -164,6 +208,17 @@ impl Row {
             detail: kind.detail().map(failure::printable),
         }
     }
+}
+
+/// Returns the first line of an event's error text, or else the start of its values.
+fn preview(kind: &TimelineKind) -> String {
+    if let Some(detail) = kind.detail() {
+        return failure::first_line(detail);
+    }
+    let (before, after) = kind.values();
+    let values = before.into_iter().chain(after);
+    let values = values.map(|found| value::preview(Some(found.text().as_bytes())));
+    values.collect::<Vec<_>>().join(" → ")
 }
 
 /// Returns the short name of an event's kind, and the CSS class that colors it.
@@ -234,6 +289,18 @@ mod tests {
         let row = Row::new(&TimelineEvent { ts: Timestamp(0), kind }, Timestamp(0));
         assert_eq!(row.detail.as_deref(), Some("\\u{1b}[2J\n  at a"));
         assert!(!row.summary.contains('\u{1b}'), "{}", row.summary);
+    }
+
+    #[test]
+    fn the_events_of_a_large_commit_are_folded() {
+        let record = RecordSource { topic: "in".into(), partition: 0, offset: Offset(0) };
+        let kind = TimelineKind::Record { record, value: None, writer: None, waiting: Vec::new() };
+        let events = vec![TimelineEvent { ts: Timestamp(0), kind }; 300];
+
+        let large = Moment::new(&events, Timestamp(0));
+        assert_eq!(large.rows.len(), UNFOLDED_MAX);
+        assert_eq!(large.folded_kinds(), "296 × record");
+        assert!(Moment::new(&events[..5], Timestamp(0)).folded.is_empty());
     }
 
     #[test]

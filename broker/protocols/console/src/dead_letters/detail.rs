@@ -10,7 +10,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use logmill_model::{
     DeadLetter, HttpOutput, LaterFailure, Offset, ReadRecord, Record, RecordSource, StartPosition,
-    Timestamp, TopicName,
+    Timer, Timestamp, TopicName, format_entry_name,
 };
 use logmill_wire::{
     DeadLetterEdit, DeadLetterStatus, DeploymentDescription, DeploymentStatus, TopicDescription,
@@ -49,6 +49,8 @@ struct Show {
     key: String,
     /// The path of the timeline of the failed record's key, or `None` if it has no key.
     timeline: Option<String>,
+    /// The readable name of the timer that failed, or `None` if the dead letter is not a timer.
+    timer: Option<String>,
     value: String,
     /// The value as the edit form shows it, or `None` if it is binary or too large to edit.
     editable: Option<String>,
@@ -100,6 +102,7 @@ async fn show(
 
     let key = value::key(record.key.as_deref());
     let timeline = crate::timeline::path(source_key(&record, &cause));
+    let timer = Timer::try_from(&record).ok().map(|timer| format_entry_name(&timer.entry.name));
     let editable = value::editable(record.value.as_deref());
 
     let to = Some(offset.next());
@@ -129,6 +132,7 @@ async fn show(
         cause,
         key,
         timeline,
+        timer,
         value,
         editable,
         calls: DeadLetter::calls(&record),

@@ -11,13 +11,15 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use logmill_model::limits::DEAD_LETTERS_MAX;
-use logmill_model::{DeadLetter, DeploymentName, Offset, ReadRecord, Record, Timestamp};
+use logmill_model::{
+    CauseGroup, CauseGroups, DeadLetter, DeploymentName, Offset, ReadRecord, Record,
+};
 use logmill_wire::{
     DeadLetterStatus, DeadLettersMarked, DeploymentDescription, Mode, PartitionDescription, ops,
 };
 
 use crate::broker::{Broker, ErrorResponse};
-use crate::{failure, text, value};
+use crate::{text, value};
 
 /// The number of open dead letters after which the search of a partition stops.
 const FOUND_MAX: usize = 5000;
@@ -37,23 +39,6 @@ pub(super) struct Entry {
     /// Whether the failed record's event time is behind the watermark, so that it would be late if
     /// it were redriven now. Always false unless the search has found this dead letter.
     pub(super) is_late: bool,
-}
-
-/// Dead letters with the same cause.
-pub(super) struct Group {
-    pub(super) reason: String,
-    /// The error text that the dead letters share once [`failure::pattern`] has replaced its
-    /// variable parts.
-    pub(super) detail: String,
-    /// The error text of the newest dead letter.
-    pub(super) example: String,
-    /// Whether the error text of any dead letter in the group differs from that of the newest one.
-    pub(super) has_variants: bool,
-    pub(super) count: u64,
-    /// The version of the deployment that failed first with this cause.
-    pub(super) version: u32,
-    /// When the first failure with this cause happened.
-    pub(super) since: Timestamp,
 }
 
 /// Finds the newest open dead letters of a deployment, newest first.
@@ -115,31 +100,12 @@ async fn search(
 }
 
 /// Groups dead letters by cause, largest group first.
-pub(super) fn groups(entries: &[Entry]) -> Vec<Group> {
-    let mut groups: BTreeMap<(&str, String), Group> = BTreeMap::new();
-    for Entry { cause, .. } in entries {
-        let DeadLetter { reason, detail, version, first_failed_ts, .. } = cause;
-        let pattern = failure::pattern(detail);
-        let group = groups.entry((reason.as_str(), pattern.clone())).or_insert_with(|| Group {
-            reason: reason.clone(),
-            detail: pattern,
-            example: detail.clone(),
-            has_variants: false,
-            count: 0,
-            version: *version,
-            since: *first_failed_ts,
-        });
-        group.count += 1;
-        group.has_variants |= *detail != group.example;
-        if *first_failed_ts < group.since {
-            group.version = *version;
-            group.since = *first_failed_ts;
-        }
+pub(super) fn groups(entries: &[Entry]) -> Vec<CauseGroup> {
+    let mut groups = CauseGroups::new(entries.len());
+    for entry in entries {
+        groups.add(&entry.cause);
     }
-
-    let mut groups: Vec<_> = groups.into_values().collect();
-    groups.sort_by_key(|group| Reverse(group.count));
-    groups
+    groups.into_sorted()
 }
 
 impl Entry {
@@ -231,51 +197,4 @@ fn with_progress(mut error: ErrorResponse, done: u64) -> ErrorResponse {
         );
     }
     error
-}
-
-#[cfg(test)]
-mod tests {
-    use logmill_model::{FailureReason, ModuleDigest, RecordSource};
-
-    use super::*;
-
-    fn entry(detail: &str, version: u32, at: u64) -> Entry {
-        let source = RecordSource { topic: "in".into(), partition: 0, offset: Offset(at) };
-        let reason = FailureReason::Rejected;
-        let digest = ModuleDigest([0; 32]);
-        let mut cause = DeadLetter::new(reason, detail, source, "d", version, digest);
-        cause.first_failed_ts = Timestamp(at);
-        Entry::from_record(0, Offset(at), &cause.attach_to(&Record::default())).unwrap()
-    }
-
-    #[test]
-    fn details_that_differ_only_in_a_value_are_one_group() {
-        let details = [
-            "KeyError: 'a' (app.py:7)\n x",
-            "KeyError: 'b' (app.py:7)",
-            "KeyError: 'a' (app.py:9)",
-        ];
-        let groups = groups(&details.map(|detail| entry(detail, 1, 1)));
-        let groups: Vec<_> = groups
-            .iter()
-            .map(|group| (group.example.as_str(), group.count, group.has_variants))
-            .collect();
-        assert_eq!(groups, [(details[0], 2, true), (details[2], 1, false)]);
-    }
-
-    #[test]
-    fn a_group_says_that_its_details_differ_after_the_first_line() {
-        let details = ["invalid order:\n  no amount", "invalid order:\n  fraud"];
-        assert!(groups(&details.map(|detail| entry(detail, 1, 1)))[0].has_variants);
-    }
-
-    #[test]
-    fn a_group_names_the_first_version_that_failed() {
-        let groups = groups(&[entry("b", 3, 9), entry("a", 2, 8), entry("b", 2, 7)]);
-        let groups: Vec<_> = groups
-            .iter()
-            .map(|group| (group.detail.as_str(), group.count, group.version, group.since.0))
-            .collect();
-        assert_eq!(groups, [("b", 2, 2, 7), ("a", 1, 2, 8)]);
-    }
 }

@@ -1,32 +1,37 @@
-//! The graph of topics and deployments for the topology page, and the selection of a part of it.
-//! Does no IO.
+//! The graph of topics, deployments and APIs for the topology page, and the selection of a part of
+//! it. Does no IO.
+//!
+//! An *API* is a host that a module may send HTTP requests to, or the URL of a webhook.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use logmill_model::{Exchange, TopicName};
+use logmill_model::{DeploymentSpec, Exchange, TopicName};
 use logmill_wire::{DeploymentDescription, ProblemKind, TopicDescription};
 
 use crate::{History, overview, text};
 
 /// The maximum length of a node's label, in characters. Longer names are shortened.
 const LABEL_CHARS_MAX: usize = 22;
+/// The [`kind`](Node::kind) of the node of an API.
+const API: &str = "API";
 
-/// Topics and deployments, with the flow of records between them.
+/// Topics, deployments and APIs, with the flow of records between them.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
     pub(super) nodes: Vec<Node>,
     pub(super) edges: Vec<Edge>,
 }
 
-/// A topic or a deployment.
+/// A topic, a deployment or an API.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Node {
     pub(super) name: String,
-    /// `topic`, `dead-letter topic`, or the kind of a deployment.
+    /// `topic`, `dead-letter topic`, `API`, or the kind of a deployment.
     pub(super) kind: &'static str,
-    /// The path of the node's own page.
+    /// The path of the node's own page. An API has none, and links to the topology around it.
     pub(super) link: String,
-    /// A line of text with the node's rate, and its number of records or its lag.
+    /// A line of text with the node's rate, and its number of records or its lag. For an API, it
+    /// counts the deployments that may call it.
     pub(super) figures: String,
     /// The most urgent problem of a deployment, if it has any.
     pub(super) problem: Option<ProblemKind>,
@@ -37,7 +42,7 @@ pub(super) struct Node {
 pub(super) struct Edge {
     pub(super) from: usize,
     pub(super) to: usize,
-    /// The CSS class: `records`, `table` or `dead-letters`.
+    /// The CSS class: `records`, `table`, `dead-letters` or `requests`.
     pub(super) class: &'static str,
 }
 
@@ -48,6 +53,15 @@ fn alternate_node(
     index: impl Fn(&TopicName) -> Option<usize>,
 ) -> Option<usize> {
     exchange.alternate.as_ref()?.topics().find_map(|topic| index(&topic))
+}
+
+/// Returns the names of the APIs that a deployment may call: the hosts that its module was granted,
+/// or the URL of a webhook without its scheme and query.
+fn apis(spec: &DeploymentSpec) -> Vec<String> {
+    let Some(webhook) = spec.webhook() else { return spec.http().hosts.clone() };
+    let url = webhook.url.split(['?', '#']).next().unwrap_or_default();
+    let address = url.split_once("://").map_or(url, |(_, address)| address);
+    vec![address.trim_end_matches('/').to_owned()]
 }
 
 impl Graph {
@@ -79,6 +93,7 @@ impl Graph {
 
         let index = |topic: &TopicName| indexes.get(topic).copied();
         let mut edges = BTreeSet::new();
+        let mut callers_by_api: BTreeMap<String, BTreeSet<usize>> = BTreeMap::new();
         for deployment in deployments {
             let own = graph.nodes.len();
             graph.nodes.push(Node::from_deployment(deployment, history));
@@ -89,6 +104,14 @@ impl Graph {
             edges.extend(spec.tables().iter().filter_map(index).map(reads("table")));
             edges.extend(spec.outputs().filter_map(index).map(writes("records")));
             edges.extend(spec.dlq().and_then(index).map(writes("dead-letters")));
+            for api in apis(spec) {
+                callers_by_api.entry(api).or_default().insert(own);
+            }
+        }
+        for (api, callers) in callers_by_api {
+            let to = graph.nodes.len();
+            graph.nodes.push(Node::from_api(api, callers.len()));
+            edges.extend(callers.into_iter().map(|from| Edge { from, to, class: "requests" }));
         }
         for topic in topics {
             if let Some(exchange) = &topic.exchange
@@ -134,6 +157,20 @@ impl Graph {
         let connected = self.edges.iter().flat_map(|edge| [edge.from, edge.to]);
         let mut seen = BTreeSet::new();
         near.into_iter().chain(connected).chain(all).filter(|&node| seen.insert(node)).collect()
+    }
+
+    /// Splits the graph into the parts that no edge connects, in the order of their first nodes.
+    pub(super) fn connected_parts(&self) -> Vec<Self> {
+        let mut parts = Vec::new();
+        let mut seen: BTreeSet<usize> = BTreeSet::new();
+        for node in 0..self.nodes.len() {
+            if !seen.contains(&node) {
+                let connected = self.neighborhood(&[node], usize::MAX);
+                parts.push(self.subgraph(&connected));
+                seen.extend(connected);
+            }
+        }
+        parts
     }
 
     /// Returns the graph of the `kept` nodes and the edges between them. The nodes stay in their
@@ -183,9 +220,23 @@ impl Node {
         }
     }
 
+    fn from_api(name: String, callers: usize) -> Self {
+        Self {
+            kind: API,
+            link: format!("/topology?focus={}", text::encoded(&name)),
+            figures: format!("used by {}", text::counted(&(callers as u64), "deployment")),
+            problem: None,
+            name,
+        }
+    }
+
     /// Returns the CSS classes for the node's shape and color.
     pub(super) fn class(&self) -> String {
-        let shape = if self.kind.ends_with("topic") { "topic" } else { "deployment" };
+        let shape = match self.kind {
+            API => "api",
+            "topic" | "dead-letter topic" => "topic",
+            _ => "deployment",
+        };
         format!("{shape} {}", self.problem.as_ref().map_or("", overview::class))
     }
 
@@ -197,20 +248,22 @@ impl Node {
         }
     }
 
-    /// Returns the node's name, with the middle left out if it is too long. Names are ASCII, so
-    /// slicing them is safe.
+    /// Returns the node's name, with the middle left out if it is too long.
     pub(super) fn label(&self) -> String {
-        let name = &self.name;
-        if name.len() <= LABEL_CHARS_MAX {
-            return name.clone();
+        let chars: Vec<char> = self.name.chars().collect();
+        if chars.len() <= LABEL_CHARS_MAX {
+            return self.name.clone();
         }
         let half = LABEL_CHARS_MAX / 2;
-        format!("{}…{}", &name[..half - 1], &name[name.len() - half..])
+        let start: String = chars[..half - 1].iter().collect();
+        let end: String = chars[chars.len() - half..].iter().collect();
+        format!("{start}…{end}")
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::{DeploymentKind, World};
 
     use super::*;
 
@@ -235,6 +288,15 @@ mod tests {
     }
 
     #[test]
+    fn the_api_of_a_webhook_is_its_url_without_the_scheme_and_query() {
+        let mut spec = DeploymentSpec::new(&"hook".parse().unwrap(), World::Webhook);
+        if let DeploymentKind::Webhook { target, .. } = &mut spec.kind {
+            target.url = "https://example.com/orders?token=secret".to_owned();
+        }
+        assert_eq!(apis(&spec), ["example.com/orders"]);
+    }
+
+    #[test]
     fn a_neighborhood_extends_upstream_and_downstream() {
         let graph = chain(9);
         let near = graph.neighborhood(&[4], 2);
@@ -242,6 +304,15 @@ mod tests {
         let part = graph.subgraph(&near);
         assert_eq!(part.nodes[0].name, "2");
         assert_eq!(part.edges, chain(5).edges);
+    }
+
+    #[test]
+    fn a_graph_splits_into_its_connected_parts() {
+        let mut graph = chain(6);
+        graph.edges.retain(|edge| edge.to != 3 && edge.to != 5);
+        let parts = graph.connected_parts();
+        let sizes: Vec<_> = parts.iter().map(|part| (part.nodes.len(), part.edges.len())).collect();
+        assert_eq!(sizes, [(3, 2), (2, 1), (1, 0)]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Lays out a directed graph in *layers*, which are columns from left to right, by Sugiyama's
+//! Lays out a directed graph in *layers*, which are rows from top to bottom, by Sugiyama's
 //! method. Does no IO.
 //!
 //! 1. Edges that close a cycle are *reversed*.
@@ -16,17 +16,15 @@ use std::fmt::Write as _;
 /// The width of a node, in pixels.
 pub(super) const NODE_WIDTH: i32 = 184;
 /// The height of a node, in pixels.
-pub(super) const NODE_HEIGHT: i32 = 62;
-/// The distance between the left sides of two layers.
-const LAYER_WIDTH: i32 = NODE_WIDTH + 48;
-/// The vertical space between two slots of a layer.
+pub(super) const NODE_HEIGHT: i32 = 58;
+/// The distance between the tops of two layers.
+const LAYER_HEIGHT: i32 = NODE_HEIGHT + 34;
+/// The horizontal space between two slots of a layer.
 const GAP: i32 = 16;
-/// How far below the other edges a reversed edge attaches to its nodes, so that the two never
-/// coincide.
-const REVERSED_OFFSET: i32 = 14;
-/// The number of columns in the grid of nodes without edges, which is below the rest.
-const GRID_COLUMNS: i32 = 4;
-/// How often the layers are sorted from left to right and back.
+/// How far to the right of the other edges a reversed edge attaches to its nodes, so that the two
+/// never coincide.
+const REVERSED_OFFSET: i32 = 32;
+/// How often the layers are sorted from top to bottom and back.
 const SWEEPS: usize = 4;
 
 /// A position in pixels, from the top left.
@@ -51,10 +49,10 @@ pub(super) struct Layout {
 #[derive(Default)]
 struct Slot {
     layer: usize,
-    /// The height of a node, or 0 for a waypoint.
-    height: i32,
-    /// The vertical position of the slot's center.
-    y: i32,
+    /// The width of a node, or 0 for a waypoint.
+    width: i32,
+    /// The horizontal position of the slot's center.
+    x: i32,
     /// The indexes of the connected slots in the previous layer.
     before: Vec<usize>,
     /// The indexes of the connected slots in the next layer.
@@ -62,41 +60,32 @@ struct Slot {
 }
 
 impl Slot {
-    fn x(&self) -> i32 {
-        self.layer as i32 * LAYER_WIDTH
+    fn top(&self) -> i32 {
+        self.layer as i32 * LAYER_HEIGHT
+    }
+
+    fn left(&self) -> i32 {
+        self.x - self.width / 2
+    }
+
+    fn right(&self) -> i32 {
+        self.x + self.width / 2
     }
 }
 
 /// Lays out `count` nodes. Each edge joins two different nodes, given by their indexes.
 pub(super) fn lay_out(count: usize, edges: &[(usize, usize)]) -> Layout {
-    let node = |layer| Slot { layer, height: NODE_HEIGHT, ..Slot::default() };
+    let node = |layer| Slot { layer, width: NODE_WIDTH, ..Slot::default() };
     let mut slots: Vec<Slot> = assign_layers(count, edges).into_iter().map(node).collect();
     let routes: Vec<_> = edges.iter().map(|&(from, to)| add_route(&mut slots, from, to)).collect();
+    place(&mut slots);
 
-    // The connected components are stacked from top to bottom.
-    let mut top = 0;
-    let mut is_placed = vec![false; slots.len()];
-    let mut isolated = Vec::new();
-    for node in 0..count {
-        if slots[node].before.is_empty() && slots[node].after.is_empty() {
-            isolated.push(node);
-        } else if !is_placed[node] {
-            let layers = component(&slots, node, &mut is_placed);
-            top = place(&mut slots, layers, top) + 2 * GAP;
-        }
-    }
-
-    for (index, node) in (0..).zip(isolated) {
-        slots[node].layer = (index % GRID_COLUMNS) as usize;
-        slots[node].y = top + index / GRID_COLUMNS * (NODE_HEIGHT + GAP) + NODE_HEIGHT / 2;
-    }
-
-    let corner = |slot: &Slot| Point { x: slot.x(), y: slot.y - NODE_HEIGHT / 2 };
+    let corner = |slot: &Slot| Point { x: slot.left(), y: slot.top() };
     Layout {
         nodes: slots[..count].iter().map(corner).collect(),
         edges: routes.iter().map(|route| path(&slots, route)).collect(),
-        width: slots.iter().map(|slot| slot.x() + NODE_WIDTH).max().unwrap_or(0),
-        height: slots.iter().map(|slot| slot.y + slot.height / 2).max().unwrap_or(0),
+        width: slots.iter().map(Slot::right).max().unwrap_or(0),
+        height: slots.iter().map(|slot| slot.top() + NODE_HEIGHT).max().unwrap_or(0),
     }
 }
 
@@ -168,13 +157,13 @@ fn assign_layers(count: usize, edges: &[(usize, usize)]) -> Vec<usize> {
 /// Adds the waypoints of an edge, and returns its slots from source to target.
 fn add_route(slots: &mut Vec<Slot>, from: usize, to: usize) -> Vec<usize> {
     let is_reversed = slots[from].layer > slots[to].layer;
-    let (left, right) = if is_reversed { (to, from) } else { (from, to) };
-    let mut route = vec![left];
-    for layer in slots[left].layer + 1..slots[right].layer {
+    let (upper, lower) = if is_reversed { (to, from) } else { (from, to) };
+    let mut route = vec![upper];
+    for layer in slots[upper].layer + 1..slots[lower].layer {
         route.push(slots.len());
         slots.push(Slot { layer, ..Slot::default() });
     }
-    route.push(right);
+    route.push(lower);
     for pair in route.windows(2) {
         slots[pair[0]].after.push(pair[1]);
         slots[pair[1]].before.push(pair[0]);
@@ -185,13 +174,14 @@ fn add_route(slots: &mut Vec<Slot>, from: usize, to: usize) -> Vec<usize> {
     route
 }
 
-/// Returns the slots that are connected to `start`, by layer, and sets `is_placed` for each of
-/// them.
-fn component(slots: &[Slot], start: usize, is_placed: &mut [bool]) -> Vec<Vec<usize>> {
+/// Groups the slots by layer. They are in the order of a depth-first search, so that connected
+/// slots start near each other.
+fn group_by_layer(slots: &[Slot]) -> Vec<Vec<usize>> {
     let mut layers: Vec<Vec<usize>> = Vec::new();
-    let mut stack = vec![start];
+    let mut is_seen = vec![false; slots.len()];
+    let mut stack: Vec<usize> = (0..slots.len()).rev().collect();
     while let Some(index) = stack.pop() {
-        if std::mem::replace(&mut is_placed[index], true) {
+        if std::mem::replace(&mut is_seen[index], true) {
             continue;
         }
         let slot = &slots[index];
@@ -202,9 +192,9 @@ fn component(slots: &[Slot], start: usize, is_placed: &mut [bool]) -> Vec<Vec<us
     layers
 }
 
-/// Sets the vertical positions of one connected component so that it starts at `top`, and returns
-/// its bottom.
-fn place(slots: &mut [Slot], mut layers: Vec<Vec<usize>>, top: i32) -> i32 {
+/// Sets the horizontal positions of all slots, so that the leftmost one starts at 0.
+fn place(slots: &mut [Slot]) {
+    let mut layers = group_by_layer(slots);
     for _ in 0..SWEEPS {
         for layer in &mut layers {
             align(slots, layer, |slot| &slot.before);
@@ -217,57 +207,54 @@ fn place(slots: &mut [Slot], mut layers: Vec<Vec<usize>>, top: i32) -> i32 {
         align(slots, layer, |slot| &slot.before);
     }
 
-    let all = layers.concat();
-    let highest = all.iter().map(|&index| slots[index].y - slots[index].height / 2).min();
-    let shift = top - highest.unwrap_or(0);
-    for &index in &all {
-        slots[index].y += shift;
+    let left = slots.iter().map(Slot::left).min().unwrap_or(0);
+    for slot in slots {
+        slot.x -= left;
     }
-    all.iter().map(|&index| slots[index].y + slots[index].height / 2).max().unwrap_or(top)
 }
 
 /// Moves the slots of a layer toward the mean position of their `neighbors` without overlaps, and
 /// sorts `layer` by the result.
 fn align(slots: &mut [Slot], layer: &mut [usize], neighbors: fn(&Slot) -> &[usize]) {
     let wanted = |&index: &usize| match neighbors(&slots[index]) {
-        [] => (slots[index].y, index),
-        all => (all.iter().map(|&other| slots[other].y).sum::<i32>() / all.len() as i32, index),
+        [] => (slots[index].x, index),
+        all => (all.iter().map(|&other| slots[other].x).sum::<i32>() / all.len() as i32, index),
     };
     let mut targets: Vec<(i32, usize)> = layer.iter().map(wanted).collect();
-    targets.sort_by_key(|&(y, _)| y);
+    targets.sort_by_key(|&(x, _)| x);
 
     let mut free = i32::MIN;
     let mut excess = 0;
-    for (position, &(y, index)) in targets.iter().enumerate() {
+    for (position, &(x, index)) in targets.iter().enumerate() {
         let slot = &mut slots[index];
-        slot.y = y.max(free + slot.height / 2);
-        free = slot.y + slot.height / 2 + GAP;
-        excess += slot.y - y;
+        slot.x = x.max(free + slot.width / 2);
+        free = slot.right() + GAP;
+        excess += slot.x - x;
         layer[position] = index;
     }
-    // Overlaps were resolved downward, so center the layer again.
+    // Overlaps were resolved to the right, so center the layer again.
     for &index in &*layer {
-        slots[index].y -= excess / targets.len() as i32;
+        slots[index].x -= excess / targets.len() as i32;
     }
 }
 
 /// Returns the SVG path through a route: curves between layers, and lines within them.
 fn path(slots: &[Slot], route: &[usize]) -> String {
     let is_reversed = slots[route[0]].layer > slots[route[1]].layer;
-    let (entry, exit) = if is_reversed { (NODE_WIDTH, 0) } else { (0, NODE_WIDTH) };
-    let y = |slot: &Slot| slot.y + if is_reversed && slot.height > 0 { REVERSED_OFFSET } else { 0 };
+    let (entry, exit) = if is_reversed { (NODE_HEIGHT, 0) } else { (0, NODE_HEIGHT) };
+    let x = |slot: &Slot| slot.x + if is_reversed && slot.width > 0 { REVERSED_OFFSET } else { 0 };
     let mut text = String::new();
     for pair in route.windows(2) {
         let from = &slots[pair[0]];
         let to = &slots[pair[1]];
-        let x0 = from.x() + exit;
-        let y0 = y(from);
-        let x1 = to.x() + entry;
-        let y1 = y(to);
-        let middle = x0.midpoint(x1);
+        let x0 = x(from);
+        let y0 = from.top() + exit;
+        let x1 = x(to);
+        let y1 = to.top() + entry;
+        let middle = y0.midpoint(y1);
         let command = if text.is_empty() { 'M' } else { 'L' };
         // Writing to a string cannot fail.
-        let _ = write!(text, "{command}{x0} {y0}C{middle} {y0} {middle} {y1} {x1} {y1}");
+        let _ = write!(text, "{command}{x0} {y0}C{x0} {middle} {x1} {middle} {x1} {y1}");
     }
     text
 }
@@ -277,23 +264,24 @@ mod tests {
     use super::*;
 
     fn layers(layout: &Layout) -> Vec<i32> {
-        layout.nodes.iter().map(|node| node.x / LAYER_WIDTH).collect()
+        layout.nodes.iter().map(|node| node.y / LAYER_HEIGHT).collect()
     }
 
     #[test]
-    fn a_chain_is_a_straight_line() {
+    fn a_chain_is_a_straight_line_that_is_one_node_wide() {
         let layout = lay_out(3, &[(2, 0), (0, 1)]);
         assert_eq!(layers(&layout), [1, 2, 0]);
-        assert_eq!(layout.height, NODE_HEIGHT);
-        assert_eq!(layout.edges[0], "M184 31C208 31 208 31 232 31");
+        assert_eq!(layout.width, NODE_WIDTH);
+        assert_eq!(layout.edges[0], "M92 58C92 75 92 75 92 92");
         assert_eq!(lay_out(0, &[]), Layout::default());
     }
 
     #[test]
-    fn only_the_edge_that_closes_a_cycle_points_left() {
+    fn only_the_edge_that_closes_a_cycle_points_up() {
         let layout = lay_out(4, &[(3, 0), (0, 1), (1, 2), (2, 0)]);
         assert_eq!(layers(&layout), [1, 2, 3, 0]);
-        let end = format!(" {} {}", LAYER_WIDTH + NODE_WIDTH, layout.nodes[0].y + 45);
+        let x = layout.nodes[0].x + NODE_WIDTH / 2 + REVERSED_OFFSET;
+        let end = format!(" {x} {}", LAYER_HEIGHT + NODE_HEIGHT);
         assert!(layout.edges[3].ends_with(&end), "{layout:?}");
         assert_eq!(layers(&lay_out(2, &[(0, 1), (1, 0)])), [0, 1]);
     }
@@ -301,13 +289,6 @@ mod tests {
     #[test]
     fn a_source_is_next_to_its_reader() {
         assert_eq!(layers(&lay_out(4, &[(0, 1), (1, 2), (3, 2)])), [0, 1, 2, 1]);
-    }
-
-    #[test]
-    fn disconnected_parts_are_stacked_above_isolated_nodes() {
-        let layout = lay_out(5, &[(1, 2), (3, 4)]);
-        let tops: Vec<_> = layout.nodes.iter().map(|node| node.y).collect();
-        assert_eq!(tops, [188, 0, 0, 94, 94]);
     }
 
     #[test]
@@ -325,7 +306,7 @@ mod tests {
                 assert!(node.y >= 0 && node.y + NODE_HEIGHT <= layout.height, "{edges:?}");
                 assert!(node.x >= 0 && node.x + NODE_WIDTH <= layout.width, "{edges:?}");
                 for other in &layout.nodes[..index] {
-                    let is_apart = node.x != other.x || (node.y - other.y).abs() > NODE_HEIGHT;
+                    let is_apart = node.y != other.y || (node.x - other.x).abs() > NODE_WIDTH;
                     assert!(is_apart, "{edges:?}");
                 }
             }
