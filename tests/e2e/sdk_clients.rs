@@ -57,19 +57,47 @@ async fn the_node_client_passes_the_scenarios() {
 #[ignore = "needs python3"]
 async fn the_python_client_passes_its_own_tests() {
     let broker = Broker::start(PROGRAM).await;
-    let arguments = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "--import-mode=importlib"];
     let mut pytest = python(broker.data());
-    pytest.env("STATEFUL_MODULE", logmill_tests::guest("stateful").await);
-    CommandResult::run(pytest.args(arguments).env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1"), b"")
-        .await
-        .ok();
+    pytest.args(["-m", "pytest", "-q", "-p", "no:cacheprovider", "--import-mode=importlib"]);
+    pytest.args(["-p", "logmill_client"]);
+    CommandResult::run(pytest.envs(guests().await), b"").await.ok();
 }
 
 #[tokio::test]
 #[ignore = "needs node"]
 async fn the_node_client_passes_its_own_tests() {
     let broker = Broker::start(PROGRAM).await;
-    CommandResult::run(node(broker.data()).args(["--test", "client.test.mjs"]), b"").await.ok();
+    let mut tests = node(broker.data());
+    tests.args(["--test", "client.test.mjs", "testing.test.mjs"]);
+    CommandResult::run(tests.envs(guests().await), b"").await.ok();
+}
+
+#[tokio::test]
+#[ignore = "long; needs python3"]
+async fn long_running_the_testing_guide_works_in_python() {
+    follow_testing_guide("python").await;
+}
+
+#[tokio::test]
+#[ignore = "long; needs python3 and node"]
+async fn long_running_the_testing_guide_works_in_typescript() {
+    require("node");
+    follow_testing_guide("ts").await;
+}
+
+/// Runs the examples of the book's guide to testing in a new project. `LOGMILL_CONNECT` names a
+/// directory without a broker, so the examples pass only if they use their temporary one.
+async fn follow_testing_guide(language: &str) {
+    let no_broker = DataDir::new();
+    CommandResult::run(python(&no_broker).args(["guide.py", language]), b"").await.ok();
+}
+
+/// Returns the environment variables that name the components which the clients' own tests deploy.
+async fn guests() -> [(&'static str, PathBuf); 2] {
+    [
+        ("STATEFUL_MODULE", logmill_tests::guest("stateful").await),
+        ("STREAM_MODULE", logmill_tests::guest("stream").await),
+    ]
 }
 
 #[tokio::test]
@@ -105,7 +133,7 @@ async fn scenarios_pass_through(kind: Kind, interpreter: fn(&DataDir) -> Command
 /// The interpreter, with the client's wheel installed.
 fn python(data: &DataDir) -> Command {
     let mut python = command(require_python("logmill_client"), "python/tests", data);
-    python.env("PYTHONDONTWRITEBYTECODE", "1");
+    python.env("PYTHONDONTWRITEBYTECODE", "1").env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1");
     python
 }
 
@@ -117,6 +145,8 @@ fn command(program: PathBuf, dir: &str, data: &DataDir) -> Command {
     let mut command = Command::new(program);
     command.current_dir(repository().join("sdk/bindings").join(dir)).kill_on_drop(true);
     command.env("LOGMILL_CONNECT", data.path()).env("PATH", search_path());
+    // A temporary broker of the clients runs this program, and uses the caches that all tests share.
+    command.env("LOGMILL", PROGRAM.path()).env("XDG_CACHE_HOME", logmill_tests::caches::home());
     command
 }
 

@@ -2,13 +2,19 @@
 
 import { setImmediate } from "node:timers/promises";
 
+import { stringify } from "./json.js";
 import { CALLS_PER_TURN, type Handle, type Operation, run, signalOf } from "./native.js";
 import type { Abortable, Ack, Data } from "./types.js";
 
-/** A record to send. */
+/** A record to send. It must have either `value` or `json`. */
 export interface Outgoing {
   /** The record's value, or null for a tombstone. */
-  value: Data | null;
+  value?: Data | null;
+  /**
+   * The record's value, to be written as JSON. As in a module, a value that JSON would lose is an
+   * error: for example `NaN`, a `Map`, a `Set` or a `bigint`.
+   */
+  json?: unknown;
   /** The record's key. Records with the same key have the same partition, and keep their order. */
   key?: Data;
   headers?: Readonly<Record<string, Data>> | Iterable<readonly [name: string, value: Data]>;
@@ -21,7 +27,15 @@ export interface Outgoing {
 }
 
 /** The names of the fields of `Outgoing`. */
-const FIELDS = new Set(["value", "key", "headers", "idempotencyKey", "partition", "createTimeMs"]);
+const FIELDS = new Set([
+  "value",
+  "json",
+  "key",
+  "headers",
+  "idempotencyKey",
+  "partition",
+  "createTimeMs",
+]);
 
 /** The future outcome of a record that `Producer.enqueue` has accepted. */
 export class Delivery {
@@ -72,20 +86,30 @@ export class Producer {
   }
 
   #send(record: Outgoing, isAwaited: boolean): Operation {
-    if (record?.value === undefined) {
-      throw new TypeError("a record needs a value, as in { value: JSON.stringify(order) }");
-    }
+    const value = valueOf(record);
     for (const name in record) {
       if (!FIELDS.has(name)) throw new TypeError(`a record has no field ${name}`);
     }
 
-    const { value, key, headers, idempotencyKey, partition, createTimeMs } = record;
+    const { key, headers, idempotencyKey, partition, createTimeMs } = record;
     checkInteger("partition", partition, 2 ** 32 - 1);
     checkInteger("createTimeMs", createTimeMs, Number.MAX_SAFE_INTEGER);
 
     const pairs = headers && (Symbol.iterator in headers ? [...headers] : Object.entries(headers));
     return this.#handle.send(isAwaited, value, key, pairs, idempotencyKey, partition, createTimeMs);
   }
+}
+
+/** Returns the `value` of a record, or its `json` as text. Throws unless it has exactly one. */
+function valueOf(record: Outgoing): Data | null {
+  if (record?.json !== undefined) {
+    if (record.value !== undefined) throw new TypeError("set either value or json, not both");
+    return stringify(record.json);
+  }
+  if (record?.value === undefined) {
+    throw new TypeError('a record needs a value, as in { json: order } or { value: "text" }');
+  }
+  return record.value;
 }
 
 function checkInteger(name: string, value: number | undefined, max: number): void {

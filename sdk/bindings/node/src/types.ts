@@ -1,5 +1,7 @@
 /** The arguments and results of the client. Times are milliseconds since the Unix epoch. */
 
+import { type Schema, parse, validate } from "./json.js";
+
 /** Bytes, or text that is sent as UTF-8. */
 export type Data = string | Uint8Array;
 
@@ -63,9 +65,12 @@ export class StoredRecord implements Position {
     return UTF8.decode(this.value);
   }
 
-  /** Parses the value as JSON. Throws if it is invalid or missing. */
-  json(): unknown {
-    return JSON.parse(this.text());
+  /**
+   * Parses the value as JSON. Throws if it is invalid or missing, or a `ValidationError` if it does
+   * not match `schema`, which is a validator such as one of Zod or Valibot.
+   */
+  json<T = unknown>(schema?: Schema<T>): T {
+    return validate(parse(this.text()), schema);
   }
 
   /** Returns the value of the first header with this name, or undefined if there is none. */
@@ -119,9 +124,12 @@ export class StateValue {
     Object.assign(this, fields);
   }
 
-  /** Parses the value as JSON. Throws if it is invalid. */
-  json(): unknown {
-    return JSON.parse(UTF8.decode(this.value));
+  /**
+   * Parses the value as JSON. Throws if it is invalid, or a `ValidationError` if it does not match
+   * `schema`, which is a validator such as one of Zod or Valibot.
+   */
+  json<T = unknown>(schema?: Schema<T>): T {
+    return validate(parse(UTF8.decode(this.value)), schema);
   }
 }
 

@@ -5,7 +5,7 @@ import { spawnSync } from "node:child_process";
 import { after, test } from "node:test";
 import { Worker } from "node:worker_threads";
 
-import { LogmillError, connect } from "@logmill/client";
+import { LogmillError, ValidationError, connect } from "@logmill/client";
 
 const client = await connect();
 after(() => client.close());
@@ -29,6 +29,23 @@ test("an error has the broker's code and a hint", async () => {
     ["unknown topic", false, true],
   );
   assert.match(error.hint ?? "", /logmill topic/);
+});
+
+test("JSON is encoded and decoded as in modules", async () => {
+  const producer = await producerOf("json");
+  await producer.enqueue({ json: { cents: 5, time: new Date(0) } });
+  await producer.send({ json: null });
+  await assert.rejects(producer.send({ json: { cents: NaN } }), /NaN in field "cents"/);
+  await assert.rejects(producer.send({ json: undefined }), /needs a value/);
+  await assert.rejects(producer.send({ json: 1, value: null }), /not both/);
+  assert.deepEqual(await values("json"), ['{"cents":5,"time":"1970-01-01T00:00:00.000Z"}', "null"]);
+
+  const records = await client.subscribe("json");
+  const record = await records.next();
+  await records.close();
+  assert.deepEqual(record?.json(), { cents: 5, time: "1970-01-01T00:00:00.000Z" });
+  const rejectAll = { "~standard": { validate: () => ({ issues: [{ message: "no order" }] }) } };
+  assert.throws(() => record?.json(rejectAll), ValidationError);
 });
 
 test("invalid arguments are rejected", async () => {

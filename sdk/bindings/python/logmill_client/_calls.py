@@ -5,7 +5,6 @@ methods, which keep the signatures and docstrings from here.
 """
 
 import atexit
-import json
 import logging
 import os
 import sys
@@ -13,10 +12,11 @@ from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta, timezone
 from functools import cache, partial
 from inspect import isawaitable
+from json import dumps
 from traceback import format_exception_only
 from typing import Any, Literal, TypeVar
 
-from . import _native
+from . import _json, _native
 from ._native import Handle, Operation
 from ._types import (
     Ack,
@@ -50,6 +50,8 @@ Call = tuple[Operation, Callable[[Any], T]]
 """An operation of the native extension, and the function that converts its result."""
 
 _logger = logging.getLogger("logmill_client")
+# The default of an optional argument for which None is a meaningful value.
+_UNSET: Any = object()
 
 
 class Base:
@@ -350,19 +352,25 @@ def cancel_replay(self: Base, id: int) -> Call[Replay]:
 
 def send(
     self: Base,
-    value: Data | None,
+    value: Data | None = _UNSET,
     *,
+    json: object = _UNSET,
     key: Data | None = None,
     headers: Headers | None = None,
     idempotency_key: str | None = None,
     partition: int | None = None,
     create_time_ms: int | None = None,
 ) -> Call[Ack]:
-    """Sends a record, and waits until it is durable. A `value` of None is a tombstone.
+    """Sends a record, and waits until it is durable.
+
+    Pass either `value`, which is text, bytes, or None for a tombstone, or `json`, which is encoded
+    as a module's output is: it may contain dataclasses, datetimes, decimals, UUIDs and enums.
+    Raises `TypeError` or `ValueError` if `json` has no JSON form.
 
     Records with the same `key` have the same partition and keep their order. If the call is
     interrupted, the record may still be stored: send it again with its `idempotency_key`.
     """
+    value = _record_value(value, json)
     pairs = _pairs(headers) if headers else None
     sent = self._handle.send(True, value, key, pairs, idempotency_key, partition, create_time_ms)
     return sent, to_ack
@@ -370,8 +378,9 @@ def send(
 
 def enqueue(
     self: Base,
-    value: Data | None,
+    value: Data | None = _UNSET,
     *,
+    json: object = _UNSET,
     key: Data | None = None,
     headers: Headers | None = None,
     idempotency_key: str | None = None,
@@ -382,6 +391,7 @@ def enqueue(
 
     A failure is raised by the returned delivery, or else by the next `flush`.
     """
+    value = _record_value(value, json)
     pairs = _pairs(headers) if headers else None
     sent = self._handle.send(False, value, key, pairs, idempotency_key, partition, create_time_ms)
     return sent, _unchanged
@@ -508,6 +518,17 @@ def _mark(client: Handle, method: str, name: str, letters: Iterable[DeadLetter])
     return _request(client, method, name=name, positions=positions), lambda fields: Marked(**fields)
 
 
+def _record_value(value: Data | None, json: object) -> Data | None:
+    """Returns the value of a record to send, given the alternative arguments `value` and `json`."""
+    if json is _UNSET:
+        if value is _UNSET:
+            raise TypeError("a record needs a value or json=...; pass None for a tombstone")
+        return value
+    if value is not _UNSET:
+        raise TypeError("pass either a value or json, not both")
+    return _json.encode(json)
+
+
 def _pairs(headers: Headers) -> Sequence[tuple[str, Data]]:
     return list(headers.items()) if isinstance(headers, Mapping) else headers
 
@@ -531,7 +552,7 @@ def _request(
 
 
 def _encode(**fields: object) -> str:
-    return json.dumps(fields, default=_to_json)
+    return dumps(fields, default=_to_json)
 
 
 def _to_json(value: object) -> object:

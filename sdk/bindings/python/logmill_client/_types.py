@@ -1,11 +1,14 @@
 """The arguments, results and errors of the blocking client and the asyncio client."""
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeVar, overload
+
+from . import _json
+
+T = TypeVar("T")
 
 Data = str | bytes | bytearray | memoryview
 """Bytes, or text that is sent as UTF-8."""
@@ -82,9 +85,15 @@ class Record(NamedTuple):
             raise ValueError("the record has no value")
         return self.value.decode()
 
-    def json(self) -> Any:
-        """Parses the value as JSON. Raises `ValueError` if it is invalid or missing."""
-        return json.loads(self.text())
+    @overload
+    def json(self) -> Any: ...
+    @overload
+    def json(self, type: type[T]) -> T: ...
+    def json(self, type: Any = Any) -> Any:
+        """Parses the value as JSON, and converts it to `type`, such as a dataclass, as a module
+        does. Raises `ValueError` if the value is missing, is invalid or does not fit the type.
+        """
+        return _json.decode(self.text(), type)
 
     def header(self, name: str) -> bytes | None:
         """Returns the value of the first header with this name, or None if there is none."""
@@ -169,9 +178,15 @@ class StateValue:
     due_ms: int | None
     """The time at which the entry fires or expires, in milliseconds since the Unix epoch."""
 
-    def json(self) -> Any:
-        """Parses the value as JSON. Raises `ValueError` if it is invalid."""
-        return json.loads(self.value)
+    @overload
+    def json(self) -> Any: ...
+    @overload
+    def json(self, type: type[T]) -> T: ...
+    def json(self, type: Any = Any) -> Any:
+        """Parses the value as JSON, and converts it to `type`, such as a dataclass, as a module
+        does. Raises `ValueError` if the value is invalid or does not fit the type.
+        """
+        return _json.decode(self.value, type)
 
 
 @dataclass(frozen=True)

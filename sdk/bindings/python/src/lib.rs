@@ -199,7 +199,7 @@ impl FromPyObject<'_, '_> for Data {
         match PyMemoryView::from(&object) {
             Ok(view) => view.call_method0("tobytes")?.extract(),
             Err(_) => Err(PyTypeError::new_err(format!(
-                "expected str or bytes, got {}; for JSON, use json.dumps",
+                "expected str or bytes, got {}; to send a value as JSON, pass it as json=...",
                 object.get_type().name()?
             ))),
         }

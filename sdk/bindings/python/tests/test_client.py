@@ -8,7 +8,9 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -53,7 +55,7 @@ def test_an_error_has_the_code_and_a_hint(client: Client) -> None:
 
 def test_invalid_arguments_are_rejected(client: Client, topic: str, producer: Producer) -> None:
     wrong: Any = {"a": 1}
-    with pytest.raises(TypeError, match=r"json\.dumps"):
+    with pytest.raises(TypeError, match="json="):
         producer.send(wrong)
     with pytest.raises(Error, match="token is empty"):
         connect(token="")
@@ -65,6 +67,38 @@ def test_invalid_arguments_are_rejected(client: Client, topic: str, producer: Pr
         client.subscribe(topic, where="true", filter="other")
     with pytest.raises(Error, match="expected a sequence"):
         client.create_queue("q", on=topic)
+
+
+@dataclass
+class Order:
+    price: Decimal
+    time: datetime
+
+
+def test_json_is_encoded_and_decoded_as_in_modules(
+    client: Client, topic: str, producer: Producer
+) -> None:
+    order = Order(Decimal("1.10"), datetime(2030, 1, 31, tzinfo=timezone.utc))
+    producer.enqueue(json=order)
+    producer.send(json=None)
+    producer.send(None)
+
+    sent, null, tombstone = client.subscribe(topic, until_end=True)
+    assert sent.text() == '{"price":"1.10","time":"2030-01-31T00:00:00Z"}'
+    assert sent.json(Order) == order
+    assert sent.json()["price"] == "1.10"
+    assert (null.value, tombstone.value) == (b"null", None)
+    with pytest.raises(ValueError, match="price: expected an integer"):
+        sent.json(dict[str, int])
+
+
+def test_a_record_has_either_a_value_or_json(producer: Producer) -> None:
+    with pytest.raises(TypeError, match="needs a value"):
+        producer.send(key="ada")
+    with pytest.raises(TypeError, match="not both"):
+        producer.send(None, json=1)
+    with pytest.raises(TypeError, match="no JSON form"):
+        producer.send(json=object())
 
 
 def test_each_failure_is_raised_once(client: Client, topic: str, producer: Producer) -> None:
