@@ -13,12 +13,13 @@ use tokio::process::Command;
 use crate::PROGRAM;
 
 /// Each example, with a part of its results.
-const EXAMPLES: [(&str, &str); 17] = [
+const EXAMPLES: [(&str, &str); 18] = [
     ("patterns/fan-out", "eu."),
     ("patterns/work-queue", "thumbnail of p-4"),
     ("patterns/transactional-outbox", "lamp"),
     ("js-redactor", "[email]"),
     ("python-scorer", "\"score\""),
+    ("schemas", "\"currency\":\"USD\""),
     ("patterns/event-sourcing", "\"balance\":30"),
     ("github-triage", "no-description"),
     ("patterns/payment-saga", "canceled"),
