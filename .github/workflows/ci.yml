@@ -32,18 +32,16 @@ jobs:
           version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install "$version" --profile minimal --component clippy,rustfmt --target wasm32-unknown-unknown
           rustup default "$version"
+      # The Node.js of Debian 12 is too old for the TypeScript SDK.
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run --all
-      # The release workflow publishes these.
-      - uses: actions/upload-artifact@v4
-        with:
-          name: sdks
-          path: target/sdks
-          if-no-files-found: error
 
   # macOS is only for local development: many tests need Linux, and releases do not depend on this job.
   macos:

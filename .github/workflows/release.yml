@@ -1,4 +1,4 @@
-# Builds the binaries, the SDK packages and the image of a tag such as v0.1.0. CONTRIBUTING.md describes a release.
+# Builds the packages and the image of a tag such as v0.1.0, and drafts a release. RELEASING.md describes the steps around it.
 name: Release
 
 on:
@@ -21,15 +21,11 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Check the tag against the crates and the changelog
+      - name: Check the tag against the packages and the changelog
         run: |
-          versions=$(cargo metadata --no-deps --format-version 1 | jq -r '[.packages[].version] | unique | join(", ")')
-          if [ "v$versions" != "$GITHUB_REF_NAME" ]; then
-            echo "::error::the tag is $GITHUB_REF_NAME, but the crates have the version $versions"
-            exit 1
-          fi
-          if ! grep -qxF "## $versions" broker/docs/CHANGELOG.md; then
-            echo "::error::broker/docs/CHANGELOG.md has no heading '## $versions'"
+          version=$(.ci/release --version)
+          if [ "v$version" != "$GITHUB_REF_NAME" ]; then
+            echo "::error::the tag is $GITHUB_REF_NAME, but the packages have the version $version"
             exit 1
           fi
       - name: Name the image
@@ -40,7 +36,7 @@ jobs:
     needs: version
     uses: ./.github/workflows/ci.yml
 
-  binary:
+  packages:
     needs: version
     strategy:
       matrix:
@@ -48,41 +44,31 @@ jobs:
           - { arch: x86_64, runner: ubuntu-24.04 }
           - { arch: aarch64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
+    # A program may need a glibc as new as the one that it was built with. Debian 12 has 2.36, and the runner 2.39.
+    container: rust:bookworm
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Install Rust
+      - name: Trust the checkout, which belongs to the runner's user
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Install Rust and Python
         run: |
           version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install "$version" --profile minimal --target wasm32-unknown-unknown
           rustup default "$version"
-      - name: Build
-        run: cargo install --locked --path broker/cli --root "$RUNNER_TEMP/installed"
+          apt-get update -q
+          apt-get install -y -q --no-install-recommends python3 python3-venv
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 22
       - name: Build the publishable crates from their archives
         run: cargo package --locked --package=logmill-{model,wire,client,module,build}
-      - name: Run the demo outside of the checkout
-        working-directory: ${{ runner.temp }}
-        run: installed/bin/logmill demo
-      - name: Archive
-        env:
-          NAME: logmill-${{ github.ref_name }}-${{ matrix.arch }}-unknown-linux-gnu
-        run: |
-          mkdir "$NAME"
-          cp -r "$RUNNER_TEMP/installed/bin/logmill" LICENSE README.md broker/deploy "$NAME"
-          tar -czf "$NAME.tar.gz" "$NAME"
-      - name: Build the wheels and npm packages
-        run: |
-          pipx install "$(grep '^maturin==' tests/tools/requirements.txt)"
-          sdk/package clients .
-          sdk/package binary . "$RUNNER_TEMP/installed/bin/logmill"
+      - run: .ci/release target/packages
       - uses: actions/upload-artifact@v4
         with:
-          name: binary-${{ matrix.arch }}
-          path: |
-            logmill-*.tar.gz
-            logmill*.whl
-            logmill*.tgz
+          name: packages-${{ matrix.arch }}
+          path: target/packages
           if-no-files-found: error
 
   image:
@@ -115,7 +101,7 @@ jobs:
           docker push "$IMAGE"
 
   release:
-    needs: [version, ci, binary, image]
+    needs: [version, ci, packages, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -127,17 +113,23 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with:
-          pattern: binary-*
-          merge-multiple: true
-      - uses: actions/download-artifact@v4
-        with:
-          name: sdks
+          pattern: packages-*
+      - name: Collect the files of both architectures, with one file of checksums
+        run: |
+          for directory in packages-*; do
+            (cd "$directory" && sha256sum --check SHA256SUMS)
+          done
+          # Each job has built the module SDKs, which are the same for all platforms. The release has those of x86_64.
+          rm packages-aarch64/logmill[-_]module-*
+          mkdir release
+          mv packages-*/logmill* release
+          cd release
+          sha256sum logmill* > SHA256SUMS
       - name: Tag one image for both architectures
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$GH_TOKEN"
           docker buildx imagetools create --tag "$IMAGE" "$IMAGE-amd64" "$IMAGE-arm64"
       - name: Draft the release
         run: |
-          sha256sum logmill-*.tar.gz logmill*.whl logmill*.tgz > SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Logmill ${GITHUB_REF_NAME#v}" \
-            --notes "Image: \`$IMAGE\`" logmill-*.tar.gz logmill*.whl logmill*.tgz SHA256SUMS
+            --notes "Image: \`$IMAGE\`" release/*

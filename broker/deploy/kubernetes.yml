@@ -52,7 +52,7 @@ spec:
   serviceName: logmill-brokers
   # An unready broker must not keep the others from starting.
   podManagementPolicy: Parallel
-  # All brokers must be upgraded at once, and a rolling update would mix versions.
+  # A rolling update could mix two minor releases, which a cluster does not allow.
   updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: logmill}
