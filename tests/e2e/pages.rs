@@ -42,21 +42,57 @@ fn run_in(root: &Path, markdown: &str, patience: Duration) -> Result<(), Failure
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn readme() {
+    require("python3");
     run_page("README.md");
 }
 
-/// Follows the Rust tabs.
-#[test]
-fn tutorial() {
-    run_page("broker/docs/tutorial.md");
+const TUTORIAL: &str = "broker/docs/tutorial.md";
+
+/// Returns the tutorial as a reader of one language sees it. The lines of the other languages' tabs
+/// are blank, so that a failure has the line number of the file.
+fn tutorial_in(language: &str) -> String {
+    let markdown = fs::read_to_string(repository().join(TUTORIAL)).unwrap();
+    let chosen_tab = format!("<div data-tab=\"{language}\">");
+    assert!(markdown.contains(&chosen_tab), "{TUTORIAL} has no tab for {language}");
+
+    let mut page = String::new();
+    let mut is_in_other_tab = false;
+    for line in markdown.lines() {
+        if line.starts_with("<div data-tab=") {
+            is_in_other_tab = line != chosen_tab;
+        } else if line == "</div>" {
+            is_in_other_tab = false;
+        }
+        if !is_in_other_tab {
+            page.push_str(line);
+        }
+        page.push('\n');
+    }
+    page
 }
 
-/// The tutorial's commands know only the address of a proxy, instead of finding `logmill dev`.
+/// The tests of the TypeScript SDK check the code in the TypeScript tabs.
+#[test]
+#[ignore = "needs python3"]
+fn tutorial() {
+    require("python3");
+    run(&tutorial_in("Python"), DEADLINE).unwrap_or_else(|failure| panic!("{TUTORIAL}:{failure}"));
+}
+
+#[test]
+#[ignore = "long"]
+fn long_running_tutorial_in_rust() {
+    run(&tutorial_in("Rust"), DEADLINE).unwrap_or_else(|failure| panic!("{TUTORIAL}:{failure}"));
+}
+
+/// The tutorial's commands know only the address of a proxy, instead of finding `logmill dev`. This
+/// test follows the Rust tabs, because a Python project would install its tools once for each proxy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long; needs nginx, HAProxy and sshd"]
 async fn long_running_tutorial_through_each_proxy() {
-    let markdown = fs::read_to_string(repository().join("broker/docs/tutorial.md")).unwrap();
+    let markdown = tutorial_in("Rust");
     let (before, rest) = markdown.split_once("<!-- background: Press Ctrl-C -->").unwrap();
     let (_starts_the_broker, after) = rest.split_once("\n```\n").unwrap();
     for kind in Kind::ALL {

@@ -35,7 +35,8 @@ pub fn code() -> PathBuf {
 }
 
 /// The `XDG_CACHE_HOME` of commands.
-pub(crate) fn home() -> &'static Path {
+#[must_use]
+pub fn home() -> &'static Path {
     static HOME: LazyLock<PathBuf> = LazyLock::new(|| {
         let home = create("cache");
         link_from(&home);

@@ -109,8 +109,10 @@ pub(crate) fn unlisted_pages(repository: &Repository) -> Vec<String> {
 pub(crate) fn source_files(repository: &Repository) -> Vec<String> {
     let is_source = |word: &&str| {
         // The reader's own crates have these files too.
-        let is_common =
-            matches!(word.trim_start_matches("src/"), "lib.rs" | "main.rs" | "build.rs");
+        let is_common = matches!(
+            word.trim_start_matches("src/"),
+            "lib.rs" | "main.rs" | "build.rs" | "tests.rs"
+        );
         let end = format!("/{word}");
         let is_named = |file: &TextFile| {
             file.path.starts_with("broker/") && (file.path == *word || file.path.ends_with(&end))
