@@ -37,6 +37,8 @@ def follow_guide(directory: Path, language: str) -> None:
     def run(*command: str) -> None:
         subprocess.run(command, cwd=project, check=True)
 
+    if language == "ts":
+        run("npm", "install", "zod")
     run(logmill, "module", "test", ".", "--update")
     assert "duplicate" in (project / "expected.ndjson").read_text(encoding="utf-8")
 
