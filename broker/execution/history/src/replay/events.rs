@@ -617,11 +617,11 @@ impl<'a> Events<'a> {
 
             // An operator's edit takes precedence over a correction that moves the record. A late
             // record is admitted with its edited value.
-            if let Some(edit) = failure.dead_letter.filter(|dead_letter| dead_letter.is_edited) {
+            if let Some(edit) = failure.edited_dead_letter() {
                 if arrival.late.is_none() {
                     return Ok(None);
                 }
-                let Some(edited) = self.history.record(edit.position)? else { return Ok(None) };
+                let Some(edited) = self.history.record(edit)? else { return Ok(None) };
                 stored = edited;
                 is_edited = true;
             }
@@ -902,7 +902,7 @@ impl<'a> Events<'a> {
         } else {
             analysis.failure_at(position, commit.csn)?.unwrap_or_default()
         };
-        let is_edited = failure.dead_letter.is_some_and(|dead_letter| dead_letter.is_edited);
+        let is_edited = failure.edited_dead_letter().is_some();
         // An operator's edit takes precedence over a correction.
         let corrected = if is_edited { None } else { self.corrections.get(position)? };
         let is_retracted =
@@ -1001,9 +1001,7 @@ impl<'a> Events<'a> {
         failure: &FailureHistory,
         corrected: Option<&CorrectedRecord>,
     ) -> Result<AttemptInput> {
-        let edited = failure.dead_letter.filter(|dead_letter| dead_letter.is_edited);
-        let mut dead_letter =
-            edited.map(|dead_letter| dead_letter.position).or(attempt.dead_letter);
+        let mut dead_letter = failure.edited_dead_letter().or(attempt.dead_letter);
         let mut stored = None;
         let is_read = input_of(&self.consumer, attempt.position.partition).is_some();
         if is_read && let Some(replacement) = corrected.and_then(StoredRecord::from_corrected) {

@@ -120,7 +120,13 @@ impl FailureHistory {
     /// Returns the commit in which the last redrive began, if that redrive has neither failed nor
     /// dropped the record. A dropped record has had no effect that a reader could have seen.
     pub(in crate::replay) fn effective_redrive(&self) -> Option<Csn> {
-        self.final_redrive.filter(|_| !self.was_dropped)
+        if self.was_dropped { None } else { self.final_redrive }
+    }
+
+    /// Returns the position of the record's latest dead letter, if an operator has edited its value.
+    pub(in crate::replay) fn edited_dead_letter(&self) -> Option<RecordPosition> {
+        let dead_letter = self.dead_letter?;
+        dead_letter.is_edited.then_some(dead_letter.position)
     }
 
     /// Whether the record has become a dead letter that can no longer be found, as after retention,
