@@ -19,7 +19,8 @@ pub(crate) async fn check(admin: &Admin, topic: &TopicName) -> Result<()> {
     }
 }
 
-/// Returns the error that `missing` does not exist, if it can suggest a topic with a similar name.
+/// Returns an error that reports the topic `missing` as unknown, and suggests an existing topic with a
+/// similar name. Returns `None` if no name is similar.
 pub(crate) async fn suggestion(admin: &Admin, missing: &TopicName) -> Option<anyhow::Error> {
     // Without the list, the caller reports the missing topic without a suggestion.
     let topics = admin.topics().await.ok()?;

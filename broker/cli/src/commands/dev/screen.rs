@@ -92,7 +92,8 @@ impl Screen {
         Ok(())
     }
 
-    /// Prints the first attempts of a module with each kind of outcome.
+    /// Prints a module's attempts at records. For each kind of outcome, such as `done` or
+    /// `retry (error)`, only the first few of a burst are printed.
     pub(super) fn show_decisions(
         &mut self,
         output: &mut Output,
