@@ -317,6 +317,8 @@ fn listen(
         socket.local_addr().map_err(|cause| Error::Listen { address: settings.listen, cause })?;
     let data = settings.data.canonicalize();
     let data = data.map_err(|cause| Error::file("find", &settings.data, cause))?;
+    // The HTTP listener is always enabled, and is not in `tcp`.
+    let tcp_listeners = tcp.len() + 1;
     let connection =
         credentials.connection_file(&settings, reachable(address), reachable(http), tcp, data);
 
@@ -332,7 +334,8 @@ fn listen(
         .map_err(|cause| Error::Listen { address, cause })?;
 
     let configured_max = settings.connections_max.map(|max| max as usize);
-    let connections_max = logmill_service::admission::connections_max(configured_max);
+    let connections_max =
+        logmill_service::admission::connections_max(configured_max, tcp_listeners);
     let mut service = Service::new(connections_max, settings.half_memory(), phase, cluster.clone());
     service.allows_plaintext = settings.allow_plaintext;
     if settings.allow_plaintext {

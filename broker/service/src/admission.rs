@@ -163,11 +163,6 @@ fn reserved_slots(connections_max: usize) -> usize {
 struct OpenFiles(usize);
 
 impl OpenFiles {
-    /// The number of TCP listeners for whose visitors file descriptors are set aside. If all
-    /// five listeners are enabled and flooded, the visitors of the other two use up to half of the
-    /// file descriptors that are meant for the log.
-    const LISTENERS: usize = 3;
-
     fn current() -> Self {
         Self(logmill_platform::current().open_file_limit().try_into().unwrap_or(usize::MAX))
     }
@@ -177,11 +172,11 @@ impl OpenFiles {
         limits::VISITORS_MAX.min(self.0 / 16)
     }
 
-    /// The most client connections, after setting aside file descriptors for the log, for visitors
-    /// and for administrators.
-    fn connections(self) -> usize {
+    /// The most client connections, after setting aside file descriptors for the log, for the
+    /// visitors of each TCP listener, and for administrators.
+    fn connections(self, tcp_listeners: usize) -> usize {
         let sockets = self.0 - limits::RESERVED_FILES.min(self.0 / 4);
-        let slots = sockets - Self::LISTENERS * self.visitors();
+        let slots = sockets.saturating_sub(tcp_listeners * self.visitors());
         slots.saturating_sub(reserved_slots(slots))
     }
 }
@@ -195,8 +190,11 @@ pub fn visitors_max() -> usize {
 /// The maximum number of client connections of this process: the `configured` number, or else a
 /// default for the machine's memory. If the limit on open files allows fewer, logs that and returns
 /// the lower number.
+///
+/// `tcp_listeners` is the number of enabled TCP listeners. Each needs file descriptors for its
+/// [unauthenticated connections](visitors_max).
 #[must_use]
-pub fn connections_max(configured: Option<usize>) -> usize {
+pub fn connections_max(configured: Option<usize>, tcp_listeners: usize) -> usize {
     let wanted = configured.unwrap_or_else(|| {
         let fitting =
             logmill_platform::current().memory_bytes() / limits::MEMORY_BYTES_PER_CONNECTION;
@@ -204,7 +202,7 @@ pub fn connections_max(configured: Option<usize>) -> usize {
     });
 
     let files = OpenFiles::current();
-    let allowed = files.connections();
+    let allowed = files.connections(tcp_listeners);
     if allowed < wanted {
         let text = format!(
             "the limit of {} open files lowers connections_max from {wanted} to {allowed}; raise it with `ulimit -n`",
@@ -355,11 +353,16 @@ mod tests {
     fn sockets_leave_file_descriptors_for_the_log() {
         for (limit, left) in [(256, 64), (1024, 256), (10_240, 2048), (usize::MAX, 2048)] {
             let files = OpenFiles(limit);
-            let slots = files.connections() + reserved_slots(files.connections());
-            assert!(slots + OpenFiles::LISTENERS * files.visitors() <= limit - left, "{limit}");
+            for listeners in 1..=5 {
+                let connections = files.connections(listeners);
+                let sockets =
+                    connections + reserved_slots(connections) + listeners * files.visitors();
+                assert!(sockets <= limit - left, "{limit} files, {listeners} listeners");
+            }
         }
-        assert_eq!(OpenFiles(1024).connections(), 568);
-        assert!(OpenFiles(20_000).connections() >= limits::CONNECTIONS_DEFAULT);
+        assert_eq!(OpenFiles(1024).connections(3), 568);
+        assert!(OpenFiles(20_000).connections(3) >= limits::CONNECTIONS_DEFAULT);
+        assert!(OpenFiles(21_000).connections(5) >= limits::CONNECTIONS_DEFAULT);
     }
 
     #[test]
