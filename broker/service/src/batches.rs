@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use bytes::Bytes;
 use logmill_engine::{Ack, Produce, ProduceRequest};
 use logmill_model::{
-    BatchPacker, Offset, Record, RecordBatch, ShardId, Timestamp, partition_of_key,
+    BatchPacker, DeploymentName, Offset, Record, RecordBatch, ShardId, Timestamp, partition_of_key,
 };
 use logmill_wire::Fault;
 use serde::{Deserialize, Serialize};
@@ -200,13 +200,15 @@ impl BatchLayout {
 
 /// A produce request in the form in which it is sent to the owner of another shard.
 ///
-/// Of the request's options, only `is_moved` is sent. The owner thus does not check that the
-/// addressed queue exists, and rejects the whole request if a queue is full.
+/// It has every option that a request from [`Batches`] can have, so the result does not depend on
+/// the broker that received the records. [`ProduceRequest`] describes the fields.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct SentBatches {
     batches: Vec<SentBatch>,
-    /// Whether the records are exempt from their topic's size limit: see [`Batches::set_moved`].
+    queue: Option<DeploymentName>,
+    is_direct: bool,
     is_moved: bool,
+    skips_full_queues: bool,
 }
 
 /// One encoded batch of [`SentBatches`].
@@ -215,20 +217,33 @@ struct SentBatch {
     partition: u32,
     bytes: Bytes,
     crc: u32,
+    /// The offset at which the partition must end: see [`Batches::expect_end`].
+    expected_end: Option<Offset>,
     /// The index of each record in the input, or empty if that order need not be kept.
     indexes: Vec<usize>,
 }
 
 impl From<ProduceRequest> for SentBatches {
     fn from(request: ProduceRequest) -> Self {
-        let encode = |Produce { partition, batch, indexes, .. }| SentBatch {
+        // The patterns name every field, so that a new option cannot be left out unnoticed.
+        // `Batches` has neither a transaction nor a registered producer.
+        let ProduceRequest {
+            batches,
+            queue,
+            transaction: _,
+            is_direct,
+            is_moved,
+            skips_full_queues,
+        } = request;
+        let encode = |Produce { partition, batch, producer: _, expected_end, indexes }| SentBatch {
             partition,
             bytes: batch.bytes().clone(),
             crc: batch.crc(),
+            expected_end,
             indexes,
         };
-        let batches = request.batches.into_iter().map(encode).collect();
-        Self { batches, is_moved: request.is_moved }
+        let batches = batches.into_iter().map(encode).collect();
+        Self { batches, queue, is_direct, is_moved, skips_full_queues }
     }
 }
 
@@ -236,10 +251,15 @@ impl TryFrom<SentBatches> for ProduceRequest {
     type Error = Fault;
 
     fn try_from(sent: SentBatches) -> Result<Self> {
-        let mut request = Self { is_moved: sent.is_moved, ..Self::default() };
-        for SentBatch { partition, bytes, crc, indexes } in sent.batches {
+        let SentBatches { batches, queue, is_direct, is_moved, skips_full_queues } = sent;
+        let mut request = Self { queue, is_direct, is_moved, skips_full_queues, ..Self::default() };
+        for SentBatch { partition, bytes, crc, expected_end, indexes } in batches {
             let batch = RecordBatch::check(bytes, crc)?;
-            request.batches.push(Produce { indexes, ..Produce::new(partition, batch) });
+            request.batches.push(Produce {
+                expected_end,
+                indexes,
+                ..Produce::new(partition, batch)
+            });
         }
         Ok(request)
     }
@@ -336,6 +356,20 @@ mod tests {
             let is_own = |index: &usize| partition_of_key(keys[*index].as_bytes(), 4) == *partition;
             assert_eq!(*indexes, (0..keys.len()).filter(is_own).collect::<Vec<_>>());
         }
+    }
+
+    #[test]
+    fn a_request_keeps_its_options_on_the_way_to_another_shard() {
+        let mut batches = Batches::new(&[Record::default()], None, 1).unwrap();
+        batches.set_direct();
+        batches.set_moved();
+        batches.skip_full_queues();
+        batches.expect_end(Offset(7));
+        batches.keep_input_order();
+        let request = ProduceRequest { queue: Some("jobs".parse().unwrap()), ..batches.request };
+
+        let sent = SentBatches::from(request.clone());
+        assert_eq!(ProduceRequest::try_from(sent).unwrap(), request);
     }
 
     #[test]

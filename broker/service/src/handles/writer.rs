@@ -265,8 +265,9 @@ impl TopicWriter {
     /// sequence or expected offset does not match.
     pub async fn append(
         &self,
-        request: ProduceRequest,
+        mut request: ProduceRequest,
     ) -> Result<impl Future<Output = Result<Vec<Ack>>> + Send + use<>> {
+        request.queue.clone_from(&self.queue);
         let partition = request.batches.first().map_or(0, |first| first.partition);
         let cx = self.cx.for_partition(&self.topic, partition);
         let received = self.admit(&request).await?;
@@ -377,7 +378,8 @@ impl TopicWriter {
 
     /// Admits and proposes records, and returns the future that acknowledges them.
     async fn write_via(&self, route: WriteRoute<'_>, batches: Batches) -> Result<Storing> {
-        let (request, layout) = batches.into_request();
+        let (mut request, layout) = batches.into_request();
+        request.queue.clone_from(&self.queue);
         let received = self.admit(&request).await?;
 
         let proposal = match route {
@@ -426,13 +428,12 @@ impl TopicWriter {
     async fn propose(
         &self,
         cx: Context,
-        mut request: ProduceRequest,
+        request: ProduceRequest,
         proposal: Proposal<'_>,
         received: Instant,
     ) -> Result<PendingWrite> {
         let topic = &self.topic;
         let topics = cx.engine().topics();
-        request.queue.clone_from(&self.queue);
 
         let proposed = match proposal {
             Proposal::Direct => topics.produce_all(topic, request).await,
