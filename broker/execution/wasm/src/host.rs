@@ -349,6 +349,25 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
+    /// Adds the output that represents a request. Fails if the requests exceed the limit on their
+    /// number or on their total size.
+    fn push(&mut self, output: Output) -> Result<(), Failure> {
+        let over_limit = |detail| failure::lost(FailureReason::OutputLimit, detail);
+        if self.outputs.len() == CALL_OUTPUTS_MAX {
+            let detail = format!("sends more HTTP requests than its limit of {CALL_OUTPUTS_MAX}");
+            return Err(over_limit(detail));
+        }
+
+        self.bytes += from_guest::bytes_of(&output) as u64;
+        if self.bytes > self.bytes_max {
+            let bytes_max = self.bytes_max;
+            let detail = format!("sends more bytes of HTTP requests than its limit of {bytes_max}");
+            return Err(over_limit(detail));
+        }
+        self.outputs.push(output);
+        Ok(())
+    }
+
     #[inline]
     pub(crate) fn clear(&mut self) {
         self.outputs = Vec::new();
@@ -384,14 +403,7 @@ impl http::Host for Host {
     fn send(&mut self, request: http::Request) -> wasmtime::Result<()> {
         self.check_batch()?;
         let output = from_guest::request(request).into_output();
-        let Requests { outputs, bytes, bytes_max } = &mut self.requests;
-        *bytes += from_guest::bytes_of(&output) as u64;
-        if *bytes > *bytes_max || outputs.len() == CALL_OUTPUTS_MAX {
-            let detail = format!("sends more HTTP requests than its limit of {bytes_max} bytes");
-            return Err(failure::lost(FailureReason::OutputLimit, detail).into());
-        }
-        outputs.push(output);
-        Ok(())
+        Ok(self.requests.push(output)?)
     }
 
     fn fetch(
@@ -450,5 +462,22 @@ impl idempotency::Host for Host {
                 Ok(Some(types::Position { topic: String::new(), partition: 0, offset: 0 }))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_names_the_limit_that_the_requests_exceed() {
+        let first_failure = |bytes_max| {
+            let mut requests = Requests { bytes_max, ..Requests::default() };
+            (0..=CALL_OUTPUTS_MAX).find_map(|_| requests.push(Output::default()).err()).unwrap()
+        };
+        let too_large = "sends more bytes of HTTP requests than its limit of 100";
+        assert_eq!(first_failure(100).detail, too_large);
+        let too_many = format!("sends more HTTP requests than its limit of {CALL_OUTPUTS_MAX}");
+        assert_eq!(first_failure(u64::MAX).detail, too_many);
     }
 }
