@@ -177,6 +177,48 @@ impl<F: Form> Form for Set<F> {
     }
 }
 
+/// The form of an optional limit: a value of the form `F`, or the word `W`, with which the
+/// `logmill` command removes that limit. The word means the same as a missing key, so it is read as `None`.
+pub(super) struct Limit<F, W = Unlimited>(PhantomData<(F, W)>);
+
+/// The word that is written in place of a value to say that there is no [`Limit`].
+pub(super) trait NoLimit {
+    const WORD: &str;
+}
+
+/// The word `unlimited`, for a limit on a quantity.
+pub(super) enum Unlimited {}
+
+/// The word `never`, for the time after which something happens.
+pub(super) enum Never {}
+
+impl NoLimit for Unlimited {
+    const WORD: &str = "unlimited";
+}
+
+impl NoLimit for Never {
+    const WORD: &str = "never";
+}
+
+impl<F: Form, W: NoLimit> Form for Limit<F, W> {
+    type Value = Option<Update<F::Value>>;
+
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid> {
+        if String::read(node, context).is_ok_and(|text| text == W::WORD) {
+            return Ok(None);
+        }
+        Option::<Set<F>>::read(node, context)
+    }
+
+    fn write(limit: &Self::Value) -> Item {
+        Option::<Set<F>>::write(limit)
+    }
+
+    fn schema(definitions: &mut Definitions) -> Json {
+        F::schema(definitions)
+    }
+}
+
 impl<F: Form> Form for Vec<F> {
     type Value = Vec<F::Value>;
 

@@ -16,7 +16,7 @@ use logmill_model::{
     RecordConditions, RecordSize, RetentionLimit, StartPosition, TopicName, TopicPolicy, Update,
 };
 
-use super::form::{Context, Definitions, OmitDefault, Set, or};
+use super::form::{Context, Definitions, Limit, Never, OmitDefault, Set, or};
 use super::keys::{self, Keys, setting_group};
 use super::scalars::{
     Count, Idle, MaxRecordSize, Millis, Partitions, Size, SizeLimit, TimeLimit, WebhookOrder,
@@ -45,13 +45,13 @@ setting_group! {
         )]
         "lease" lease_ms: Option<u64> as Option<Millis>;
 
-        /// How often a record may be leased, over all workers, such as `"14/s"` or `"100/m"`. Default: no limit.
+        /// How often a record may be leased, over all workers, such as `"14/s"` or `"100/m"`. Default: `"unlimited"`.
         #[arg(
             long, value_name = "RATE|unlimited", value_parser = values::parse_rate_limit,
             help = "How often a record may be leased, over all workers, e.g. 14/s or 100/m [default: \
                 unlimited]",
         )]
-        "rate" rate: Option<Update<Rate>> as Option<Set<Rate>>;
+        "rate" rate: Option<Update<Rate>> as Limit<Rate>;
 
         /// The number of failed attempts before a record is dead-lettered, or `"unlimited"`. Default: `5`.
         #[arg(
@@ -76,12 +76,12 @@ setting_group! {
 setting_group! {
     /// The general settings of a queue, such as expiry, priorities and its maximum length.
     QueueSettings for DeploymentPatch {
-        /// Expires records this long after their append, for this queue only, such as `"30s"`. Default: never.
+        /// Expires records this long after their append, for this queue only, such as `"30s"`. Default: `"unlimited"`.
         #[arg(
             long = "ttl", value_name = "D", value_parser = values::parse_queue_ttl,
             help = "Expire records this long after their append, for this queue only; or `unlimited`",
         )]
-        "ttl" ttl_ms: Option<Update<u64>> as Option<Set<Millis>>;
+        "ttl" ttl_ms: Option<Update<u64>> as Limit<Millis>;
 
         /// Delivers the records with a higher priority first, from 0 up to this one, which is at most 255. Default: `0`,
         /// which ignores priorities.
@@ -92,12 +92,12 @@ setting_group! {
         )]
         "max_priority" max_priority: Option<u8>;
 
-        /// The number of records that may wait in each partition. Default: no limit.
+        /// The number of records that may wait in each partition. Default: `"unlimited"`.
         #[arg(
             long, value_name = "N", value_parser = values::parse_max_length,
             help = "Records that may wait in each partition, or unlimited [default: unlimited]",
         )]
-        "max_length" max_length: Option<Update<u64>> as Option<Set<u64>>;
+        "max_length" max_length: Option<Update<u64>> as Limit<u64>;
 
         /// The policy at `max_length`: `"drop-head"` fails the record that would be delivered next,
         /// and `"reject-publish"` rejects new ones. `"reject-publish-dlx"` also sends the rejected
@@ -130,13 +130,13 @@ setting_group! {
         #[arg(skip)]
         "skip_discarded" skip_discarded: Option<bool> as OmitDefault<bool>;
 
-        /// Deletes the queue after this time without workers, at least `"1s"`. Default: never.
+        /// Deletes the queue after this time without workers, at least `"1s"`. Default: `"never"`.
         #[arg(
             long = "expires", value_name = "D|never", value_parser = values::parse_queue_expiry,
             help = "Delete the queue, and the topics that this command creates, after this time without \
                 workers",
         )]
-        "expires" expires_ms: Option<Update<u64>> as Option<Set<Millis>>;
+        "expires" expires_ms: Option<Update<u64>> as Limit<Millis, Never>;
     }
 }
 
@@ -316,13 +316,13 @@ setting_group! {
     /// The limits on the HTTP requests of a consumer module.
     HttpSettings for DeploymentPatch {
         /// How often an HTTP request may start, over all hosts and including retries, such as `"100/m"`. Consumers only.
-        /// Default: no limit.
+        /// Default: `"unlimited"`.
         #[arg(
             long, value_name = "RATE|unlimited", value_parser = values::parse_rate_limit,
             help = "How often an HTTP request may start, over all hosts and including retries, e.g. 100/m \
                 [default: unlimited]. Consumers only",
         )]
-        "http_rate" http_rate: Option<Update<Rate>> as Option<Set<Rate>>;
+        "http_rate" http_rate: Option<Update<Rate>> as Limit<Rate>;
 
         /// How many HTTP requests may await their response at once, 1 to 64. With an `http_timeout` above `"30s"`, at
         /// most 32 do. Consumers only. Default: 64 for each host.
@@ -332,7 +332,7 @@ setting_group! {
                 broker's limit of 64 for each host [default: unlimited]. With an --http-timeout above 30s, at most \
                 32 do. Consumers only",
         )]
-        "http_concurrency" http_concurrency: Option<Update<u32>> as Option<Set<u32>>;
+        "http_concurrency" http_concurrency: Option<Update<u32>> as Limit<u32>;
 
         /// The time for an HTTP request and its response, at most `"5m"`. Consumers only. Default: `"30s"`.
         #[arg(
@@ -408,12 +408,12 @@ setting_group! {
 setting_group! {
     /// The limits on the requests of a webhook.
     WebhookLimitSettings for DeploymentPatch {
-        /// How often a request may start, including retries, such as `"14/s"` or `"100/m"`. Default: no limit.
+        /// How often a request may start, including retries, such as `"14/s"` or `"100/m"`. Default: `"unlimited"`.
         #[arg(
             long, value_name = "RATE|unlimited", value_parser = values::parse_rate_limit,
             help = "How often a request may start, including retries, e.g. 14/s or 100/m; unlimited at first",
         )]
-        "rate" rate: Option<Update<Rate>> as Option<Set<Rate>>;
+        "rate" rate: Option<Update<Rate>> as Limit<Rate>;
 
         /// How many requests may await their response at once, 1 to 64. With a `timeout` above `"30s"`, at most 32 do.
         /// Default: `64`.
@@ -422,7 +422,7 @@ setting_group! {
             help = "How many requests may await their response at once, 1 to 64; 64 at first. With a --timeout \
                 above 30s, at most 32 do",
         )]
-        "concurrency" concurrency: Option<Update<u32>> as Option<Set<u32>>;
+        "concurrency" concurrency: Option<Update<u32>> as Limit<u32>;
 
         /// The time for a request and its response, at most `"5m"`. Default: `"30s"`.
         #[arg(

@@ -36,6 +36,22 @@ fn a_topic_has_a_whole_policy() {
 }
 
 #[test]
+fn the_word_that_removes_a_limit_means_the_same_as_a_missing_key() {
+    let queue = "[[queue]]\nname = 'q'\non = ['t']";
+    let webhook = "[[webhook]]\nname = 'w'\non = ['t']\nurl = 'https://example.com'";
+    for (table, limit) in [
+        (queue, "ttl = 'unlimited'"),
+        (queue, "rate = 'unlimited'"),
+        (queue, "max_length = 'unlimited'"),
+        (queue, "expires = 'never'"),
+        (webhook, "rate = 'unlimited'"),
+        (webhook, "concurrency = 'unlimited'"),
+    ] {
+        assert_eq!(declared(&format!("{table}\n{limit}")), declared(table), "{limit}");
+    }
+}
+
+#[test]
 fn resources_become_the_types_of_the_model() {
     let all = declared(EVERYTHING);
     assert_eq!(all.queues[0].patch().lease_ms, Some(60_000));
