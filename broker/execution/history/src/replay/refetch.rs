@@ -159,6 +159,13 @@ impl Responses {
         Ok(Some(response))
     }
 
+    /// Returns the cached response to a call only if it is stored for later replays already. Unlike
+    /// [`get`](Self::get), this adds nothing to the repair.
+    pub(super) fn get_kept(&self, key: CallKey) -> Result<Option<CallResponse>> {
+        let known = self.known.lock().get(&key)?;
+        Ok(known.filter(|known| known.is_kept).map(|known| known.response))
+    }
+
     /// Caches a response, and adds it to the entries that this repair commits.
     fn keep(&self, key: CallKey, response: &CallResponse) -> Result<()> {
         let known = KnownResponse { response: response.clone(), is_kept: true };

@@ -639,19 +639,24 @@ impl CallDriver {
             return Ok(false);
         };
         let Some(request) = &awaited.request else { return Ok(false) };
-        // No request is sent or logged for an erased key.
-        if !awaited.stored.is_safe || self.is_erased(self.call().record.key()) {
+        if !awaited.stored.is_safe {
             return Ok(false);
         }
 
         let call = self.call();
         let record = self.consumer.position(call.at);
         let key = call_key(call.timer(), record, &awaited.stored);
-        if let Some(response) = replay.responses.get(key)? {
+
+        // Nothing is sent or logged for an erased key. But it still gets the responses that were
+        // stored before its erasure, so that it has the same outcome as in an earlier repair.
+        let is_erased = self.is_erased(call.record.key());
+        let known =
+            if is_erased { replay.responses.get_kept(key)? } else { replay.responses.get(key)? };
+        if let Some(response) = known {
             self.run_again_with(&response)?;
             return Ok(true);
         }
-        if !replay.responses.may_send {
+        if is_erased || !replay.responses.may_send {
             return Ok(false);
         }
 
