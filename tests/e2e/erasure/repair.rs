@@ -1,7 +1,7 @@
 //! Other keys can be repaired across an erasure, and no repair brings the erased key back.
 
 use logmill_client::Client;
-use logmill_tests::{Broker, record, until};
+use logmill_tests::{Broker, Receiver, Reply, record, until};
 use logmill_wire::{ErasureId, ReplayState};
 
 use super::planted::{deploy_script, send};
@@ -62,6 +62,85 @@ async fn a_repair_is_incomplete_if_a_later_stage_has_read_the_wrong_outputs_of_a
     assert_eq!(count_of(&broker, "bob").await, ["2"]);
 }
 
+/// Starts a pipeline in which `ada` was erased after the repair of the first stage `s`, but before
+/// that of the second stage `totals`.
+async fn erase_between_two_stages() -> Broker {
+    let broker = Broker::start(PROGRAM).await;
+    let client = broker.client().await;
+    deploy_script(&broker, "s", "--on in --out out --from earliest").await;
+    deploy_script(&broker, "totals", "--on out --out end --from earliest").await;
+    // The second stage derives an output under another key from the wrong output of the first.
+    send(&client, "in", [record("ada", "old forward ada forward total wrong")]).await;
+    broker.settled("s").await;
+    broker.settled("totals").await;
+    deploy_script(&broker, "s", "--config fixed=1").await;
+
+    broker.run("module pause totals").await.ok();
+    let interrupted = broker.run("replay s --from earliest --apply --yes").await;
+    assert_eq!(interrupted.code, Some(4), "{interrupted}");
+    broker.run("module resume totals").await.ok();
+    broker.run("erase ada --topic * --yes").await.ok();
+    broker
+}
+
+/// Shortens the state history of all affected `modules`, and removes the records of the first erasure.
+async fn remove_erased(broker: &Broker, modules: &[&str]) {
+    for module in modules {
+        deploy_script(broker, module, "--state-history 1s --yes").await;
+    }
+    let admin = broker.admin().await;
+    until("the state history has passed", async || {
+        admin.erasure(ErasureId(1)).await.unwrap().waiting.is_none().then_some(())
+    })
+    .await;
+    broker.run("clean").await.ok();
+}
+
+#[tokio::test]
+async fn a_later_stage_is_incomplete_if_it_lacks_the_corrections_of_an_erased_key() {
+    let broker = erase_between_two_stages().await;
+
+    let repair = broker.run("replay s --from earliest --apply --yes").await;
+    assert_eq!(broker.values("end").await, ["wrong"]);
+    assert_eq!(repair.code, Some(4), "{repair}");
+    assert!(repair.stdout.contains("because their keys are erased: 1"), "{repair}");
+}
+
+#[tokio::test]
+async fn a_later_stage_is_not_repaired_if_an_erasure_has_removed_corrections_that_it_lacks() {
+    let broker = erase_between_two_stages().await;
+    remove_erased(&broker, &["s", "totals"]).await;
+
+    let pipeline = "replay s --from latest --apply --yes";
+    let repair = broker.run(pipeline).await;
+    assert_eq!(repair.code, Some(4), "{repair}");
+    assert!(repair.stdout.contains("an erasure has removed corrections of out"), "{repair}");
+
+    broker.run("replay totals --from latest --apply --accept skipped-corrections --yes").await.ok();
+    broker.run(pipeline).await.ok();
+}
+
+#[tokio::test]
+async fn a_repair_that_has_fetched_responses_stays_complete_after_an_erasure() {
+    let receiver = Receiver::start(|_, _| Reply::Status(200, "", "7".to_owned())).await;
+    let broker = Broker::start(PROGRAM).await;
+    let client = broker.client().await;
+    let access = format!("--allow-http {} --allow-private", receiver.address);
+    deploy_script(&broker, "s", &format!("--on in --out out --from earliest {access}")).await;
+    deploy_script(&broker, "totals", "--on out --from earliest").await;
+    let script = format!("new fetch {}", receiver.url("/rate"));
+    send(&client, "in", ["ada", "bob"].map(|key| record(key, script.as_str()))).await;
+    broker.settled("s").await;
+    deploy_script(&broker, "s", "--config fixed=1").await;
+
+    let repair = "replay s --from earliest --apply --refetch --yes";
+    broker.run(repair).await.ok();
+    broker.run("erase ada --topic * --yes").await.ok();
+    broker.run(repair).await.ok();
+    assert_eq!(broker.corrected("out").await, ["bob 7"]);
+    assert_eq!(receiver.received(2).await.len(), 2);
+}
+
 #[tokio::test]
 async fn a_repair_that_was_previewed_before_the_erasure_does_not_bring_the_key_back() {
     let (broker, _client) = start().await;
@@ -85,13 +164,7 @@ async fn only_an_administrator_may_replay_erased_records_and_nobody_once_they_ar
     broker.replay_reaches(earlier, ReplayState::Failed).await;
     developer.run("replay s --from earliest").await.rejected(1, "needs the right `admin`");
 
-    deploy_script(&broker, "s", "--state-history 1s --yes").await;
-    let admin = broker.admin().await;
-    until("the state history has passed", async || {
-        admin.erasure(ErasureId(1)).await.unwrap().waiting.is_none().then_some(())
-    })
-    .await;
-    broker.run("clean").await.ok();
+    remove_erased(&broker, &["s"]).await;
     let repair = broker.run("replay s --from earliest --apply --yes").await;
     assert_eq!(repair.code, Some(1), "{repair}");
     assert_eq!(count_of(&broker, "bob").await, ["4"]);

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use logmill_model::{
-    Correction, DeploymentId, DesiredState, Offset, PartitionId, Place, StartPosition, Timestamp,
-    Unplaceable,
+    Correction, DeploymentId, DesiredState, LaneId, Offset, PartitionId, Place, StartPosition,
+    Timestamp, Unplaceable,
 };
 use logmill_state::database::Database;
 use logmill_state::internal::{CorrectionsProgress, RecordPosition};
@@ -58,7 +58,7 @@ pub(super) struct CorrectedInput {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct UnappliedCorrections {
     /// The time from which a repair must start in order to apply all these corrections. `None` if
-    /// none concerns the lane, and zero if retention has removed some.
+    /// none concerns the lane, and zero if retention or an erasure may have removed some.
     pub(super) since: Option<Timestamp>,
     /// The offset after the last record that these corrections concern. The lane must have read
     /// that far before a repair, since it would otherwise read those records uncorrected afterward.
@@ -69,11 +69,14 @@ pub(super) struct UnappliedCorrections {
 }
 
 impl UnappliedCorrections {
-    /// Summarizes the corrections of a source partition that `progress` does not show as applied,
-    /// up to the offset `end` of `TOPIC.corrections`.
+    /// Summarizes the corrections of a lane's source partition that `progress` does not show as
+    /// applied, up to the offset `end` of `TOPIC.corrections`.
+    ///
+    /// The corrections of erased records count too. The lane may have derived results under other keys
+    /// from those records, and only a repair that covers them finds out whether those results are wrong.
     pub(super) async fn read(
         db: &Database,
-        source: PartitionId,
+        LaneId { deployment, source }: LaneId,
         progress: CorrectionsProgress,
         end: Offset,
     ) -> Result<Self> {
@@ -81,12 +84,13 @@ impl UnappliedCorrections {
         let Some(corrections) = db.views.catalog().corrections_partition(source) else {
             return Ok(unapplied);
         };
-        if progress.applied < db.log.start_offset(corrections).min(end) {
+        if progress.applied < complete_from(db, deployment, corrections).await?.min(end) {
             unapplied.since = Some(Timestamp::ZERO);
         }
 
+        let reader = db.reader.showing(ShowErased::ToReplayOf(deployment));
         let add = |correction: Correction| unapplied.add(progress, &correction);
-        for_each_correction(&db.reader, corrections, progress.applied..end, add).await?;
+        for_each_correction(&reader, corrections, progress.applied..end, add).await?;
         Ok(unapplied)
     }
 
@@ -122,6 +126,21 @@ impl UnappliedCorrections {
             self.last_unplaceable = Some((correction.time, why));
         }
     }
+}
+
+/// Returns the offset in a partition of `TOPIC.corrections` from which a deployment's replays can still
+/// read every correction. Retention removes the oldest ones. The removal of an erased key leaves gaps
+/// anywhere before the cutoff of its erasure.
+async fn complete_from(
+    db: &Database,
+    deployment: DeploymentId,
+    corrections: PartitionId,
+) -> Result<Offset> {
+    let start = db.log.start_offset(corrections);
+    let erased_until = db.views.lock_erasures().erased_until(deployment);
+    let Some(cutoff_ts) = erased_until else { return Ok(start) };
+    let after_cutoff = StartPosition::Time(cutoff_ts.plus_ms(1));
+    Ok(start.max(db.reader.position(corrections, after_cutoff).await?))
 }
 
 /// Lists the source partitions of a deployment in this shard that have ever had a correction, each
@@ -171,9 +190,8 @@ impl CorrectedInputs {
             let mut unapplied = UnappliedCorrections::default();
             if wanted == CorrectionScope::All {
                 end = all_end;
-                unapplied = job.block_on_unless_stopped(UnappliedCorrections::read(
-                    db, source, progress, end,
-                ))??;
+                let reading = UnappliedCorrections::read(db, job.lane(source), progress, end);
+                unapplied = job.block_on_unless_stopped(reading)??;
                 wait_until_read(job, source, unapplied.read_end)?;
             }
             let index = job.block_on_unless_stopped(job.indexes.get(

@@ -16,7 +16,8 @@ use logmill_catalog::settings::placement::shards_for;
 use logmill_catalog::settings::{ResolvedSettings, unknown_version};
 use logmill_catalog::{Catalog, Principal};
 use logmill_model::{
-    DeploymentId, DeploymentSpec, Offset, PartitionId, Right, StartPosition, Timestamp, TopicName,
+    DeploymentId, DeploymentSpec, LaneId, Offset, PartitionId, Right, StartPosition, Timestamp,
+    TopicName,
 };
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::{Database, StartHold};
@@ -87,13 +88,13 @@ impl Resolver<'_> {
 
         let mut starts = Vec::new();
         for (source, progress) in corrected_sources(db, deployment) {
-            let unapplied =
-                UnappliedCorrections::read(db, source, progress, db.corrections.end_offset(source))
-                    .await?;
+            let lane = LaneId { deployment, source };
+            let end = db.corrections.end_offset(source);
+            let unapplied = UnappliedCorrections::read(db, lane, progress, end).await?;
             match unapplied.since {
                 Some(Timestamp::ZERO) => {
                     return Err(rejected(format!(
-                        "retention has removed corrections of {} that it has not got; to go without them, run `logmill replay {} --from POSITION --apply --accept skipped-corrections`",
+                        "retention or an erasure has removed corrections of {} that it has not got; to go without them, run `logmill replay {} --from POSITION --apply --accept skipped-corrections`",
                         catalog.display_topic(source.topic),
                         request.name
                     )));
