@@ -304,8 +304,8 @@ impl Sequencer {
     }
 
     /// Writes a producer checkpoint, which saves the changed producers to `_producers`, and waits
-    /// until it is durable. If no producer has ever registered, writes nothing and returns
-    /// [`Outcome::Unknown`].
+    /// until it is durable. It is written even if no producer has ever registered, since a
+    /// cluster's backups and full passes wait for it.
     pub async fn checkpoint(&self) -> Result<Outcome, Error> {
         let (reply, handle) = CommitHandle::new();
         self.with_state(|state| state.checkpoint(reply))?;
@@ -449,6 +449,7 @@ impl SequencerState {
     fn is_checkpoint_due(&self) -> bool {
         let for_its_size = self.validator.producers.changed_bytes().saturating_mul(CHECKPOINT_PART);
         self.bytes_since_checkpoint >= CHECKPOINT_LOG_BYTES.max(for_its_size)
+            && !self.validator.has_no_producers()
     }
 
     /// Passes an entry to the journal, followed by entries that save the idempotency keys of each
@@ -521,10 +522,6 @@ impl SequencerState {
     /// to free space.
     fn checkpoint(&mut self, reply: OutcomeSender) {
         self.bytes_since_checkpoint = 0;
-        if self.validator.has_no_producers() {
-            return;
-        }
-
         loop {
             match self.validator.checkpoint(self.clock.now()) {
                 Ok(CheckpointPart { sequenced, is_last: true }) => {

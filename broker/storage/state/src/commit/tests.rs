@@ -62,6 +62,16 @@ async fn an_ack_and_a_rejection_that_depends_on_it_wait_until_it_is_durable() {
 }
 
 #[tokio::test]
+async fn a_requested_checkpoint_is_committed_although_no_producer_has_registered() {
+    let (log, state) = MemoryStore::default().open_log().unwrap();
+    let db = Database::start(log, state, Clock::machine(), Duration::MAX, None).db;
+
+    let outcome = db.sequencer.checkpoint().await.unwrap();
+    assert!(matches!(outcome, Outcome::Committed(_)), "{outcome:?}");
+    db.sequencer.close().await.unwrap();
+}
+
+#[tokio::test]
 async fn a_panic_is_returned_only_after_the_commits_in_flight_are_durable() {
     let storage = MemoryStore::default();
     let (log, state) = storage.open_log().unwrap();

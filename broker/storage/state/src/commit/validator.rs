@@ -154,7 +154,7 @@ impl CommitValidator {
         self.ends.get(&PartitionId::PRODUCERS).copied().unwrap_or_default()
     }
 
-    /// Whether no producer has ever registered.
+    /// Whether `_producers` is empty: no producer has ever registered, and no checkpoint was written.
     pub(super) fn has_no_producers(&self) -> bool {
         self.producers_end() == Offset::ZERO
     }
