@@ -449,7 +449,7 @@ impl SequencerState {
     fn is_checkpoint_due(&self) -> bool {
         let for_its_size = self.validator.producers.changed_bytes().saturating_mul(CHECKPOINT_PART);
         self.bytes_since_checkpoint >= CHECKPOINT_LOG_BYTES.max(for_its_size)
-            && !self.validator.has_no_producers()
+            && !self.validator.is_producers_topic_empty()
     }
 
     /// Passes an entry to the journal, followed by entries that save the idempotency keys of each

@@ -155,7 +155,7 @@ impl CommitValidator {
     }
 
     /// Whether `_producers` is empty: no producer has ever registered, and no checkpoint was written.
-    pub(super) fn has_no_producers(&self) -> bool {
+    pub(super) fn is_producers_topic_empty(&self) -> bool {
         self.producers_end() == Offset::ZERO
     }
 
