@@ -13,7 +13,7 @@ use logmill_model::{
 use tempfile::TempDir;
 
 use crate::harness::changes::Changes;
-use crate::harness::{options, topic};
+use crate::harness::{options, topic, until};
 
 mod panics;
 
@@ -235,4 +235,19 @@ async fn no_acknowledged_value_is_lost_in_a_power_cut_during_cleaning() {
     assert!((acked..=acked + 1).contains(&end), "{end}, {acked} acknowledged");
     assert_eq!(read(&engine).await.0, expected(end));
     engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_pass_whose_commit_has_an_unknown_outcome_is_reported_as_failed() {
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(&storage, &modules).await;
+
+    storage.fail_sync(1);
+    engine.deletion().request_pass(None).unwrap();
+    until("the failure of the pass", || engine.deletion().status().failed.is_some()).await;
+
+    assert!(engine.deletion().status().is_at_risk);
+    // A failed journal cannot be closed cleanly.
+    let _ = engine.shutdown().await;
 }

@@ -14,8 +14,8 @@ use logmill_wire::{CleanProgress, CompletedPass, DeletionStatus, FailedPass, Run
 use tokio::time::timeout;
 
 use super::Deletion;
+use crate::Error;
 use crate::limits::{PASS_NUMBER_AHEAD_MAX, PASS_RETRY_WAIT_MS, PASS_RETRY_WAIT_MS_MAX};
-use crate::{Error, StateError};
 
 /// What a shard knows about its full passes, beyond their durable record.
 #[derive(Default)]
@@ -66,10 +66,13 @@ impl Deletion {
             self.find_first_use().await;
 
             let Some(pass) = self.begin(interrupted.take()) else { continue };
-            match self.run_pass(pass).await {
-                Err(Error::State(StateError::ShuttingDown | StateError::Unknown)) => return,
-                result => self.end(pass.number, result),
+            let result = self.run_pass(pass).await;
+            // A pass that a shutdown interrupts has not failed: the next start resumes it. The error
+            // cannot tell, since a step that panics on another thread also reports a shutdown.
+            if result.is_err() && self.reconciler.supervisor.stopping.is_canceled() {
+                return;
             }
+            self.end(pass.number, result);
         }
     }
 
