@@ -33,12 +33,19 @@ pub(super) struct ConsumerExit {
 }
 
 impl Channel {
-    /// Cancels the consumer `tag`, if there is one, and returns once it delivers nothing more. Its
-    /// deliveries can still be settled.
-    pub(super) async fn cancel(&mut self, tag: &ShortString) {
-        if let Some(subscription) = self.unsubscribe(tag) {
+    /// Cancels the running consumers that have one of these `tags`, and returns once they deliver
+    /// nothing more. Their deliveries can still be settled.
+    pub(super) async fn cancel(&mut self, tags: &[ShortString]) {
+        let canceled = Vec::from_iter(tags.iter().filter_map(|tag| self.unsubscribe(tag)));
+        for subscription in &canceled {
             subscription.control.send_modify(|control| control.is_canceled = true);
+        }
+        for subscription in &canceled {
             subscription.control.closed().await;
+        }
+        // A queue scans all its sessions whenever it finds that some have changed. This loop does
+        // not wait, so that thousands of consumers cause a few scans instead of one each.
+        for subscription in canceled {
             subscription.session.make_passive();
         }
     }
@@ -149,9 +156,7 @@ impl Connection {
     pub(super) async fn cancel_all(&mut self, number: u16) {
         let Some(channel) = self.channels.get_mut(&number) else { return };
         let tags: Vec<ShortString> = channel.subscriptions.keys().cloned().collect();
-        for tag in &tags {
-            channel.cancel(tag).await;
-        }
+        channel.cancel(&tags).await;
     }
 
     /// Handles the end of a consumer's task. Unless the client has canceled the consumer, this

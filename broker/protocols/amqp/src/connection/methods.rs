@@ -113,7 +113,7 @@ impl Connection {
             }
             M::Cancel(cancel) => {
                 let consumer_tag = short(cancel.consumer_tag.as_str());
-                channel.cancel(&consumer_tag).await;
+                channel.cancel(std::slice::from_ref(&consumer_tag)).await;
                 (!cancel.nowait).then_some(M::CancelOk(basic::CancelOk { consumer_tag }))
             }
             // Some clients respond to the broker's `basic.cancel`.
