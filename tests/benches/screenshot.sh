@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Takes the console screenshot of the README: the order saga under a varying load of orders.
+# Takes the screenshot of the console's guide: the order saga under a varying load of orders.
 # Usage: tests/benches/screenshot.sh, with a release build of logmill on PATH. Needs tests/tools/install.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
