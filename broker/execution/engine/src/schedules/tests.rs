@@ -451,17 +451,19 @@ async fn records_are_a_second_late_at_most_with_100_000_waiting() {
     let begin = db.clock.now().plus_ms(1000);
     commit((0..DUE).map(|ms| begin.plus_ms(ms)).collect()).await;
     let before = slowest_ack(&engine, wait_for(&engine, "t", DUE as usize / 2)).await;
-    drop(db);
     engine.shutdown().await.unwrap();
+    let stopped = db.clock.now();
+    drop(db);
     let engine = machine.start_for_real().await;
     let restarted = engine.topics().db.clock.now();
     let after = slowest_ack(&engine, wait_for(&engine, "t", DUE as usize)).await;
     let late = delivered(&engine, "t").await.into_iter().map(|(due, appended)| {
         let due = Timestamp(due.parse().unwrap());
         assert!(appended >= due, "early: due at {due}, appended at {appended}");
-        // Records that are due while the broker is down cannot be delivered on time.
-        let is_later = appended >= restarted;
-        if is_later { due.max(restarted) } else { due }.ms_until(appended)
+        // Records that are due while the broker is down cannot be delivered on time. Their delivery
+        // may begin before `restarted` is read.
+        let deliverable = if appended > stopped { due.max(restarted) } else { due };
+        deliverable.ms_until(appended)
     });
     let late: Vec<u64> = late.collect();
     let latest = late.iter().max().unwrap();
