@@ -21,7 +21,6 @@ use logmill_runtime::modules::workers::Workers;
 use logmill_runtime::modules::{Modules, crash_reports};
 use logmill_runtime::rules::wait::{FormatReason, WaitReason};
 use logmill_runtime::supervisor::Supervisor;
-use logmill_state::Outcome;
 use logmill_state::database::{Database, Started};
 use logmill_state::maintenance::snapshots::SnapshotTask;
 use logmill_state::maintenance::{expired, processed, retention};
@@ -47,7 +46,7 @@ use crate::executor::breaker::handle_pause_requests;
 use crate::limits::{
     CONFIRM_MAX, CONTROL_WAIT_MAX, PAUSE_REQUESTS_MAX, REPLICATION_WAIT, STATE_QUERIES_MAX,
 };
-use crate::reconciler::Reconciler;
+use crate::reconciler::{Reconciler, run_to_completion};
 use crate::shards::Shards;
 use crate::{
     AuditLog, Backups, CatalogError, DeadLetters, Deletion, Erasures, Error, Groups, HistoryError,
@@ -775,18 +774,8 @@ impl Engine {
 
         // The correction starts a new journal file.
         self.0.db.committer.check_space(CommitClass::Produce)?;
-        self.options().clock.accept();
-        match self.0.db.sequencer.correct_time().await? {
-            Outcome::Committed(_) => {}
-            Outcome::Rejected(rejection) => return Err(rejection.into()),
-            Outcome::Unknown => return Err(StateError::Unknown.into()),
-        }
-
-        for (name, _) in self.0.db.views.catalog().deployments() {
-            let _control = self.0.supervisor.control.lock(name).await;
-            self.0.supervisor.restart(name).await;
-        }
-        Ok(())
+        let reconciler = self.executor().reconciler.clone();
+        run_to_completion(async move { reconciler.accept_clock().await }).await
     }
 }
 

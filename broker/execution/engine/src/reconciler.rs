@@ -126,6 +126,19 @@ impl Reconciler {
         }
     }
 
+    /// Stops the lanes of all deployments, [accepts the wall clock](Database::accept_clock), and
+    /// starts the lanes again.
+    ///
+    /// A lane keeps the time that it has read for a whole run. If the time were set back meanwhile,
+    /// the lane would take all idempotency keys for expired, and process duplicates.
+    pub(crate) async fn accept_clock(&self) -> Result<(), Error> {
+        let _change = self.supervisor.control.begin().await;
+        let names = self.db.views.catalog().deployments().map(|(name, _)| name.clone()).collect();
+        let _locks = self.lock(&names).await;
+        let accept = async { Ok(self.db.accept_clock().await?) };
+        self.while_stopped(&names, &Starts::new(), Box::pin(accept)).await
+    }
+
     /// Locks each of the deployments in turn, and starts or removes it as the catalog says. The
     /// caller must have begun a change.
     pub(crate) async fn refresh(&self, names: BTreeSet<DeploymentName>) {

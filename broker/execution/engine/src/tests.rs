@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::faulty::FaultyStorage;
-use logmill_log::{JournalStore, Settings};
+use logmill_log::{JournalStore, MemoryStore, Settings};
 use logmill_model::{Header, Record, RecordBatch, TopicName, TopicPolicy};
 use logmill_state::clock::Clock;
 use logmill_state::maintenance::retention::Retention;
@@ -150,5 +150,36 @@ async fn time_continues_from_entries_in_the_future_and_dedupe_windows_still_expi
     mock_clock.advance(1);
     let new = send(&engine, "a").await;
     assert_eq!((new.duplicates.len(), new.append_ts), (0, mock_clock.now()));
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_lane_runs_while_the_time_is_corrected() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = MemoryStore::default();
+    let options = Options::new(Arc::new(store.clone()), directory.path().to_owned());
+    let engine = Engine::open(options).await.unwrap();
+    create(&engine, TopicPolicy::default()).await;
+    let queue = processed::add_queue(&engine, "q").await;
+    let deployment = engine.executor().supervisor.get(&queue).unwrap();
+    assert!(deployment.queue().is_some());
+
+    store.log.hold();
+    let accepting = tokio::spawn({
+        let engine = engine.clone();
+        async move { engine.accept_clock(&Mode::Force).await }
+    });
+    // The correction cannot become durable yet, so the lane is stopped before it, or never.
+    let stopped = async {
+        while deployment.queue().is_some() {
+            tokio::task::yield_now().await;
+        }
+    };
+    let stopped = tokio::time::timeout(Duration::from_secs(60), stopped).await;
+    store.log.release();
+    stopped.expect("the lane runs during the correction");
+
+    accepting.await.unwrap().unwrap();
+    assert!(deployment.queue().is_some());
     engine.shutdown().await.unwrap();
 }

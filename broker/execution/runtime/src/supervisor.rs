@@ -209,16 +209,6 @@ impl Supervisor {
         }
     }
 
-    /// Restarts a deployment's lanes if its module is ready, so that they read the clock again
-    /// after the broker's time was corrected. The caller must hold the deployment's lock.
-    pub async fn restart(&self, name: &DeploymentName) {
-        let Some(deployment) = self.get(name) else { return };
-        if let ModuleStatus::Ready(_) = deployment.module_status() {
-            deployment.stop_lanes().await;
-            self.activate(name).await;
-        }
-    }
-
     /// Makes a running deployment match the catalog: stops its lanes, loads the module of its
     /// active version, and starts the lanes again unless it is a paused consumer. The caller must
     /// hold the deployment's lock.

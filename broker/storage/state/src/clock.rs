@@ -199,7 +199,7 @@ impl Clock {
 
     /// Accepts the wall clock as correct, on an operator's request. The time follows it from now
     /// on, even if that is a jump backward.
-    pub fn accept(&self) {
+    pub(crate) fn accept(&self) {
         let reading = self.reading();
         *self.0.guarded.lock() = Guarded { believed: Some(reading), ..Guarded::default() };
         self.0.gains.send_replace(());

@@ -314,7 +314,7 @@ impl Sequencer {
 
     /// Resets the time of new entries to the clock's time, even if earlier entries are ahead of the
     /// clock. Waits until the entry that records the correction is durable.
-    pub async fn correct_time(&self) -> Result<Outcome, Error> {
+    pub(crate) async fn correct_time(&self) -> Result<Outcome, Error> {
         let (reply, handle) = CommitHandle::new();
         self.with_state(|state| state.correct_time(reply))?;
         Ok(handle.await)

@@ -47,6 +47,7 @@ use crate::schedule_ids::ScheduleIds;
 use crate::views::Views;
 use crate::views::erasures::ShowErased;
 use crate::views::quarantine::Quarantine;
+use crate::{Error, Outcome};
 use corrections::Corrections;
 use directory::Directory;
 use lanes::LaneCursors;
@@ -236,5 +237,25 @@ impl Database {
     /// the clock.
     pub fn entry_time(&self) -> Timestamp {
         self.clock.now().max(self.views.time())
+    }
+
+    /// Accepts the wall clock as correct, and commits a time correction: records and idempotency
+    /// keys with a later time count as written now.
+    ///
+    /// To a task that has read the time before a correction, the corrected records and keys look
+    /// as old as the clock was ahead, so it would treat them as expired. This method therefore
+    /// keeps retention from running until the correction is visible. **The caller must have stopped
+    /// all lanes**, for the same reason.
+    ///
+    /// # Errors
+    /// Any error of a commit. The clock is accepted even then.
+    pub async fn accept_clock(&self) -> Result<(), Error> {
+        let _retention = self.trimmer.lock_retention().await;
+        self.clock.accept();
+        match self.sequencer.correct_time().await? {
+            Outcome::Committed(_) => Ok(()),
+            Outcome::Rejected(rejection) => Err(self.views.to_error(rejection)),
+            Outcome::Unknown => Err(Error::Unknown),
+        }
     }
 }

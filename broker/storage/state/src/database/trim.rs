@@ -45,7 +45,8 @@ impl Trimmer {
     }
 
     /// Waits for the exclusive right to apply retention. The starts of two concurrent passes could
-    /// be committed in the wrong order, which would move one back.
+    /// be committed in the wrong order, which would move one back. The lock also excludes a
+    /// [correction of the time](super::Database::accept_clock), so read the time after taking it.
     pub(crate) async fn lock_retention(&self) -> MutexGuard<'_, ()> {
         self.order.lock().await
     }

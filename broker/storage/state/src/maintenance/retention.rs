@@ -64,7 +64,7 @@ pub async fn run(
     loop {
         policies.mark_unchanged();
         db.clock.save_boot_time();
-        db.keys.expire(db.entry_time());
+        free_expired_keys(&db).await;
         db.delivery_meter.update_accounts();
 
         let applied = Some(db.views.applied());
@@ -93,6 +93,12 @@ pub async fn run(
             () = stop.cancelled() => return,
         }
     }
+}
+
+/// Frees the memory of the idempotency keys that have expired.
+async fn free_expired_keys(db: &Database) {
+    let _no_time_correction = db.trimmer.lock_retention().await;
+    db.keys.expire(db.entry_time());
 }
 
 /// Removes all records that have expired by now, without waiting for their next periodic check.

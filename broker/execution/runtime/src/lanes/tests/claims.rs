@@ -339,7 +339,7 @@ async fn a_claim_that_is_ahead_of_the_clock_ends_a_window_after_the_correction()
     let mock_clock = MockClock::new();
     mock_clock.set_ahead(MONTH_MS);
     let clock = Clock::new(Box::new(mock_clock.clone()));
-    let bench = Bench::open_at(&storage, clock.clone()).declared();
+    let bench = Bench::open_at(&storage, clock).declared();
     bench.prepare(0).await;
     let module = claiming(|_, message| Ok(emit(text(message))));
     for (pass, done, duplicates) in [(0, 1, 0), (WINDOW_MS - 1, 1, 1), (1, 2, 1)] {
@@ -350,8 +350,7 @@ async fn a_claim_that_is_ahead_of_the_clock_ends_a_window_after_the_correction()
         assert_eq!((counts.done, counts.duplicates), (done, duplicates));
         if pass == 0 {
             mock_clock.set_ahead(0);
-            clock.accept();
-            bench.db.sequencer.correct_time().await.unwrap();
+            bench.db.accept_clock().await.unwrap();
         }
     }
     bench.close().await;

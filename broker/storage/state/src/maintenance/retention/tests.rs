@@ -1,7 +1,8 @@
 //! Tests retention with simulated power failures and a mock clock.
 
-use logmill_log::StoredBatch;
+use futures_util::FutureExt as _;
 use logmill_log::faulty::FaultyStorage;
+use logmill_log::{MemoryStore, StoredBatch};
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, Idempotency, ModuleDigest, PolicyChange, Record,
     RecordBatch, TopicPolicy, World,
@@ -12,9 +13,12 @@ use proptest::prelude::*;
 use super::*;
 use crate::clock::Clock;
 use crate::database::backlog::{Backlog, Lookup};
-use crate::internal::{CatalogRecord, CursorsRecord, TransactionResult, VersionRecord};
+use crate::fingerprints::Fingerprint;
+use crate::internal::{
+    CatalogRecord, CursorsRecord, RecordPosition, StoredKey, TransactionResult, VersionRecord,
+};
 use crate::testing::transactions as txn;
-use crate::testing::{Disk as _, MockClock, wait};
+use crate::testing::{Disk, MockClock, wait};
 use crate::views::cursors::LaneCursor;
 use crate::{Append, Commit};
 
@@ -28,7 +32,7 @@ struct Bench {
 }
 
 impl Bench {
-    fn open(storage: &FaultyStorage, mock_clock: &MockClock) -> Self {
+    fn open(storage: &impl Disk, mock_clock: &MockClock) -> Self {
         let (opened, recovered_state) = storage.open_log().unwrap();
         let clock = Clock::new(Box::new(mock_clock.clone()));
         let crate::database::Started { db, .. } =
@@ -551,5 +555,58 @@ async fn a_complete_repair_is_removed_whole_with_its_records_or_its_deployment()
         .await;
     bench.pass().await;
     assert_eq!(repairs(), 0);
+    bench.close().await;
+}
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+#[tokio::test]
+async fn keys_are_not_freed_while_a_time_correction_is_being_committed() {
+    let store = MemoryStore::default();
+    let mock_clock = MockClock::new();
+    mock_clock.set_ahead(30 * DAY_MS);
+    let bench = Bench::open(&store, &mock_clock);
+    let db = &bench.db;
+    bench.set(TopicPolicy { dedupe_window_ms: Some(DAY_MS), ..TopicPolicy::default() }).await;
+    let window = db.keys.fed_by(PARTITION).unwrap();
+    let key = StoredKey {
+        fingerprint: Fingerprint::from_key(b"k"),
+        record: RecordPosition { partition: PARTITION, offset: Offset::ZERO },
+        time: db.entry_time(),
+    };
+    window.insert([key].into_iter());
+
+    // Until the correction is durable, the key has the new time, but the newest entry has the old.
+    mock_clock.set_ahead(0);
+    store.log.hold();
+    let mut accepting = Box::pin(db.accept_clock());
+    assert!(accepting.as_mut().now_or_never().is_none());
+    store.log.wait_for_held();
+    // One poll lets the function run until it has to wait.
+    let _ = free_expired_keys(db).now_or_never();
+    store.log.release();
+    accepting.await.unwrap();
+
+    assert!(window.get(key.fingerprint, db.entry_time()).is_some());
+    bench.close().await;
+}
+
+#[tokio::test]
+async fn a_time_correction_waits_for_a_pass_that_has_read_the_time() {
+    let mock_clock = MockClock::new();
+    mock_clock.set_ahead(30 * DAY_MS);
+    let bench = Bench::open(&MemoryStore::default(), &mock_clock);
+    let db = &bench.db;
+    let pass = db.trimmer.lock_retention().await;
+    let time_of_pass = db.clock.confirmed_now();
+
+    mock_clock.set_ahead(0);
+    let mut accepting = Box::pin(db.accept_clock());
+    assert!(accepting.as_mut().now_or_never().is_none());
+    assert_eq!(db.entry_time(), time_of_pass);
+
+    drop(pass);
+    accepting.await.unwrap();
+    assert_eq!(db.entry_time(), mock_clock.now());
     bench.close().await;
 }
