@@ -95,15 +95,28 @@ async fn nothing_is_lost_when_the_broker_and_members_are_killed() {
         Broker::start_with(PROGRAM, Setup { data, ..setup }).await
     };
     let ((), broker) = tokio::join!(producing, killing);
+
+    // The first member may have read everything before the second has joined. So once both have
+    // partitions, produce one more record for each of the client's 1,000 keys.
     until("both have partitions", async || {
+        let group: Value = broker.json("group describe g").await;
+        let has_partitions = |member: &&Value| member["partitions"] != json!([]);
+        let owners = group["members"].as_array().unwrap().iter().filter(has_partitions).count();
+        (group["state"] == "stable" && owners == 2).then_some(())
+    })
+    .await;
+    let produced = RECORDS / 2 + 1000;
+    produce(&python, &address, RECORDS / 2, produced).await;
+    until("both have read records", async || {
         members.iter().all(|member| member.seen() > 0).then_some(())
     })
     .await;
+
     members[0].process.kill().await.unwrap();
     let killed = Instant::now();
     let before = members[1].seen();
     members.push(Member::start(&python, &address));
-    produce(&python, &address, RECORDS / 2, RECORDS).await;
+    produce(&python, &address, produced, RECORDS).await;
     let all = || {
         members
             .iter()
