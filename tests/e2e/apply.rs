@@ -1293,3 +1293,30 @@ async fn a_route_does_not_lose_its_topic_unnoticed() {
     let plan = project.run(&broker, "plan").await.ok();
     assert!(plan.stderr.contains("while topic late does not exist"), "{plan}");
 }
+
+#[tokio::test]
+#[ignore = "long"]
+async fn long_running_a_plan_of_many_resources_leaves_the_async_thread_to_other_clients() {
+    let reports = tempfile::NamedTempFile::new().unwrap();
+    let variable = logmill_tests::long_polls::variable(reports.path().to_str().unwrap(), 1);
+    let setup = Setup { variables: vec![variable], ..Setup::default() };
+    let broker = Broker::start_with(PROGRAM, setup).await;
+    let project = tempfile::tempdir().unwrap();
+    let resources = (0..5000).map(|n| {
+        format!("[[topic]]\nname = \"t{n}\"\n[[binding]]\nname = \"b{n}\"\non = [\"t{n}\"]\nout = [\"all\"]\n")
+    });
+    let file = project.path().join("logmill.toml");
+    std::fs::write(&file, resources.collect::<String>() + "[[topic]]\nname = \"all\"\n").unwrap();
+
+    std::fs::write(reports.path(), "").unwrap();
+    let before = logmill_tests::cpu_time(broker.id());
+    let planned = broker.logmill(&["plan", project.path().to_str().unwrap()]).await;
+    assert!(planned.stdout.contains("b4999"), "{planned}");
+    let total_ms = (logmill_tests::cpu_time(broker.id()) - before).as_millis();
+
+    // Both are CPU times of this run, so their ratio does not depend on the machine.
+    let polls = std::fs::read_to_string(reports.path()).unwrap();
+    let longest_ms =
+        polls.lines().map(|line| line.split('\t').next().unwrap().parse().unwrap()).max();
+    assert!(longest_ms.unwrap_or(0_u128) * 30 < total_ms, "{total_ms} ms in total:\n{polls}");
+}

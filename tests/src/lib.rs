@@ -28,6 +28,7 @@ pub mod lifeline;
 mod link;
 mod listing;
 mod load_balancer;
+pub mod long_polls;
 pub mod manual_clock;
 mod neighbor;
 mod object_store;

@@ -17,6 +17,7 @@ pub fn main() -> ExitCode {
         // starve this broker's low-priority threads.
         rustix::process::setsid().expect("a test's broker leads no process group");
     }
+    crate::long_polls::report();
     let mut hooks = logmill_cli::Hooks::default()
         .wrap_storage(crate::kill_at::wrap)
         .call_before(crate::lethal::strike);

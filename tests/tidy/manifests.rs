@@ -43,10 +43,11 @@ impl Metadata {
 }
 
 /// The allowed dependencies between our packages. Describe a new one in broker/ARCHITECTURE.md.
-const EDGES: [(&str, &[&str]); 29] = [
+const EDGES: [(&str, &[&str]); 30] = [
     ("logmill-model", &[]),
     ("logmill-wire", &["logmill-model"]),
     ("logmill-platform", &[]),
+    ("logmill-task", &["logmill-model", "logmill-platform"]),
     ("logmill-headers", &["logmill-model"]),
     ("logmill-log", &["logmill-model", "logmill-platform"]),
     ("logmill-backup", &["logmill-model", "logmill-log"]),
@@ -197,6 +198,8 @@ fn is_allowed(name: &str, dir: &str, needed: &str, kind: DependencyKind) -> bool
     let allowed = BTreeMap::from(EDGES).get(name).copied().unwrap_or_else(|| edges_of_dir(dir));
     TEST_PACKAGES.contains(&name)
         || allowed.contains(&needed)
+// Whatever runs tasks in the broker starts them with this crate.
+|| (needed == "logmill-task" && dir.starts_with("broker/") && !dir.starts_with("broker/core/"))
         || (kind == DependencyKind::Development && TEST_EDGES.contains(&(name, needed)))
 }
 

@@ -167,7 +167,7 @@ impl Builds {
         }
 
         let module = module.clone();
-        let (built, inputs) = tokio::task::spawn_blocking(move || build(&module))
+        let (built, inputs) = logmill_task::blocking(move || build(&module))
             .await
             .context("the build was canceled")?;
         self.inputs.merge(inputs);

@@ -25,7 +25,7 @@ pub(crate) async fn with_repository<T: Send + 'static>(
 ) -> Result<T> {
     let location = location.clone();
     let working = move || work(&Repository::open(&location, cluster::CONNECT_STORE)?);
-    Ok(tokio::task::spawn_blocking(working).await.context("reading the backup has panicked")??)
+    Ok(logmill_task::blocking(working).await.context("reading the backup was canceled")??)
 }
 
 /// Writes the files of a generation to the directory `to`, and shows the progress.

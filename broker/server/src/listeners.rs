@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use logmill_engine::TaskFuture;
 use logmill_kafka::split_host;
 use logmill_model::ReaderNaming;
 use logmill_pubsub::PushFormatFactory;
 use logmill_service::{Service, WebhookFormatFactory};
 use logmill_sns::SubscriberFormatFactory;
 use logmill_sqs::NotificationRenderer;
+use logmill_task::TaskFuture;
 use logmill_wire::Protocol;
 use tokio::net::TcpListener;
 use tokio::sync::watch;

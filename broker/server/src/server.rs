@@ -10,22 +10,19 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use logmill_engine::{
-    Cluster, Engine, EssentialTasks, HttpClient, LogStore, Options, SecretsKey, Tracer,
-};
+use logmill_engine::{Cluster, Engine, HttpClient, LogStore, Options, SecretsKey, Tracer};
 use logmill_http::{Exposure, HttpServer, Started, TunnelSettings};
 use logmill_model::{ClusterId, ShardId};
 use logmill_quic::{LinkAcceptor, QuicLinks, transport};
 use logmill_service::{Fault, Phase, Service, Shard};
 use logmill_sqs::{NotificationRenderer, parse_queue_policy};
+use logmill_task::{EssentialTasks, Task};
 use logmill_wire::Protocol;
 use parking_lot::Mutex;
 use quinn::VarInt;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, info, warn};
 
 use crate::connection_file::{ConnectionFile, reachable};
@@ -48,13 +45,13 @@ pub type ServerFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>
 pub struct Server {
     address: SocketAddr,
     reloader: Arc<Reloader>,
-    _certificate_watch: AbortOnDropHandle<()>,
+    _certificate_watch: Task<()>,
     /// The engine of a standalone broker, or `None` in a cluster.
     engine: Option<Engine>,
     /// The task that serves the assigned shards in a cluster, or `None` for a standalone broker.
     shards: Option<ClusterShards>,
     /// The tasks of the QUIC and TCP listeners.
-    listeners: Vec<JoinHandle<()>>,
+    listeners: Vec<Task<()>>,
     phase: watch::Sender<Phase>,
     http_server: HttpServer,
     pub(crate) tasks: EssentialTasks,
@@ -62,7 +59,7 @@ pub struct Server {
 
 /// The task that serves the shards which the cluster assigns to this broker.
 struct ClusterShards {
-    serving: JoinHandle<()>,
+    serving: Task<()>,
     /// Dropping this guard makes the task hand the shards off, and exit.
     stop: DropGuard,
 }
@@ -279,7 +276,7 @@ impl Bound {
         Ok(Server {
             address,
             reloader,
-            _certificate_watch: AbortOnDropHandle::new(watching),
+            _certificate_watch: watching.abort_on_drop(),
             engine: None,
             shards: None,
             listeners,
@@ -482,7 +479,7 @@ impl Server {
         // Closing the links leaves the outcome of the remaining requests unknown.
         let _ = timeout(limits::GOODBYE_DEADLINE, self.reloader.service.forwarding_idle()).await;
         for task in self.listeners {
-            let _ = timeout(limits::GOODBYE_DEADLINE, AbortOnDropHandle::new(task)).await;
+            let _ = timeout(limits::GOODBYE_DEADLINE, task.abort_on_drop()).await;
         }
 
         let fault = Fault::shutting_down();

@@ -8,15 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_engine::{Cluster, Engine, Observation, Options, compile_ahead, spawn_logged};
+use logmill_engine::{Cluster, Engine, Observation, Options, compile_ahead};
 use logmill_model::ShardId;
 use logmill_model::limits::SHARDS_MAX;
 use logmill_service::{Phase, Service, Shard};
+use logmill_task::{TaskSet, TaskSupervisor, catch, spawn_expendable};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use crate::{limits, probes};
@@ -46,16 +45,21 @@ impl Shards {
     pub(crate) async fn run(self, stop: CancellationToken) {
         let shards = Arc::new(self);
         shards.report_crashes().await;
-        let ahead = spawn_logged("precompilation", compile_ahead(shards.options.clone()));
-        let probes = probes::run(
-            Arc::clone(&shards.service),
-            Arc::clone(&shards.cluster),
-            shards.options.data_dir.clone(),
-        );
-        let probes = AbortOnDropHandle::new(spawn_logged("probes", probes));
+        let ahead = spawn_expendable("precompilation", compile_ahead(shards.options.clone()));
+        let probed = Arc::clone(&shards);
+        let probe = move || {
+            probes::run(
+                Arc::clone(&probed.service),
+                Arc::clone(&probed.cluster),
+                probed.options.data_dir.clone(),
+            )
+        };
+        let probes = TaskSupervisor::default()
+            .spawn_restarted("probes", stop.clone(), probe)
+            .abort_on_drop();
 
         let mut assigned = shards.cluster.assigned();
-        let mut tasks = JoinSet::new();
+        let mut tasks = TaskSet::new("shard");
         let mut open: BTreeMap<ShardId, CancellationToken> = BTreeMap::new();
         // The shards of which this broker may have caches, each with when it last served it.
         let all = (0..shards.cluster.shard_count()).map(ShardId);
@@ -89,7 +93,8 @@ impl Shards {
                 open.insert(shard, CancellationToken::new());
                 let shards = Arc::clone(&shards);
                 tasks.spawn(async move {
-                    shards.clear_caches(shard).await;
+                    // Even after a panic, the shard must get its place back.
+                    let _ = catch("clearing of caches", shards.clear_caches(shard)).await;
                     shard
                 });
                 false
@@ -137,12 +142,10 @@ impl Shards {
         }
     }
 
-    /// Serves a shard on its own task. After a panic, releases the shard, so that it is opened
+    /// Serves a shard. After a panic, releases the shard, so that it is opened
     /// again.
     async fn supervise(self: Arc<Self>, shard: ShardId, close: CancellationToken) {
-        let shards = Arc::clone(&self);
-        let serving = tokio::spawn(async move { shards.serve(shard, close).await });
-        if let Err(error) = AbortOnDropHandle::new(serving).await {
+        if let Err(error) = catch("shard", self.serve(shard, close)).await {
             warn!(shard = shard.0, %error, "serving the shard failed; retrying");
             self.service.set_shard(shard, None);
             self.service.set_failure(shard, Some(error.to_string()));

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use logmill_engine::{Span, Tracer, Work, spawn_logged};
+use logmill_engine::{Span, Tracer, Work};
 use metrics::counter;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -41,7 +41,7 @@ impl SpanExporter {
     pub(crate) fn new(collector: &str) -> Self {
         let (spans, receiver) = mpsc::channel(SPANS_MAX);
         let url = format!("{}/v1/traces", collector.trim_end_matches('/'));
-        spawn_logged("trace exporter", send_all(receiver, url));
+        logmill_task::spawn_expendable("trace exporter", send_all(receiver, url));
         Self(spans)
     }
 }

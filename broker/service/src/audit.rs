@@ -69,7 +69,9 @@ impl Audit {
         self.entry.suppressed = (omitted > 0).then_some(omitted);
         self.entry.result = code.name().to_owned();
         // Denials must not use the disk reserve.
-        tokio::spawn(async move { self.write(Some(&self.entry), CommitClass::Produce).await });
+        logmill_task::spawn_expendable("audit of a denial", async move {
+            drop(self.write(Some(&self.entry), CommitClass::Produce).await)
+        });
     }
 
     /// Adds parameters at the start of the detail, whose end may be truncated.

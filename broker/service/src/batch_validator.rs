@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::RecordBatch;
+use logmill_task::{Canceled, blocking_if};
 use logmill_wire::{ErrorCode, Fault};
 use tokio::sync::Semaphore;
 
@@ -50,14 +51,8 @@ impl BatchValidator {
             checked
         };
 
-        if bytes <= limits::DECOMPRESS_INLINE_BYTES_MAX {
-            return Ok(check()?);
-        }
-        match tokio::task::spawn_blocking(check).await {
-            Ok(checked) => Ok(checked?),
-            Err(error) if error.is_cancelled() => Err(Fault::shutting_down()),
-            Err(_) => Err(Fault::new(ErrorCode::Internal, "failed to decompress a batch")),
-        }
+        let is_large = bytes > limits::DECOMPRESS_INLINE_BYTES_MAX;
+        Ok(blocking_if(is_large, check).await.map_err(|Canceled| Fault::shutting_down())??)
     }
 }
 

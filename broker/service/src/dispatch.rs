@@ -224,7 +224,7 @@ async fn run_audited(
     removed: Option<Arc<OnceLock<String>>>,
     resolved_detail: fn(&AnyResponse) -> Option<String>,
 ) -> Result<AnyResponse> {
-    let task = tokio::spawn(async move {
+    let task = logmill_task::spawn_awaited("operation", async move {
         audit.prepend_detail(&detail);
         audit.begin().await?;
         let result = work.await;
@@ -238,7 +238,7 @@ async fn run_audited(
         audit.finish(result.as_ref().err().map(|fault| fault.code)).await;
         result
     });
-    task.await.map_err(|_| StateError::Panicked("an operation panicked"))?
+    task.await.map_err(StateError::from)?
 }
 
 /// Runs a slow operation on its own low-priority thread, once it has one of the `permits`. Dropping
@@ -249,22 +249,23 @@ async fn run_at_low_priority(
 ) -> Result<AnyResponse> {
     let permit = permits.acquire_owned().await;
     let runtime = Handle::current();
-    let (mut sender, receiver) = oneshot::channel();
-    let thread = std::thread::Builder::new().name("request".to_owned()).spawn(move || {
+    let (_waiting, abandoned) = oneshot::channel::<()>();
+    let thread = logmill_task::on_thread("request", move || {
         let _permit = permit;
         // If this fails, the request only competes with others.
         let _ = logmill_platform::current().lower_thread_priority(limits::SLOW_REQUEST_NICENESS);
         runtime.block_on(async {
             tokio::select! {
-                result = work => drop(sender.send(result)),
-                () = sender.closed() => {}
+                result = work => result,
+                // Nobody receives this.
+                _ = abandoned => Err(Fault::shutting_down()),
             }
-        });
+        })
     });
 
-    thread
+    let running = thread
         .map_err(|source| StateError::Io { what: "failed to spawn a thread".to_owned(), source })?;
-    receiver.await.map_err(|_| StateError::Panicked("an operation panicked"))?
+    logmill_task::catch("operation", running).await.map_err(StateError::from)?
 }
 
 #[cfg(test)]

@@ -35,8 +35,9 @@ pub(crate) mod topology;
 
 use std::sync::Arc;
 
-use logmill_engine::{CatalogError, Error, StateError, WaitReason, offload};
+use logmill_engine::{CatalogError, Error, StateError, WaitReason};
 use logmill_model::{DeploymentName, Right};
+use logmill_task::offload;
 use logmill_wire::{DeploymentDescription, Mode};
 use serde_json::Value;
 
@@ -58,7 +59,7 @@ where
         let _permit = permit;
         listing.await
     };
-    offload(Box::pin(work)).await.ok_or(Error::State(StateError::ShuttingDown))
+    offload(Box::pin(work)).await.map_err(|canceled| StateError::from(canceled).into())
 }
 
 /// Describes all deployments, including those that the caller may not see. Call it only within

@@ -78,10 +78,10 @@ pub use links::{
 };
 pub use logmill_engine::{
     Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup, Command,
-    CommittedOffset, Credit, DeclaredTopics, Endpoints, EssentialTasks, Isolation, Join, Joined,
-    LinkCredential, MemberError, PartitionChunk, Polled, Produce, ProduceRequest, QueueDeclaration,
-    QueueState, QueuedRecord, RemoveIf, RetryPosition, SecretsKey, SessionRole, TransactionRecord,
-    TransactionResult, TransactionState, Unavailable, clock, spawn_logged,
+    CommittedOffset, Credit, DeclaredTopics, Endpoints, Isolation, Join, Joined, LinkCredential,
+    MemberError, PartitionChunk, Polled, Produce, ProduceRequest, QueueDeclaration, QueueState,
+    QueuedRecord, RemoveIf, RetryPosition, SecretsKey, SessionRole, TransactionRecord,
+    TransactionResult, TransactionState, Unavailable, clock,
 };
 pub use logmill_engine::{BoxError, WebhookDelivery, WebhookFormat, WebhookFormatFactory};
 pub use logmill_engine::{

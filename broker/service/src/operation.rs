@@ -91,10 +91,8 @@ where
     E: From<Fault> + Send + 'static,
 {
     Box::pin(async move {
-        match tokio::spawn(work).await {
-            Ok(result) => result,
-            Err(_) => Err(Fault::from(StateError::Panicked("an operation panicked")).into()),
-        }
+        let ended = logmill_task::spawn_awaited("operation", work).await;
+        ended.map_err(|error| Fault::from(StateError::from(error)))?
     })
 }
 

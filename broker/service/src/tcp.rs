@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
+use logmill_task::TaskSet;
 use logmill_wire::Protocol;
 use parking_lot::Mutex;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use tracing::{Instrument as _, debug_span, info};
@@ -201,7 +201,7 @@ pub async fn listen<S, F, E>(
 {
     let TcpProtocol { protocol, name, tls_hint, alpn } = protocol;
     let listener = Acceptor::new(listener, name);
-    let mut clients = JoinSet::new();
+    let mut clients = TaskSet::new(name);
     let handshakes = Handshakes::default();
     let (sender, mut forwarded_streams) = mpsc::channel(limits::FORWARDED_STREAMS_QUEUED_MAX);
     service.accept_forwarded(protocol, sender);

@@ -161,7 +161,7 @@ impl Backups {
             }
             result
         };
-        tokio::spawn(Box::pin(backup)).await.map_err(panicked)?
+        logmill_task::spawn_awaited("backup", Box::pin(backup)).await.map_err(StateError::from)?
     }
 
     /// Does the work of [`create`](Self::create).
@@ -375,15 +375,12 @@ fn is_within(path: &Path, directory: &Path) -> bool {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    tokio::task::spawn_blocking(work).await.map_err(panicked)?
+    // As an error, a panic is recorded as the failure of the backup.
+    let finished = logmill_task::catch("backup", logmill_task::blocking(work)).await;
+    finished.map_err(StateError::from)?.map_err(StateError::from)?
 }
 
 /// Returns the error of a backup that has failed for this reason.
 fn failed(reason: impl ToString) -> Error {
     StateError::Backup(reason.to_string()).into()
-}
-
-/// Converts the panic of a backup's task into an error.
-fn panicked(_: tokio::task::JoinError) -> Error {
-    Error::State(StateError::Panicked("the backup panicked"))
 }

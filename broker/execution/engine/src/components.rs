@@ -8,11 +8,11 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use logmill_log::spawn_logged;
 use logmill_model::{CommitClass, DeploymentName, ModuleDescription, ModuleDigest};
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_state::database::peers::PeerRequest;
+use logmill_task::{blocking, spawn_expendable};
 use logmill_wire::ComponentChunk;
 use logmill_wire::limits::COMPONENT_CHUNK_BYTES_MAX;
 use parking_lot::Mutex;
@@ -49,8 +49,7 @@ impl Components {
         let compiler = Arc::clone(modules);
         let component = bytes.clone();
         let compile = move || compiler.compile(&component);
-        let module =
-            tokio::task::spawn_blocking(compile).await.map_err(|_| StateError::ShuttingDown)??;
+        let module = blocking(compile).await.map_err(StateError::from)??;
         modules.keep(module.description().digest, bytes).await?;
         self.compile_on_other_brokers(module.description().digest).await;
         Ok(module.description().clone())
@@ -84,7 +83,7 @@ impl Components {
         let start = || {
             let (running, ended) = watch::channel(());
             let this = self.clone();
-            spawn_logged("compilation", async move {
+            spawn_expendable("compilation", async move {
                 // If this fails, activating the module reports the error.
                 let _ = this.supervisor.modules.get(digest).await;
                 this.requested.lock().remove(&digest);

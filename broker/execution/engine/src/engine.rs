@@ -27,6 +27,7 @@ use logmill_state::maintenance::{expired, processed, retention};
 use logmill_state::recovery::recover;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::store::StateTask;
+use logmill_task::RecentFailure;
 use logmill_wire::ops::TopicCreate;
 use logmill_wire::{
     BrokerStatus, BudgetUsage, Impact, ImpactKind, Mode, RepairChoices, ReplayDescription,
@@ -35,7 +36,6 @@ use logmill_wire::{
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
 
 use crate::backup::BackupContext;
 use crate::components::Components;
@@ -100,8 +100,6 @@ struct Inner {
     fatal: watch::Receiver<Option<String>>,
     /// Stops the background tasks when it is canceled or dropped.
     stop: DropGuard,
-    /// The background tasks, which a shutdown waits for.
-    background: TaskTracker,
 }
 
 impl Engine {
@@ -204,7 +202,7 @@ impl Engine {
             state_task,
             cleaner: maintenance.watch(),
             stop: CancellationToken::new().drop_guard(),
-            background: TaskTracker::new(),
+
             options,
             db,
             supervisor,
@@ -256,9 +254,19 @@ impl Engine {
         pauses: mpsc::Receiver<PauseRequest>,
         read_bytes: u64,
     ) {
-        let stop = || self.0.stop.token().clone();
         let interval = self.0.options.retention_interval;
-        let tasks = &self.0.background;
+        let directory = &self.0.db.directory;
+
+        let (tasks, mut fatal) = (self.0.db.tasks.clone(), self.0.fatal.clone());
+        let watching = async move {
+            // An error means that the journal has ended without a failure.
+            drop(fatal.wait_for(Option::is_some).await);
+            tasks.expect_ends();
+        };
+        let watching = self.0.stop.token().clone().run_until_cancelled_owned(watching);
+        logmill_task::spawn_expendable("watch of the journal", async {
+            watching.await.unwrap_or_default()
+        });
 
         let clock = self.0.db.clock.clone();
         self.supervise_cancelable("clock", move || clock.clone().detect_gains());
@@ -278,10 +286,22 @@ impl Engine {
 
         let shards = self.shards().clone();
         self.supervise("forwarding", move |_, stop| shards.clone().run_forwarders(stop));
-        let shards = self.shards().clone();
-        self.supervise_cancelable("table copies", move || shards.clone().copy_tables());
-        let shards = self.shards().clone();
-        self.supervise_cancelable("replication", move || shards.clone().replicate());
+        if directory.shard_count() > 1 {
+            let shards = self.shards().clone();
+            self.supervise_cancelable("table copies", move || shards.clone().copy_tables());
+        }
+        if directory.is_controller() {
+            let executor = self.executor().clone();
+            let allow_anonymous = self.0.options.allow_anonymous;
+            self.supervise_cancelable("queue lifetimes", move || {
+                crate::executor::lifetimes::run(executor.clone(), interval, allow_anonymous)
+            });
+            let erasures = self.erasures().clone();
+            self.supervise_cancelable("erasures", move || erasures.clone().coordinate());
+        } else {
+            let shards = self.shards().clone();
+            self.supervise_cancelable("replication", move || shards.clone().replicate());
+        }
 
         let groups = Arc::clone(&self.0.groups);
         self.supervise("idle groups", move |_, stop| groups::idle::run(Arc::clone(&groups), stop));
@@ -303,13 +323,6 @@ impl Engine {
         self.supervise("unused modules", move |_, stop| {
             crate::components::run(components.clone(), stop)
         });
-        let executor = self.executor().clone();
-        let allow_anonymous = self.0.options.allow_anonymous;
-        self.supervise_cancelable("queue lifetimes", move || {
-            crate::executor::lifetimes::run(executor.clone(), interval, allow_anonymous)
-        });
-        let erasures = self.erasures().clone();
-        self.supervise_cancelable("erasures", move || erasures.clone().coordinate());
         let deletion = self.deletion().clone();
         self.supervise_cancelable("full passes", move || deletion.clone().run_passes(interval));
         let backups = Arc::clone(self.backups());
@@ -318,15 +331,15 @@ impl Engine {
         let maintain = maintenance.attach(self.0.db.clone());
         self.supervise("log maintenance", move |_, stop| maintain(stop));
 
-        // The last two tasks catch their own panics, so they need no supervision.
-        tasks.spawn(self.0.state_task.clone().run(stop()));
-        // Canceled at any point: a shutdown may hold the lock that a pause needs.
-        let pausing = handle_pause_requests(self.executor().clone(), pauses);
-        tasks.spawn(stop().run_until_cancelled_owned(pausing));
-        tasks.close();
+        self.0.state_task.start(self.0.stop.token());
+        let (executor, pauses) =
+            (self.executor().clone(), Arc::new(tokio::sync::Mutex::new(pauses)));
+        self.supervise_cancelable("pauses", move || {
+            handle_pause_requests(executor.clone(), Arc::clone(&pauses))
+        });
     }
 
-    /// Spawns a background task that is restarted after a panic, and that a shutdown cancels at any point.
+    /// Spawns a background task that is restarted whenever it ends, and that a shutdown cancels at any point.
     fn supervise_cancelable<F: Future<Output = ()> + Send + 'static>(
         &self,
         task: &'static str,
@@ -338,7 +351,7 @@ impl Engine {
         });
     }
 
-    /// Spawns a background task that is restarted after a panic, and that returns once its token is canceled.
+    /// Spawns a background task that is restarted whenever it ends before its token is canceled.
     ///
     /// A shutdown holds the locks of all deployments while it waits for the task. So a task that takes such a
     /// lock, or that waits for another shard, needs [`supervise_cancelable`](Self::supervise_cancelable).
@@ -349,9 +362,10 @@ impl Engine {
     ) {
         let db = Arc::clone(&self.0.db);
         let stop = self.0.stop.token().clone();
-        self.0.background.spawn(async move {
-            db.tasks.supervise(task, &stop, || start(Arc::clone(&db), stop.clone())).await;
-        });
+        self.0
+            .db
+            .tasks
+            .spawn_restarted(task, stop.clone(), move || start(Arc::clone(&db), stop.clone()));
     }
 
     /// Returns the handle for describing topics, and for producing and reading their records.
@@ -634,6 +648,7 @@ impl Engine {
     /// # Errors
     /// [`StateError::Log`] if the journal could not be closed cleanly. Acknowledged records are safe.
     pub async fn shutdown(&self) -> Result<(), Error> {
+        self.0.db.tasks.expect_ends();
         self.0.supervisor.stopping.cancel();
         // Wait for changes in progress. One that outlasts the timeout finds the sequencer closed.
         let changes = self.0.supervisor.control.lock_all();
@@ -642,7 +657,7 @@ impl Engine {
         self.replays().stop_all().await;
         self.0.supervisor.stop().await;
         self.0.stop.token().cancel();
-        self.0.background.wait().await;
+        self.0.db.tasks.wait_for_all().await;
 
         // Write both concurrently: in a cluster, clients wait until the shard is handed off.
         tokio::join!(self.0.snapshot_task.save(), self.0.state_task.close());
@@ -699,7 +714,9 @@ impl Engine {
             stalled_shards: Vec::from_iter(self.shards().stall()),
             waiting_replays: self.replays().waiting(format),
             history_holds: self.replays().holds(),
-            panics: self.0.db.tasks.recent_panics(),
+            panics: Vec::from_iter(
+                self.0.db.tasks.recent_failures().into_iter().map(describe_failure),
+            ),
             backup: self.backups().progress(),
             backups: self.backups().status(),
             deletion: vec![self.deletion().status()],
@@ -834,6 +851,11 @@ fn topics_and_cursors(
         default_partitions: options.default_partitions,
     };
     (topics, Cursors { db: db(), reconciler, reports })
+}
+
+fn describe_failure(failure: RecentFailure) -> logmill_wire::TaskPanics {
+    let RecentFailure { task, deployment, count, age } = failure;
+    logmill_wire::TaskPanics { task: task.to_owned(), deployment, count, age_ms: as_ms(age) }
 }
 
 /// Returns the error for a standalone broker that is given one shard of a cluster.

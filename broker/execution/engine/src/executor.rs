@@ -39,6 +39,7 @@ use crate::components::Components;
 use crate::dead_letters::DeadLetters;
 use crate::executor::facts::GatheredFacts;
 use crate::groups::Groups;
+use crate::limits::INLINE_COMMANDS_MAX;
 use crate::reconciler::transition::Transition;
 use crate::reconciler::{Reconciler, Starts, run_to_completion};
 use crate::{CatalogError, Error, Options, Principal, StateError};
@@ -183,14 +184,11 @@ impl Executor {
     fn spawn(
         &self,
         principal: &Principal,
-        mut commands: Vec<Command>,
+        commands: Vec<Command>,
         mode: Mode,
         shards: Option<u16>,
     ) -> BoxFuture<'static, Result<Vec<Outcome>, ApplyError>> {
-        let catalog = self.catalog_for(&self.db.views.catalog(), &commands, shards);
-        if shards.unwrap_or_else(|| self.db.directory.shard_count()) > 1 {
-            planner::choose_spread(&catalog, &mut commands);
-        }
+        let is_large = commands.len() > INLINE_COMMANDS_MAX;
 
         let outcomes = vec![Outcome::default(); commands.len()];
         let mut request = Request {
@@ -204,11 +202,19 @@ impl Executor {
         };
 
         let this = self.clone();
-        Box::pin(run_to_completion(async move {
+        let running = Box::pin(async move {
+            let catalog = this.catalog_for(&this.db.views.catalog(), &request.commands, shards);
+            if shards.unwrap_or_else(|| this.db.directory.shard_count()) > 1 {
+                planner::choose_spread(&catalog, &mut request.commands);
+            }
+            drop(catalog);
             match Box::pin(this.run(&mut request)).await {
                 Ok(()) => Ok(request.outcomes),
                 Err(failure) => Err(ApplyError { is_partial: request.has_committed, ..failure }),
             }
+        });
+        Box::pin(run_to_completion(async move {
+            logmill_task::offload_if(is_large, running).await.map_err(StateError::from)?
         }))
     }
 

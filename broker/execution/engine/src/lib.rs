@@ -30,6 +30,7 @@ mod tokens;
 mod topics;
 mod transactions;
 
+pub use limits::INLINE_COMMANDS_MAX;
 pub use logmill_catalog::Error as CatalogError;
 pub use logmill_catalog::cascade::Removal;
 pub use logmill_catalog::planner::declarations::{
@@ -48,8 +49,7 @@ pub use logmill_history::replay::module_test::{
 pub use logmill_history::trace::Traces;
 pub use logmill_history::trace::timeline::TimelinePart;
 pub use logmill_log::{
-    BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, Impairment, LinkCredential,
-    LogStore, Observation, TaskFuture, offload, spawn_logged,
+    BrokerAddress, BrokerView, Cluster, Contents, Impairment, LinkCredential, LogStore, Observation,
 };
 pub use logmill_matching::{InvalidFilterPolicy, check_filter_policy};
 pub use logmill_runtime::Error as RuntimeError;

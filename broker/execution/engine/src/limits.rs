@@ -201,3 +201,7 @@ pub(crate) const DRAIN_WAIT: Duration = Duration::from_secs(3);
 
 /// The time between two checks whether a shard has delivered its earlier records.
 pub(crate) const DRAIN_POLL: Duration = Duration::from_millis(20);
+
+/// The most commands of a request that are authorized and planned on an async thread. Each takes
+/// about 60 µs, so a larger request uses a blocking thread.
+pub const INLINE_COMMANDS_MAX: usize = 16;

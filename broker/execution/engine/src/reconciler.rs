@@ -122,7 +122,7 @@ impl Reconciler {
 
         match result {
             Ok(result) => result,
-            Err(_) => Err(StateError::Panicked("a change of a deployment panicked").into()),
+            Err(_) => Err(StateError::Panicked("change").into()),
         }
     }
 
@@ -210,8 +210,7 @@ impl Reconciler {
 pub(crate) async fn run_to_completion<T: Send + 'static, E: From<StateError> + Send + 'static>(
     change: impl Future<Output = Result<T, E>> + Send + 'static,
 ) -> Result<T, E> {
-    let done = tokio::spawn(change).await;
-    done.map_err(|_| StateError::Panicked("a change of a deployment panicked"))?
+    logmill_task::spawn_awaited("change", change).await.map_err(StateError::from)?
 }
 
 #[cfg(test)]
@@ -249,7 +248,7 @@ mod tests {
             .await;
         assert!(matches!(result, Err(Error::State(StateError::Panicked(_)))));
         assert!(executor.supervisor.get(&name).unwrap().queue().is_some());
-        assert_eq!(executor.db.tasks.recent_panics()[0].deployment, Some(name));
+        assert_eq!(executor.db.tasks.recent_failures()[0].deployment, Some(name));
         engine.shutdown().await.unwrap();
     }
 

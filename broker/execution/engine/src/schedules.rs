@@ -66,7 +66,7 @@ pub(crate) async fn run(topics: Topics, stop: CancellationToken) {
         };
         // Handle all deliveries that have finished.
         while let Some(done) = next {
-            // An error means that the broker is shutting down.
+            // The task is restarted, unless the broker is stopping.
             let Ok(()) = deliverer.finish(done, topics.db.clock.now()) else { return };
             next = in_flight.next().now_or_never().flatten();
         }

@@ -37,6 +37,7 @@ use logmill_state::erasure::{Drained, Survey, SurveyQuery};
 use logmill_state::internal::ErasureRecord;
 use logmill_state::views::erasures::ShowErased;
 use logmill_state::views::replays::ReplayParts;
+use logmill_task::spawn_awaited;
 use logmill_wire::{CleanProgress, ErasureId, ErasureStatus, StartOffset};
 use tokio::sync::watch;
 
@@ -133,9 +134,9 @@ impl Shards {
 
     /// Periodically copies the new rows of the tables that this shard's running stream modules read
     /// from other shards. A lane does that itself when it has records; this covers idle lanes, so
-    /// that retention does not overtake them. Returns at once in a standalone broker.
+    /// that retention does not overtake them.
     pub(crate) async fn copy_tables(self) {
-        while self.db.directory.shard_count() > 1 {
+        loop {
             tokio::time::sleep(TABLE_DELAY).await;
             let catalog = self.db.views.catalog();
             let running = catalog.deployments_in(DeploymentSet::Modules).filter(|(_, record)| {
@@ -173,8 +174,8 @@ impl PeerHandler for Shards {
         // Spawned, so that the task keeps the backup gate locked until its commits are done, even
         // if the link is lost.
         let rules = Arc::clone(&self.topics.supervisor.rules);
-        let received = tokio::spawn(receive::receive(Arc::clone(&self.db), rules, records)).await;
-        received.map_err(|_| StateError::Panicked("appending forwarded records panicked"))?
+        let receiving = receive::receive(Arc::clone(&self.db), rules, records);
+        spawn_awaited("appending forwarded records", receiving).await.map_err(StateError::from)?
     }
 
     async fn in_transit(&self, to: ShardId, topics: Vec<TopicId>) -> Result<u64, Error> {
@@ -288,8 +289,8 @@ impl PeerHandler for Shards {
     async fn transaction(&self, step: Box<TransactionRequest>) -> Result<(), Error> {
         // Spawned, so that the task keeps the backup gate locked until its commit is done, even if
         // the link is lost.
-        let served = tokio::spawn(self.transactions.clone().serve(*step)).await;
-        served.map_err(|_| StateError::Panicked("a step of a transaction panicked"))?
+        let serving = self.transactions.clone().serve(*step);
+        spawn_awaited("step of a transaction", serving).await.map_err(StateError::from)?
     }
 
     async fn is_pending(&self, transaction: TransactionRef) -> Result<bool, Error> {

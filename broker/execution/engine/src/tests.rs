@@ -1,4 +1,5 @@
 //! Tests that a wall clock that is wrong at one start does no lasting harm.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use crate::{Ack, Engine, Options};
 pub(crate) mod changes;
 mod dead_letters;
 mod groups;
+mod lanes;
 mod processed;
 
 const MINUTE: u64 = 60_000;

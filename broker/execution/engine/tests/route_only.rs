@@ -1,4 +1,5 @@
 //! Tests topics that route their records without storing them.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
 //! Tests that readers see only durable data: every batch and end that was read before a power cut still
 //! exists after it, byte for byte. The power is cut at one sync after another.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

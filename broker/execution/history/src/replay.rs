@@ -85,10 +85,10 @@ use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_state::database::repairs::history_holds;
 use logmill_state::internal::VersionRecord;
+use logmill_task::{Task, spawn_awaited};
 use logmill_wasm::CancelFlag;
 use logmill_wire::{HistoryHold, ReplayId, ReplayState, WaitingReplay};
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
 
 use crate::corrected::CorrectionIndexes;
 use crate::{Error, StateError};
@@ -114,7 +114,7 @@ pub struct Replays {
 /// The handle of a started replay, with which it can be observed and stopped.
 struct Running {
     stop: CancelFlag,
-    task: JoinHandle<()>,
+    task: Task<()>,
     status: SharedStatus,
 }
 
@@ -168,7 +168,7 @@ impl Replays {
         let stop = job.stop.clone();
         let status = job.status.clone();
 
-        let task = tokio::spawn(async move {
+        let task = spawn_awaited("replay", async move {
             let result = db.tasks.catch_panic("replay", Some(&name), driver::spawn(job)).await;
             let failure = match result.unwrap_or_else(|_| Err(rejected(PANICKED))) {
                 Err(Error::State(StateError::ShuttingDown | StateError::Unknown)) => return,

@@ -94,7 +94,7 @@ impl Modules {
             }
             modules.compile_with_digest(digest, &bytes)
         };
-        tokio::task::spawn_blocking(compile).await.map_err(|_| StateError::ShuttingDown)?
+        logmill_task::blocking(compile).await.map_err(StateError::from)?
     }
 
     /// Whether [`get`](Self::get) finds a module's code in memory or on disk, and is therefore

@@ -284,12 +284,7 @@ pub async fn with_records<T: Send + 'static>(
     let is_small = batch.record_count() <= INLINE_RECORDS_MAX
         && batch.records_bytes() <= SHARED_BATCH_BYTES_MAX;
     let inspect = move || batch.decompressed().and_then(inspect);
-    if is_small {
-        return Ok(inspect()?);
-    }
-    let result =
-        tokio::task::spawn_blocking(inspect).await.map_err(|_| StateError::ShuttingDown)?;
-    Ok(result?)
+    Ok(logmill_task::blocking_if(!is_small, inspect).await.map_err(StateError::from)??)
 }
 
 /// Adds the records of a commit that dedupe windows have dropped to the metric of duplicates.

@@ -20,6 +20,7 @@ use logmill_catalog::{Catalog, Role};
 use logmill_model::internal::DeploymentRecord;
 use logmill_model::{DeploymentName, DesiredState, ModuleDigest, QueuePolicyParser, TopicName};
 use logmill_state::database::Database;
+use logmill_task::spawn_expendable;
 use logmill_wasm::CancelFlag;
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, mpsc};
@@ -139,7 +140,7 @@ impl Supervisor {
         }
 
         let this = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn_expendable("activation", async move {
             let names = catalog.deployments().map(|(name, _)| name);
             let mut all: Vec<_> =
                 names.map(|name| (name, this.module_of(&catalog, name))).collect();
@@ -198,7 +199,7 @@ impl Supervisor {
         deployment.set_module_status(ModuleStatus::Compiling);
         let this = Arc::clone(self);
         let name = name.clone();
-        logmill_log::spawn_logged("activation", async move { this.start(&name, digest).await });
+        spawn_expendable("activation", async move { this.start(&name, digest).await });
     }
 
     /// Stops a deployment's lanes until it is activated again. The caller must hold the

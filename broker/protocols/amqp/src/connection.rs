@@ -24,10 +24,10 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use logmill_model::DeploymentName;
 use logmill_service::{Caller, MemoryPermit, QueueSession};
+use logmill_task::{TaskError, TaskSet};
 use logmill_wire::Disposition;
 use tokio::io::AsyncRead;
 use tokio::sync::{oneshot, watch};
-use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
 
 use crate::consumer::{ChannelSender, DeadlineTimer};
@@ -66,13 +66,13 @@ pub(crate) struct Connection {
     /// The settlements that are buffered, and not yet submitted.
     settlements: Vec<Settlement>,
     /// The submitted settlements. Each task returns its channel number and its result.
-    settling: JoinSet<(u16, Result<()>)>,
+    settling: TaskSet<(u16, Result<()>)>,
     /// For each queue with submitted nacks or rejects, a receiver that closes when the latest of
     /// them has completed. The next ones wait for it, so that they take effect in order.
     pending_nacks: BTreeMap<DeploymentName, oneshot::Receiver<()>>,
     deadline_timer: DeadlineTimer,
     /// The tasks of the running consumers.
-    consumers: JoinSet<ConsumerExit>,
+    consumers: TaskSet<ConsumerExit>,
 }
 
 /// The state of an open channel.
@@ -107,8 +107,8 @@ enum CloseKind {
 }
 
 /// Converts the failure of one of the connection's tasks to the error that closes the connection.
-fn panicked(error: &JoinError) -> Error {
-    Code::Internal.error(format!("a task of the connection failed: {error}"))
+fn panicked(error: &TaskError) -> Error {
+    Code::Internal.error(error.to_string())
 }
 
 /// Returns the channel `number`, or a connection error if that is not open. This does not open it.
@@ -155,10 +155,10 @@ impl Connection {
             incomplete_bytes: 0,
             incomplete_memory: None,
             settlements: Vec::new(),
-            settling: JoinSet::new(),
+            settling: TaskSet::new("AMQP settlement"),
             pending_nacks: BTreeMap::new(),
             deadline_timer: DeadlineTimer::default(),
-            consumers: JoinSet::new(),
+            consumers: TaskSet::new("AMQP consumer"),
         }
     }
 

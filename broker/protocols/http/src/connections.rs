@@ -28,12 +28,12 @@ use hyper_util::service::TowerToHyperService;
 use logmill_service::admission::{self, Account, ConnectionPermit, Handshake, Handshakes};
 use logmill_service::tcp::Acceptor;
 use logmill_service::{ForwardedStream, Origin, Peer, Service};
+use logmill_task::TaskSet;
 use logmill_wire::{Fault, Protocol};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, SetOnce, mpsc, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -125,7 +125,7 @@ pub(super) async fn accept(
 ) {
     let listener = Acceptor::new(listener, "HTTP");
     let visitors = Handshakes::default();
-    let mut connections = JoinSet::new();
+    let mut connections = TaskSet::new("HTTP connection");
     loop {
         let slot = Slot::default();
         let (address, socket, served) = tokio::select! {

@@ -21,12 +21,10 @@ use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use logmill_service::admission::Account;
-use logmill_service::{
-    Fault, ForwardedStream, InFlight, Resource, Route, spawn_logged, unknown_outcome,
-};
+use logmill_service::{Fault, ForwardedStream, InFlight, Resource, Route, unknown_outcome};
+use logmill_task::{Task, spawn_expendable};
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncWriteExt as _, copy, split};
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::Visitor;
 use crate::connections::incoming::ACCOUNT;
@@ -116,7 +114,8 @@ pub(super) async fn forward(
         http.handshake(TokioIo::new(forwarded.stream)).await.map_err(failed)?;
     // The connection's errors also fail the response or its body, so they can be ignored here.
     let connection = connection.with_upgrades();
-    let connection = AbortOnDropHandle::new(tokio::spawn(async { drop(connection.await) }));
+    let connection = spawn_expendable("forwarded HTTP request", async { drop(connection.await) })
+        .abort_on_drop();
 
     let mut response = sender.send_request(request).await.map_err(failed)?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
@@ -127,7 +126,7 @@ pub(super) async fn forward(
         drop(forwarded.in_flight);
         // The connection keeps its slot as long as the task has its visitor.
         let held = (connection, visitor.clone());
-        spawn_logged("forwarded WebSocket", async move {
+        spawn_expendable("forwarded WebSocket", async move {
             if let Err(error) = connect_upgraded(client_upgrade, owner_upgrade).await {
                 tracing::debug!(%error, "forwarded WebSocket closed");
             }
@@ -156,7 +155,7 @@ async fn connect_upgraded(client: OnUpgrade, owner: OnUpgrade) -> io::Result<()>
 struct ForwardedBody {
     body: Incoming,
     /// Keeps the forwarded stream's connection task running, and the request counted as in flight.
-    _held: (AbortOnDropHandle<()>, InFlight),
+    _held: (Task<()>, InFlight),
 }
 
 impl HttpBody for ForwardedBody {

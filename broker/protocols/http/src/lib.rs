@@ -61,17 +61,14 @@ use std::sync::{Arc, OnceLock};
 use axum::middleware::from_fn_with_state;
 use axum::{Extension, Router};
 use logmill_console::{History, SAMPLE_INTERVAL};
-use logmill_service::{
-    EssentialTasks, ForwardedStream, Phase, SecretsKey, Service, clock, metrics, spawn_logged,
-};
+use logmill_service::{ForwardedStream, Phase, SecretsKey, Service, clock, metrics};
 use logmill_sqs::NotificationRenderer;
+use logmill_task::{EssentialTasks, Task, TaskSupervisor};
 use logmill_wire::{Fault, Protocol};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::AbortOnDropHandle;
 
 use failure::Failure;
 
@@ -91,9 +88,9 @@ pub struct HttpServer {
     pub address: SocketAddr,
     endpoint: Arc<Endpoint>,
     /// The task that accepts and serves connections.
-    serving: JoinHandle<()>,
+    serving: Task<()>,
     /// The task that samples metrics for the console's charts.
-    sampling: AbortOnDropHandle<()>,
+    sampling: Task<()>,
     /// Passes the streams in which other brokers forward requests to the `serving` task.
     forwarded_streams: mpsc::Sender<ForwardedStream>,
     /// Tells the `serving` task to stop when dropped.
@@ -150,7 +147,7 @@ impl Endpoint {
                 history.add_topics(now, ends);
             };
             // Fails only during shutdown.
-            let _ = tokio::task::spawn_blocking(sample).await;
+            let _ = logmill_task::blocking(sample).await;
         }
     }
 }
@@ -206,8 +203,11 @@ impl HttpServer {
             connections::accept(listener, incoming, Arc::clone(&endpoint), routes, stop.clone());
         let serving = tasks.spawn("HTTP listener", accepting);
 
-        let history = Arc::clone(&endpoint).sample_metrics();
-        let sampling = AbortOnDropHandle::new(spawn_logged("metrics sampling", history));
+        let sampled = Arc::clone(&endpoint);
+        let sample = move || Arc::clone(&sampled).sample_metrics();
+        let sampling = TaskSupervisor::default()
+            .spawn_restarted("metrics sampling", stop.clone(), sample)
+            .abort_on_drop();
         Ok(Self {
             address,
             endpoint,
@@ -238,7 +238,7 @@ impl HttpServer {
         self.sampling.abort();
         drop(self.stop);
         // Don't wait for slow clients.
-        let _ = timeout(limits::CLOSE_DEADLINE, AbortOnDropHandle::new(self.serving)).await;
+        let _ = timeout(limits::CLOSE_DEADLINE, self.serving.abort_on_drop()).await;
     }
 }
 

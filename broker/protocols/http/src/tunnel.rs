@@ -21,7 +21,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use logmill_service::{Caller, Resource, Route, Service, metrics, spawn_logged};
+use logmill_service::{Caller, Resource, Route, Service, metrics};
 use logmill_wire::tunnel::{BROKER_PARAMETER, FINGERPRINT_HEADER, PATH};
 use logmill_wire::{ErrorCode, Fault};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
@@ -87,7 +87,7 @@ async fn open(
 
     let upgrade = hyper::upgrade::on(&mut request);
     let stop = endpoint.stop.clone();
-    spawn_logged("tunnel", async move {
+    logmill_task::spawn_expendable("tunnel", async move {
         // The connection keeps its slot as long as this task has its visitor.
         let _connection = visitor;
         let _open = metrics::Open::tunnel();

@@ -16,7 +16,7 @@ use http::{HeaderMap, Method, Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
 use logmill_service::{Caller, Peer, Service, Shard};
 use logmill_wire::Protocol;
@@ -102,7 +102,7 @@ async fn serve_client(shared: Shared, client: TcpClient, shard: Arc<Shard>) -> R
         async move { Ok::<_, Infallible>(connection.respond(request).await) }
     });
     let mut serving = pin!(
-        http2::Builder::new(TokioExecutor::new())
+        http2::Builder::new(Calls)
             .timer(TokioTimer::new())
             .max_concurrent_streams(limits::STREAMS_MAX)
             .initial_stream_window_size(limits::STREAM_WINDOW_BYTES)
@@ -283,5 +283,15 @@ impl Unary<'_> {
         let response = Box::pin(method(grpc::decode(request)?)).await?;
         drop(memory);
         Ok(self.encoder.encode(response).await)
+    }
+}
+
+/// Runs each call of an HTTP/2 connection in a task of its own.
+#[derive(Clone, Copy)]
+struct Calls;
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
+    fn execute(&self, call: F) {
+        logmill_task::spawn_expendable("Pub/Sub call", call);
     }
 }

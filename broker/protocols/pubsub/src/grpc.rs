@@ -23,10 +23,10 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame, Incoming};
 use logmill_service::{MemoryBudget, MemoryPermit};
+use logmill_task::{Task, spawn_expendable};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
@@ -236,18 +236,12 @@ struct Unsent {
     bytes: Vec<u8>,
     _memory: MemoryPermit,
     /// The task that reports a stall if the response is not sent.
-    watchdog: AbortHandle,
+    _watchdog: Task<()>,
 }
 
 impl AsRef<[u8]> for Unsent {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
-    }
-}
-
-impl Drop for Unsent {
-    fn drop(&mut self) {
-        self.watchdog.abort();
     }
 }
 
@@ -281,8 +275,9 @@ impl Encoder {
         bytes.put_u32(u32::try_from(length).expect("responses are bounded"));
         message.encode(&mut bytes).expect("a vector grows");
 
-        let watchdog = tokio::spawn(self.clone().report_stall()).abort_handle();
-        let mut rest = Bytes::from_owner(Unsent { bytes, _memory: memory, watchdog });
+        let watchdog =
+            spawn_expendable("Pub/Sub watchdog", self.clone().report_stall()).abort_on_drop();
+        let mut rest = Bytes::from_owner(Unsent { bytes, _memory: memory, _watchdog: watchdog });
         let mut chunks = Vec::new();
         while rest.len() > CHUNK_BYTES {
             let progress = Arc::clone(&self.progress);

@@ -145,7 +145,7 @@ pub(crate) async fn stream(
         encoder: encoder.clone(),
         parts,
     };
-    tokio::spawn(async move {
+    logmill_task::spawn_expendable("Pub/Sub stream", async move {
         let result = tokio::select! {
             result = Box::pin(stream.handle_requests(first, &mut requests)) => result,
             result = Box::pin(stream.deliver()) => result,

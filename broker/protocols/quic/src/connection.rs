@@ -8,9 +8,9 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use logmill_service::{Caller, Service, metrics};
+use logmill_task::TaskSet;
 use logmill_wire::{ErrorCode, Fault, Frame, StreamKind};
 use quinn::{Connection, Incoming, RecvStream, SendStream, ServerConfig, VarInt};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{Instrument, debug, debug_span, error};
 
@@ -172,7 +172,7 @@ async fn serve_client(connection: &Connection, windows: &WindowBudget, client: A
     debug!(client = name, "client connected");
 
     let welcomed = writer.reply(&hello::welcome(&caller, version)).await;
-    let mut streams = JoinSet::new();
+    let mut streams = TaskSet::new("QUIC stream");
     if welcomed.is_ok() {
         streams.spawn(writer.finish().in_current_span());
         tokio::select! {
@@ -198,7 +198,7 @@ async fn serve_streams(
     caller: &Caller,
     connection: &Connection,
     window: u32,
-    streams: &mut JoinSet<()>,
+    streams: &mut TaskSet<()>,
 ) {
     let client = Client::new(caller.clone(), connection.clone(), window);
     let client = Arc::new(client);
@@ -206,11 +206,7 @@ async fn serve_streams(
         tokio::select! {
             biased;
             () = caller.identity().home().stopping() => return,
-            Some(result) = streams.join_next() => {
-                if let Err(error) = result {
-                    error!(%error, "stream task failed");
-                }
-            }
+            Some(_) = streams.join_next() => {}
             opened = connection.accept_bi() => match opened {
                 Ok((send, recv)) => {
                     let span = debug_span!("stream", id = %recv.id());
@@ -242,7 +238,7 @@ async fn serve_stream(client: Arc<Client>, send: SendStream, recv: RecvStream) {
 
     let _open = metrics::Open::stream(kind);
     match kind {
-        StreamKind::Control => handlers::control(&client, &bytes, writer).await,
+        StreamKind::Control => handlers::control(&client, bytes, writer).await,
         StreamKind::Produce => {
             let produce = handlers::produce(&client, &bytes, reader, writer);
             client.while_connected(produce).await.unwrap_or_default();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use logmill_service::Service;
 use logmill_service::admission::{self, Handshake, Handshakes};
+use logmill_task::TaskSet;
 use quinn::{Endpoint, Incoming};
-use tokio::task::{JoinError, JoinSet};
 use tracing::{Instrument, debug, error, info_span};
 
 use crate::transport::WindowBudget;
@@ -27,12 +27,12 @@ pub async fn accept(
         client_handshakes: Handshakes::default(),
         link_handshakes: Handshakes::default(),
     };
-    let mut connections = JoinSet::new();
+    let mut connections = TaskSet::new("QUIC connection");
     loop {
         tokio::select! {
             biased;
             () = listener.service.ending() => break,
-            Some(result) = connections.join_next() => log_failure(result),
+            Some(_) = connections.join_next() => {}
             incoming = endpoint.accept() => match incoming {
                 Some(incoming) => listener.admit(incoming, &mut connections),
                 None => break,
@@ -40,9 +40,7 @@ pub async fn accept(
         }
     }
     endpoint.set_server_config(None);
-    while let Some(result) = connections.join_next().await {
-        log_failure(result);
-    }
+    while connections.join_next().await.is_some() {}
 }
 
 struct Listener {
@@ -56,7 +54,7 @@ struct Listener {
 impl Listener {
     /// Spawns the task for a connection attempt, or makes the client validate its address first if
     /// many handshakes are in progress.
-    fn admit(&self, incoming: Incoming, connections: &mut JoinSet<()>) {
+    fn admit(&self, incoming: Incoming, connections: &mut TaskSet<()>) {
         let peer = incoming.remote_address();
         let link = self.links.as_ref().and_then(|links| links.config(&incoming));
         let handshakes =
@@ -79,12 +77,6 @@ impl Listener {
 /// under load, so that forged addresses cannot displace real handshakes.
 fn must_validate_address(handshakes: &Handshakes, is_validated: bool) -> bool {
     !is_validated && handshakes.lock().len() >= limits::HANDSHAKES_BEFORE_RETRY
-}
-
-fn log_failure(result: Result<(), JoinError>) {
-    if let Err(error) = result {
-        error!(%error, "connection task failed");
-    }
 }
 
 #[cfg(test)]

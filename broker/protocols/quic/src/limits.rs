@@ -65,6 +65,10 @@ pub(crate) const LARGE_RESPONSE_BYTES: usize = 64 * 1024;
 /// The size in bytes from which a request needs memory from the budget for uploads and large
 /// requests, [`UPLOAD_BYTES_MAX`]. Smaller requests never wait for memory.
 pub(crate) const LARGE_REQUEST_BYTES: usize = logmill_wire::limits::REQUEST_BYTES_MAX + 1;
+/// The size in bytes of the largest control request that is decoded on an async thread.
+pub(crate) const INLINE_REQUEST_BYTES_MAX: usize = 64 * 1024;
+/// The most resources in a response that is encoded on an async thread.
+pub(crate) const INLINE_ITEMS_MAX: usize = 100;
 /// The memory that one byte of a request can take once it is decoded, roughly.
 pub(crate) const DECODED_BYTES_PER_BYTE: usize = 32;
 

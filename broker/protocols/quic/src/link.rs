@@ -22,6 +22,7 @@ use futures_util::future::select_ok;
 use logmill_service::{
     BrokerView, LinkCredential, LinkStream, Links, OpeningStream, Service, Traffic,
 };
+use logmill_task::TaskSet;
 use logmill_wire::{ErrorCode, Fault};
 use parking_lot::Mutex;
 use quinn::crypto::rustls::QuicClientConfig;
@@ -36,7 +37,6 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, SignatureScheme};
 use tokio::net::lookup_host;
-use tokio::task::JoinSet;
 use tracing::{Instrument as _, debug, error};
 
 use crate::{limits, transport};
@@ -304,14 +304,10 @@ pub(crate) async fn authenticate(connection: &Connection, service: &Service) -> 
 
 /// Serves the streams of an authenticated link until it closes, or the broker has stopped.
 pub(crate) async fn serve(service: &Arc<Service>, connection: &Connection) {
-    let mut streams = JoinSet::new();
+    let mut streams = TaskSet::new("link stream");
     loop {
         tokio::select! {
-            Some(result) = streams.join_next() => {
-                if let Err(error) = result {
-                    error!(%error, "link stream task failed");
-                }
-            }
+            Some(_) = streams.join_next() => {}
             () = async { service.ending().await; service.forwarding_idle().await } => return,
             opened = connection.accept_bi() => match opened {
                 Ok((send, recv)) => {

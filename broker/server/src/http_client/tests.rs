@@ -1,4 +1,5 @@
 //! Tests with endpoints that are slow, never finish or disconnect early.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
 //! Start, stop and restart of a server.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

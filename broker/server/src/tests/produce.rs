@@ -1,5 +1,6 @@
 //! Produce streams: acks come in order and only when durable, each bad batch gets its own error,
 //! and memory is limited.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
 //! Batches with sequences and expected end offsets.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::time::Duration;
 

@@ -7,8 +7,9 @@
 use std::io;
 use std::sync::{Arc, Weak};
 
-use logmill_engine::{BrokerView, PeerRequest, PeerResponse, ShardLinks, TaskFuture};
+use logmill_engine::{BrokerView, PeerRequest, PeerResponse, ShardLinks};
 use logmill_model::ShardId;
+use logmill_task::TaskFuture;
 use logmill_wire::{ErrorCode, Fault, Message, Protocol};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;

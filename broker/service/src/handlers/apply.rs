@@ -8,10 +8,13 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
 use futures_util::future::{BoxFuture, join_all};
-use logmill_engine::{ApplyError, CatalogError, Command, Error, Outcome, QueueDeclaration};
+use logmill_engine::{
+    ApplyError, CatalogError, Command, Error, INLINE_COMMANDS_MAX, Outcome, QueueDeclaration,
+};
 use logmill_model::internal::ResourceName;
 use logmill_model::limits::SHARDS_MAX;
 use logmill_model::{Right, Timestamp};
+use logmill_task::{Canceled, offload_if};
 use logmill_wire::{
     Change, ChangeReport, Deployed, Effect, ErrorCode, Fault, Mode, Operation as _, ops,
 };
@@ -85,8 +88,8 @@ impl Context {
         shards: Option<NonZeroU16>,
     ) -> BoxFuture<'static, Result<Vec<Outcome>, ChangeError>> {
         let cx = self.clone();
-        // A disconnect must not separate a change from its audit entry.
-        run_to_end(Box::pin(async move {
+        let is_large = commands.len() > INLINE_COMMANDS_MAX;
+        let applying = Box::pin(async move {
             let is_dry_run = mode == Mode::DryRun;
             let mut audits = Vec::new();
             let mut subjects = Vec::new();
@@ -131,6 +134,10 @@ impl Context {
             let code = result.as_ref().err().map(ChangeError::code);
             join_all(Vec::from_iter(audits.into_iter().map(|audit| audit.finish(code)))).await;
             result
+        });
+        // A disconnect must not separate a change from its audit entry.
+        run_to_end(Box::pin(async move {
+            offload_if(is_large, applying).await.map_err(|Canceled| Fault::shutting_down())?
         }))
     }
 

@@ -147,12 +147,7 @@ impl Handler for ops::AuditLs {
 /// tokens. So this work uses a blocking thread: on the async thread, which may be the only one, it
 /// would stall every connection.
 pub(super) async fn new_token(request: ops::TokenCreate) -> Result<(Command, ops::CreatedToken)> {
-    let error = match tokio::task::spawn_blocking(move || generate_token(request)).await {
-        Ok(generated) => return generated,
-        Err(error) if error.is_cancelled() => StateError::ShuttingDown,
-        Err(_) => StateError::Panicked("the creation of a token did not finish"),
-    };
-    Err(Error::State(error))
+    logmill_task::blocking(move || generate_token(request)).await.map_err(StateError::from)?
 }
 
 fn generate_token(request: ops::TokenCreate) -> Result<(Command, ops::CreatedToken)> {

@@ -6,8 +6,8 @@
 use logmill_engine::PartitionChunk;
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{Offset, RecordBatch, StartPosition, Timestamp};
+use logmill_task::{Canceled, blocking};
 use logmill_wire::{ErrorCode, Fault};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
 use super::reader::TopicReader;
@@ -114,11 +114,11 @@ impl TopicReader {
             let largest = chunk.batches.iter().map(|stored| stored.batch.records_bytes()).max();
             memory.grow(2 * largest.unwrap_or(0), 0).await;
 
-            let scanned = spawn_blocking(move || {
+            let scanned = blocking(move || {
                 let _memory = memory;
                 scan(&chunk, from, end, time, uses_append_time)
             });
-            let scanned = scanned.await.map_err(|_| Fault::shutting_down())??;
+            let scanned = scanned.await.map_err(|Canceled| Fault::shutting_down())??;
 
             identity.meter().charge_read(scanned.bytes);
             index.lock().set(from..scanned.next, scanned.highest);

@@ -134,7 +134,7 @@ catalog! {
         FAULTS = "logmill_faults_total", Counter, "errors", [CODE],
             "Errors sent to clients, by code.";
         TASK_PANICS = "logmill_task_panics_total", Counter, "panics", [],
-            "Panics of lanes and other long-lived tasks. Each is a bug in Logmill.";
+            "Panics of the broker's tasks, and ends of tasks that should have kept running. Each is a bug in Logmill.";
         CONNECTIONS = "logmill_connections", Gauge, "connections", [],
             "Open QUIC connections of clients.";
         CONNECTIONS_TOTAL = "logmill_connections_total", Counter, "connections", [],

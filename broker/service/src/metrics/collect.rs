@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_engine::{Budgets, Engine, Principal, Transactions, offload};
+use logmill_engine::{Budgets, Engine, Principal, Transactions};
 use logmill_model::{BudgetKind, TopicName};
+use logmill_task::{Canceled, offload};
 use logmill_wire::{BudgetUsage, Fault};
 use metrics::{counter, gauge};
 
@@ -49,7 +50,7 @@ pub async fn scrape(
             None => without_names(&(text + &group_lags.render(&Principal::Operator))),
         }
     };
-    offload(Box::pin(scraping)).await.ok_or_else(Fault::shutting_down)
+    offload(Box::pin(scraping)).await.map_err(|Canceled| Fault::shutting_down())
 }
 
 /// Removes the series of deleted deployments.

@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_engine::{Lag, Lookup, offload, spawn_logged};
+use logmill_engine::{Lag, Lookup};
 use logmill_model::DeploymentName;
+use logmill_task::{offload, spawn_expendable};
 use metrics::gauge;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -57,9 +58,9 @@ impl LagMeter {
         }
         let (sender, result) = watch::channel(Arc::default());
         let shards = shards.to_vec();
-        spawn_logged("measurement of lag", async move {
+        spawn_expendable("measurement of lag", async move {
             let measuring = async move { measure(&shards, Lookup::Storage).await };
-            if let Some(group_lags) = offload(Box::pin(measuring)).await {
+            if let Ok(group_lags) = offload(Box::pin(measuring)).await {
                 sender.send_replace(Arc::new(group_lags));
             }
         });

@@ -277,7 +277,7 @@ impl Bucket {
             }
             Ok(())
         };
-        ignore_missing(tokio::task::spawn_blocking(clear).await?)
+        ignore_missing(logmill_task::blocking(clear).await.map_err(std::io::Error::other)?)
     }
 
     /// The cluster ID.

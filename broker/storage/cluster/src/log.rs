@@ -158,7 +158,7 @@ impl Shared {
         self.frozen_bytes.fetch_max(self.written_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
         let log = Arc::clone(self);
         // The next write reports a failure.
-        tokio::spawn(async move { log.flush_memtable().await });
+        logmill_task::spawn_expendable("flush", async move { drop(log.flush_memtable().await) });
     }
 
     /// The memory in bytes of the rows that were written since `baseline`, which is either

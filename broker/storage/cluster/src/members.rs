@@ -25,7 +25,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
 use logmill_log::storage::StorageLock;
-use logmill_log::{BrokerView, Cluster, Impairment, spawn_logged};
+use logmill_log::{BrokerView, Cluster, Impairment};
 use logmill_model::ShardId;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _, PutPayload};
@@ -337,7 +337,7 @@ impl Members {
     /// Deletes an object that peers no longer use, in a background task. A failure is only logged.
     fn delete_in_background(&self, path: Path) {
         let bucket = Arc::clone(&self.bucket);
-        spawn_logged("removal of a heartbeat object", async move {
+        logmill_task::spawn_expendable("removal of a heartbeat object", async move {
             if let Err(error) = with_timeout(delete(&bucket, &path)).await {
                 tracing::warn!(%error, "failed to delete an old heartbeat object");
             }

@@ -303,11 +303,11 @@ impl TemporaryCopy {
         let failed = |cause: io::Error| rejected(from, &cause);
         let copy = Self(scratch.join(format!("restoring-{}", shard.0)));
         let (source, target) = (from.to_owned(), copy.0.clone());
-        let copying = tokio::task::spawn_blocking(move || {
+        let copying = logmill_task::blocking(move || {
             remove_directory(&target)?;
             copy_directory(&source, &target)
         });
-        copying.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
+        copying.await.map_err(|error| failed(io::Error::other(error)))?.map_err(failed)?;
         let storage = DiskStorage::open(&copy.0).map_err(failed)?;
         // Only the copy is upgraded.
         let settings = Settings { upgrades_format: true, ..Settings::default() };

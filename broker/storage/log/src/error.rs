@@ -151,6 +151,12 @@ fn though(evidence: &str) -> String {
     if evidence.is_empty() { String::new() } else { format!(", though {evidence}") }
 }
 
+impl From<logmill_task::Canceled> for Error {
+    fn from(_: logmill_task::Canceled) -> Self {
+        Self::Interrupted
+    }
+}
+
 impl Error {
     pub(crate) fn io(action: &'static str, path: &str, source: io::Error) -> Self {
         Self::Io { action, path: path.to_owned(), source: Arc::new(source) }

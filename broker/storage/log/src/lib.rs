@@ -49,8 +49,6 @@ mod format;
 mod journal;
 pub mod memory;
 mod objects;
-mod offload;
-mod on_panic;
 mod purge;
 mod read;
 mod recover;
@@ -81,9 +79,8 @@ pub use format::{
     require_json_format,
 };
 pub use journal::preallocate::OnDiskLevel;
+pub use logmill_task::{EssentialTasks, TaskFuture};
 pub use objects::{MemoryObjects, ObjectFiles, Objects};
-pub use offload::offload;
-pub use on_panic::{EssentialTasks, OnPanic, run_blocking, spawn_logged};
 pub use purge::{ErasedRecords, Purge, PurgeProgress, PurgeScope};
 pub use read::{ByteLimit, JournalLog, TimeCorrections};
 pub use recover::expected::{ExpectedEntry, ExpectedState};
@@ -94,7 +91,6 @@ pub use storage::{faulty, require_format};
 pub use store::{
     CleanerStats, CompactionRules, CompactionTimes, JournalStore, LogHost, LogMaintenance,
     LogStore, MaintenanceTask, MemoryStore, NotCommitted, OpenLog, Recovered, StateHistory,
-    TaskFuture,
 };
 pub use stored::{Completion, Durability, EntryId, NewEntry, OffsetRange, StoredBatch};
 pub use traits::{EnvelopePage, Log, LogFuture, LogWriter, Loss};

@@ -17,6 +17,7 @@ use logmill_model::internal::SegmentsRecord;
 use logmill_model::{
     ClusterId, Csn, DiskUsage, Epoch, PartitionId, ShardId, Timestamp, TopicId, TransactionIndex,
 };
+use logmill_task::TaskFuture;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -26,10 +27,6 @@ use crate::{ExpectedState, Log, LogFuture, LogWriter, Objects, OnFatal};
 
 pub use journal::JournalStore;
 pub use memory::MemoryStore;
-
-/// The boxed future of a background task. Unlike a [`LogFuture`], its output is not wrapped in a
-/// log error.
-pub type TaskFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Storage for a log and its objects, such as a data directory or memory.
 pub trait LogStore: fmt::Debug + Send + Sync {

@@ -42,8 +42,7 @@ pub(crate) fn not_shared<T: Send + 'static>() -> LogFuture<'static, T> {
 pub(crate) fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> LogFuture<'static, T> {
-    // A join error means that the runtime is shutting down or the work panicked.
-    Box::pin(async { tokio::task::spawn_blocking(work).await.unwrap_or(Err(Error::Interrupted)) })
+    Box::pin(async { logmill_task::blocking(work).await? })
 }
 
 /// Wraps a result in a [`LogFuture`] that is ready immediately.

@@ -32,9 +32,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use logmill_log::{Log, Objects};
 use logmill_model::{ClusterId, CommitClass, DiskLevel, Offset, PartitionId};
+use logmill_task::TaskError;
 use rustix::fs::statvfs;
 use tokio::sync::watch;
-use tokio::task::JoinError;
 
 use crate::Error;
 use crate::internal::StateKey;
@@ -89,12 +89,11 @@ impl StateUnavailable {
     pub(crate) fn new(reason: &'static str) -> Self {
         Self::Other(reason.to_owned())
     }
+}
 
-    /// Logs the failure of a background task, and returns an error without its message, which may
-    /// contain any detail.
-    pub(crate) fn from_task(error: JoinError) -> Self {
-        tracing::warn!(%error, "a task for module state has failed");
-        Self::new("a task has failed")
+impl From<TaskError> for StateUnavailable {
+    fn from(error: TaskError) -> Self {
+        Self::Other(error.to_string())
     }
 }
 
@@ -195,9 +194,12 @@ pub(crate) fn unique_name(prefix: impl Display) -> String {
     format!("{prefix}-{:016x}", RandomState::new().hash_one(0_u8))
 }
 
-/// Runs work that uses the disk on the blocking thread pool.
+/// Runs work that uses the disk on the blocking thread pool. A panic becomes an error, since fjall
+/// reacts to some damage with one.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StateUnavailable> + Send + 'static,
 ) -> Result<T, StateUnavailable> {
-    tokio::task::spawn_blocking(work).await.map_err(StateUnavailable::from_task)?
+    let finished =
+        logmill_task::catch("cache of module state", logmill_task::blocking(work)).await?;
+    finished.map_err(TaskError::from)?
 }

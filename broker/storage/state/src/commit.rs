@@ -336,8 +336,9 @@ impl Sequencer {
         self.module_bytes.close();
         let state = self.state.lock().take();
         let Some(SequencerState { journal, .. }) = state else { return Ok(()) };
-        let closed = tokio::task::spawn_blocking(|| journal.close()).await;
-        closed.map_err(|_| Error::ShuttingDown)?.map_err(Error::Log)
+        // The journal passes on the panic of its writer.
+        let closing = logmill_task::blocking(|| journal.close());
+        logmill_task::catch("writer", closing).await??.map_err(Error::Log)
     }
 }
 

@@ -16,7 +16,6 @@ mod discards;
 mod holds;
 pub mod lanes;
 mod meter;
-pub mod panics;
 pub mod peers;
 mod read;
 pub mod repairs;
@@ -33,6 +32,7 @@ use std::time::Duration;
 
 use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered};
 use logmill_model::{BudgetKind, DiskLevel, PartitionId, Timestamp};
+use logmill_task::TaskSupervisor;
 use tokio::sync::{Semaphore, watch};
 
 use crate::budget::{Account, Budgets, Holder};
@@ -51,7 +51,6 @@ use crate::{Error, Outcome};
 use corrections::Corrections;
 use directory::Directory;
 use lanes::LaneCursors;
-use panics::TaskSupervisor;
 use peers::Peers;
 use repairs::RepairPages;
 use watermarks::WatermarkSignals;
@@ -193,7 +192,7 @@ impl Database {
             directory: Directory { shard, epoch, cluster, views: Arc::clone(&views) },
             definitions: ClusterDefinitions::new(&reader, &peers, shard),
             table_copies: Arc::new(table_copies),
-            tasks: TaskSupervisor::new(sequencer.clone()),
+            tasks: supervise_writers_of(sequencer.clone()),
             reads: Semaphore::new(READS_MAX),
             cache: OnceLock::new(),
             states: parking_lot::Mutex::default(),
@@ -258,4 +257,12 @@ impl Database {
             Outcome::Unknown => Err(Error::Unknown),
         }
     }
+}
+
+/// Creates a supervisor that restarts a task only once its commits to `sequencer` have an outcome.
+fn supervise_writers_of(sequencer: Sequencer) -> TaskSupervisor {
+    TaskSupervisor::new(move || {
+        let sequencer = sequencer.clone();
+        Box::pin(async move { sequencer.wait_for_proposed().await })
+    })
 }

@@ -4,6 +4,7 @@ use std::fmt;
 
 use logmill_catalog::{Catalog, Error as CatalogError};
 use logmill_model::{DeploymentName, Offset, PartitionId, ShardId, StartPosition, TopicName};
+use logmill_task::{Canceled, TaskError};
 use logmill_wire::{ErrorCode, Fault};
 
 use crate::corrupt::without_location;
@@ -152,8 +153,8 @@ pub enum Error {
         "outcome unknown: the broker stopped before the commit was durable; check whether it was applied"
     )]
     Unknown,
-    /// A task of the broker has panicked.
-    #[error("internal error: {0}; see the broker's log")]
+    /// A task of the broker has panicked. The text names the task, or what it failed to do.
+    #[error("internal error ({0}); see the broker's log")]
     Panicked(&'static str),
     /// The broker is shutting down.
     #[error("the broker is shutting down; reconnect after it restarts")]
@@ -206,6 +207,21 @@ fn advice_when_full(frees_space: &bool) -> &'static str {
         "produce again after retention has removed records, "
     } else {
         "it has no retention time, so it stays full: "
+    }
+}
+
+impl From<Canceled> for Error {
+    fn from(_: Canceled) -> Self {
+        Self::ShuttingDown
+    }
+}
+
+impl From<TaskError> for Error {
+    fn from(error: TaskError) -> Self {
+        match error {
+            TaskError::Panicked(task) => Self::Panicked(task),
+            TaskError::Canceled(canceled) => canceled.into(),
+        }
     }
 }
 

@@ -12,8 +12,8 @@ use indicatif::ProgressBar;
 use logmill_client::{Client, ConnectOptions, DeliveryHandle, Producer, ProducerOptions};
 use logmill_model::TopicName;
 use logmill_model::limits::PRODUCER_BATCHES_MAX;
+use logmill_task::TaskSet;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
-use tokio::task::JoinSet;
 
 use super::latency::Latencies;
 use super::pace::{Pace, beat};
@@ -100,8 +100,8 @@ impl Load {
         let pace = plan.rate.map(|rate| Pace::new(rate, plan.batch));
         let started = Instant::now();
 
-        let mut receiving = JoinSet::new();
-        let mut sending = JoinSet::new();
+        let mut receiving = TaskSet::new("bench");
+        let mut sending = TaskSet::new("bench");
         for ((_, producer), connection) in connections.iter().zip(0..) {
             let producer = producer.clone();
             let payload = Arc::clone(&payload);
@@ -138,8 +138,9 @@ impl Load {
 
 /// Closes connections concurrently, because each close waits for the broker's response.
 pub(super) async fn close(clients: impl IntoIterator<Item = Client>) {
-    let closing: JoinSet<()> = clients.into_iter().map(Client::close).collect();
-    closing.join_all().await;
+    let mut closing = TaskSet::new("bench");
+    clients.into_iter().for_each(|client| closing.spawn(client.close()));
+    while closing.join_next().await.is_some() {}
 }
 
 impl LoadConnection {

@@ -8,8 +8,8 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use logmill_client::{ConnectOptions, RawConnection, Trust};
 use logmill_server::{RawEndpoint, Settings};
+use logmill_task::TaskSet;
 use quinn::{RecvStream, SendStream};
-use tokio::task::JoinSet;
 
 use super::latency::{Latencies, Tail};
 use crate::Result;
@@ -43,7 +43,7 @@ pub(super) async fn measure(
     let endpoint = RawEndpoint::on_loopback(settings)?;
     let trust = Trust::Fingerprint(endpoint.fingerprint().parse()?);
     let options = ConnectOptions::new(endpoint.address().to_string(), trust, "");
-    let mut receiver = JoinSet::new();
+    let mut receiver = TaskSet::new("bench");
     receiver.spawn(serve(endpoint, chunk.len()));
 
     let mut open = Vec::with_capacity(connections as usize);
@@ -62,7 +62,7 @@ pub(super) async fn measure(
 /// Sends chunks on all connections at once for [`THROUGHPUT_DURATION`], and returns the MB/s.
 async fn measure_throughput(connections: &[RawConnection], chunk: &Bytes) -> Result<f64> {
     let started = Instant::now();
-    let mut flows: JoinSet<Result<u64>> = JoinSet::new();
+    let mut flows: TaskSet<Result<u64>> = TaskSet::new("bench");
     for connection in connections {
         let (mut send, mut receive) = open(connection).await?;
         let chunk = chunk.clone();
@@ -115,10 +115,10 @@ async fn open(connection: &RawConnection) -> Result<(SendStream, RecvStream)> {
 
 /// Runs the receiver, which responds to every `chunk` bytes that arrive on a stream.
 async fn serve(endpoint: RawEndpoint, chunk: usize) {
-    let mut connections = JoinSet::new();
+    let mut connections = TaskSet::new("bench");
     while let Some(connection) = endpoint.accept().await {
         connections.spawn(async move {
-            let mut streams = JoinSet::new();
+            let mut streams = TaskSet::new("bench");
             while let Ok((send, receive)) = connection.quic.accept_bi().await {
                 streams.spawn(serve_stream(send, receive, chunk));
             }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail};
 use indicatif::ProgressBar;
 use logmill_client::{Client, ConnectOptions, SubscribeOptions, Subscriber};
 use logmill_model::{StartPosition, TopicName};
-use tokio::task::JoinSet;
+use logmill_task::TaskSet;
 
 use super::latency::Latencies;
 use super::load::{LoadResult, SendTimes, close};
@@ -45,7 +45,7 @@ impl Readers {
         sent: Option<Arc<SendTimes>>,
         progress: &ProgressBar,
     ) -> Result<LoadResult> {
-        let mut reading = JoinSet::new();
+        let mut reading = TaskSet::new("bench");
         let mut clients = Vec::new();
         for ((client, subscriber), connection) in self.subscribers.into_iter().zip(0..) {
             clients.push(client);

@@ -158,7 +158,7 @@ async fn raw_disk_per_sync(
 async fn raw_disk(data: Option<&Path>, chunk: bytes::Bytes) -> Result<Option<RawDisk>> {
     let Some(data) = data.map(Path::to_owned) else { return Ok(None) };
     let shown = data.display().to_string();
-    let measured = tokio::task::spawn_blocking(move || RawDisk::measure(&data, &chunk)).await;
+    let measured = logmill_task::blocking(move || RawDisk::measure(&data, &chunk)).await;
     match measured? {
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Ok(None),
         measured => {

@@ -14,9 +14,9 @@ use logmill_build::project::Declarations;
 use logmill_client::{Client, Error, ErrorCode};
 use logmill_engine::clock::Clock;
 use logmill_model::{DeploymentName, EnvironmentName, Timestamp};
+use logmill_task::TaskSet;
 use logmill_wire::BrokerStatus;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
 use super::screen::Screen;
 use super::sources::{self, Event};
@@ -69,7 +69,7 @@ struct Running {
     followed: HashSet<DeploymentName>,
     /// For each deployed module, the task that reports its log and its attempts. A task returns the
     /// module's name and the error that has ended it.
-    followers: JoinSet<(DeploymentName, Result<()>)>,
+    followers: TaskSet<(DeploymentName, Result<()>)>,
     events: mpsc::Sender<Event>,
 }
 
@@ -90,15 +90,15 @@ pub(super) async fn run(session: &mut Session, project: Development) -> Result<(
         input: None,
         is_fed: false,
         followed: HashSet::new(),
-        followers: JoinSet::new(),
+        followers: TaskSet::new("dev"),
         events: sender.clone(),
     };
     Box::pin(running.apply(session)).await?;
 
-    let mut tasks = JoinSet::new();
+    let mut tasks = TaskSet::new("dev");
     tasks.spawn(sources::poll_status(client.admin(), sender.clone()));
     tasks.spawn(sources::watch_files(watched, sender.clone()));
-    tokio::task::spawn_blocking(move || sources::read_keys(&sender));
+    drop(logmill_task::blocking(move || sources::read_keys(&sender)));
 
     loop {
         if events.is_empty() {

@@ -99,7 +99,7 @@ impl Watched {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let poll = move || (watched.poll(), watched);
-            let (is_changing, polled) = tokio::task::spawn_blocking(poll).await?;
+            let (is_changing, polled) = logmill_task::blocking(poll).await?;
             if is_changed && !is_changing {
                 return Ok(polled);
             }

@@ -55,8 +55,7 @@ impl Args {
             let component = builds.component(&module).await?;
             let runtime = runtime.clone();
             let work = move || examine(&runtime, module.name, component);
-            let finding =
-                tokio::task::spawn_blocking(work).await.context("the check was canceled")?;
+            let finding = logmill_task::blocking(work).await.context("the check was canceled")?;
             session.output.json(&finding)?;
             show(session, &finding)?;
 

@@ -94,7 +94,7 @@ impl Args {
             Ok((used, fresh, outcome))
         };
         let (used, fresh, outcome) =
-            tokio::task::spawn_blocking(work).await.context("the test was canceled")??;
+            logmill_task::blocking(work).await.context("the test was canceled")??;
 
         if outcome.is_err() || self.update {
             for tested in &used {

@@ -188,7 +188,7 @@ impl Backups {
         self.lease.lock().begin(backup, gate)?;
 
         let backups = Arc::downgrade(self);
-        tokio::spawn(async move {
+        logmill_task::spawn_expendable("lease of a backup", async move {
             sleep(LEASE).await;
             if backups.upgrade().is_some_and(|backups| backups.release(backup).is_ok()) {
                 tracing::warn!(

@@ -430,9 +430,7 @@ impl ErasedState {
                 has_plain_keys: state.has_plain_keys()?,
             })
         };
-        tokio::task::spawn_blocking(find)
-            .await
-            .map_err(|_| StateError::Panicked("a search of module state panicked"))?
+        logmill_task::blocking(find).await.map_err(StateError::from)?
     }
 }
 

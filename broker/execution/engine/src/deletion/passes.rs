@@ -67,8 +67,7 @@ impl Deletion {
 
             let Some(pass) = self.begin(interrupted.take()) else { continue };
             let result = self.run_pass(pass).await;
-            // A pass that a shutdown interrupts has not failed: the next start resumes it. The error
-            // cannot tell, since a step that panics on another thread also reports a shutdown.
+            // A pass that a shutdown interrupts has not failed: the next start resumes it.
             if result.is_err() && self.reconciler.supervisor.stopping.is_canceled() {
                 return;
             }

@@ -240,14 +240,14 @@ impl Reports {
         let db = Arc::clone(&self.db);
         let store = Arc::clone(store);
         let name = running.name.clone();
-        let recovery = tokio::spawn(async move {
+        let recovery = logmill_task::spawn_awaited("recovery of module state", async move {
             let _permit = permit;
             store.recover(&db).await.inspect_err(|error| {
                 tracing::warn!(deployment = %name, %error, "failed to load the module state for a query");
             })
         });
-        let panicked = |_| StateError::Panicked("the recovery of module state panicked");
-        Ok(recovery.await.map_err(panicked)??)
+
+        Ok(recovery.await.map_err(StateError::from)??)
     }
 
     /// Reads a page from the state of `lanes` on a blocking thread, once the limit on concurrent
@@ -258,11 +258,11 @@ impl Reports {
         lanes: Vec<QueriedLane>,
     ) -> Result<StatePage, Error> {
         let permit = Arc::clone(&self.state_queries).acquire_owned().await;
-        let read = tokio::task::spawn_blocking(move || {
+        let read = logmill_task::blocking(move || {
             let _permit = permit;
             query.read(&lanes)
         });
-        read.await.map_err(|_| StateError::Panicked("a query of module state panicked"))?
+        read.await.map_err(StateError::from)?
     }
 }
 

@@ -27,13 +27,9 @@ use crate::limits::{ERASURE_RETRY_WAIT, ERASURE_RETRY_WAIT_MAX};
 use crate::{Error, PeerRequest};
 
 impl Erasures {
-    /// Completes each open erasure, as soon as it is committed. Returns at once in any shard but
-    /// the controller.
+    /// Completes each open erasure, as soon as it is committed. Only the controller shard runs
+    /// this.
     pub(crate) async fn coordinate(self) {
-        if !self.db.directory.is_controller() {
-            return;
-        }
-
         let mut changes = self.db.views.watch(PartitionId::ERASURES);
         let mut begun = BTreeSet::new();
         let mut running = FuturesUnordered::new();

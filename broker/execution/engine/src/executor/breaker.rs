@@ -3,12 +3,14 @@
 //! A lane that detects this sends a *pause request*. The pause is a change to the catalog, which
 //! only the controller shard can commit.
 
+use std::sync::Arc;
+
 use logmill_catalog::planner::Maintenance;
 use logmill_model::{DeploymentName, ShardId};
 use logmill_runtime::lanes::breaker::PauseRequest;
 use logmill_runtime::limits::LANE_RETRY_WAIT;
 use logmill_state::database::peers::PeerRequest;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 
 use crate::Error;
 use crate::executor::Executor;
@@ -17,8 +19,9 @@ use crate::executor::Executor;
 /// that sent a request waits until it is stopped. Cancel safe.
 pub(crate) async fn handle_pause_requests(
     executor: Executor,
-    mut requests: mpsc::Receiver<PauseRequest>,
+    requests: Arc<Mutex<mpsc::Receiver<PauseRequest>>>,
 ) {
+    let mut requests = requests.lock().await;
     while let Some(request) = requests.recv().await {
         while let Err(error) = executor.pause_requested(&request).await {
             tracing::error!(deployment = request.deployment, %error, "failed to pause a failing deployment; retrying");

@@ -93,11 +93,8 @@ impl Agenda {
 
 /// Deletes queues whose lifetime has ended, private queues whose token is no longer entitled to
 /// them, and expired topics and SNS subscriptions. Checks at least once per `interval`, forever.
-/// Returns at once in any shard but the controller.
+/// Only the controller shard runs this.
 pub(crate) async fn run(executor: Executor, interval: Duration, allow_anonymous: bool) {
-    if !executor.db.directory.is_controller() {
-        return;
-    }
     let interval = interval.min(QUEUE_LIFETIME_CHECK);
     // Separate loops, because a deletion may wait for a webhook.
     let queues = Box::pin(end_queues(&executor, interval, allow_anonymous));

@@ -27,12 +27,8 @@ pub(crate) async fn run(groups: Arc<Groups>, interval: Duration, stop: Cancellat
     let mut policies = groups.db.catalog_writer.policies.subscribe();
     loop {
         policies.mark_unchanged();
-        match groups.record_all_readers().await {
-            Ok(()) => {}
-            Err(Error::State(StateError::ShuttingDown | StateError::Unknown)) => {
-                return;
-            }
-            Err(error) => tracing::warn!(%error, "failed to record a group's topics; will retry"),
+        if let Err(error) = groups.record_all_readers().await {
+            tracing::warn!(%error, "failed to record a group's topics; will retry");
         }
         tokio::select! {
             () = tokio::time::sleep(interval) => {}

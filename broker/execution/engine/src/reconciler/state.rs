@@ -69,12 +69,12 @@ impl Reconciler {
         let mut after = None::<Bytes>;
         loop {
             let state = store.lane(source);
-            let page = tokio::task::spawn_blocking(move || {
+            let page = logmill_task::blocking(move || {
                 let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 let range = (start, Bound::Unbounded);
                 state.scan(range, DELETED_KEYS_MAX, DELETED_BYTES_MAX, &mut DiskReads::default())
             });
-            let page = page.await.map_err(|_| StateError::ShuttingDown)??;
+            let page = page.await.map_err(StateError::from)??;
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
             // The index of entries by due time sorts after all other keys, and is deleted together

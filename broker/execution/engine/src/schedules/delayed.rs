@@ -149,8 +149,9 @@ impl Schedules {
             drop(lock);
             committed
         };
-        let panicked = |_| StateError::Panicked("a change of delayed records");
-        tokio::spawn(change).await.map_err(panicked)??;
+        logmill_task::spawn_awaited("change of delayed records", change)
+            .await
+            .map_err(StateError::from)??;
         Ok(())
     }
 

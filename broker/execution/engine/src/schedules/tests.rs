@@ -1,4 +1,5 @@
 //! Tests delayed records with simulated power failures and a mock clock.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::collections::BTreeMap;
 use std::pin::pin;

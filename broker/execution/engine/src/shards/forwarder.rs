@@ -31,12 +31,12 @@ use logmill_state::database::Database;
 use logmill_state::database::backlog::{Backlog, Lookup};
 use logmill_state::database::peers::{Forward, PeerRequest, SentBatch, Upstream};
 use logmill_state::internal::Delay;
+use logmill_task::Task;
 use logmill_wire::{ErrorCode, ForwardingQueue};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::Shards;
 use super::merge::{Merge, Merged};
@@ -177,7 +177,7 @@ impl Shards {
     /// canceled. Returns at once in a standalone broker.
     pub(crate) async fn run_forwarders(self, stop: CancellationToken) {
         if self.db.directory.shard_count() == 1 {
-            return;
+            return stop.cancelled().await;
         }
         let mut catalog = self.db.views.watch(PartitionId::CATALOG);
         let mut unwatched = self.db.views.unwatched_queues.subscribe();
@@ -205,7 +205,7 @@ impl Shards {
     }
 
     /// Spawns and registers the forwarder of a route. Dropping the returned handle stops it.
-    fn spawn_forwarder(&self, route: Route, stop: CancellationToken) -> AbortOnDropHandle<()> {
+    fn spawn_forwarder(&self, route: Route, stop: CancellationToken) -> Task<()> {
         let forwarder = Arc::new(Forwarder {
             db: Arc::clone(&self.db),
             route,
@@ -216,9 +216,15 @@ impl Shards {
         });
         let Route { to, topics, .. } = &forwarder.route;
         self.forwarders.lock().extend(topics.keys().map(|id| ((*id, *to), Arc::clone(&forwarder))));
-        AbortOnDropHandle::new(tokio::spawn(async move {
-            forwarder.db.tasks.supervise("forwarding", &stop, || forwarder.run()).await;
-        }))
+        let start = move || {
+            let forwarder = Arc::clone(&forwarder);
+            async move {
+                forwarder.run().await;
+                // A topic of the route was deleted, so this task is about to be dropped.
+                std::future::pending().await
+            }
+        };
+        self.db.tasks.spawn_restarted("forwarding", stop, start).abort_on_drop()
     }
 
     /// Returns the first offset of a forwarding queue that the other shard has not acknowledged.

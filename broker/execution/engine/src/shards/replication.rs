@@ -88,13 +88,9 @@ impl Shards {
     }
 
     /// Fetches and applies the changes of the controller's catalog until a shutdown, retrying after
-    /// failures. Returns at once in the controller shard.
+    /// failures. The controller shard must not run this.
     pub(crate) async fn replicate(self) {
         let db = &self.db;
-        if db.directory.is_controller() {
-            return;
-        }
-
         let mut progress = Replication { shard: db.directory.shard, applied: None, failure: None };
         // Begin by checking every resource: if this task has restarted after a panic, a change may
         // have been taken without being applied.

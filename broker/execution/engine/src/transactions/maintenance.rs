@@ -44,7 +44,7 @@ impl Transactions {
     /// corruption may have lost some of their stored records.
     pub(crate) async fn maintain(self, stop: CancellationToken) {
         if self.db.quarantine.require_transactions().is_err() {
-            return;
+            return stop.cancelled().await;
         }
         let clean = async {
             let mut sweep = RangeSweep::default();

@@ -1,4 +1,5 @@
 //! Tests requests with several changes: their dry runs, their order, their size and their quotas.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;

@@ -1,4 +1,5 @@
 //! Queues that route their failed records, and the TTL of a queue.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use logmill_engine::{
     CatalogError, Credit, Error, Principal, ScanQuota, Session, SessionRole, Token, WaitReason,

@@ -1,4 +1,5 @@
 //! Queues, topics and bindings that clients declare and remove.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use logmill_engine::{
     Binding, BindingEnds, CatalogError, Command, Credit, Error, Principal, Produce, ProduceRequest,

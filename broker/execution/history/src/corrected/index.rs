@@ -113,15 +113,13 @@ impl CorrectionIndex {
         let mut unread = offsets;
         while !unread.is_empty() {
             let page = read_page(&reader, corrections, &mut unread).await?;
-            let adding = tokio::task::spawn_blocking(move || {
+            let adding = logmill_task::blocking(move || {
                 for (offset, correction) in page {
                     index.add(offset, correction)?;
                 }
                 Ok::<_, Error>(index)
             });
-            index = adding
-                .await
-                .map_err(|_| StateError::Panicked("indexing corrections panicked"))??;
+            index = adding.await.map_err(StateError::from)??;
         }
         Ok(index)
     }

@@ -251,8 +251,7 @@ async fn time_of_predecessor(
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let result = tokio::task::spawn_blocking(work).await;
-    result.map_err(|_| StateError::Panicked("a corrected read panicked"))?
+    logmill_task::blocking(work).await.map_err(StateError::from)?
 }
 
 /// One step of a read: merges some batches of the log with the corrections among them.

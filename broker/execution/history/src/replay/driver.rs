@@ -5,17 +5,14 @@
 //! repair is *committed* once the record that applies its result is durable. From then on it must
 //! not fail.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-
 use logmill_model::{Csn, Offset};
 use logmill_state::internal::ReplayRecord;
-use tokio::sync::oneshot;
 
 use super::analysis::Analysis;
 use super::events::Selection;
 use super::history::HistoryReader;
 use super::inputs::CorrectionScope;
-use super::job::{Job, replay_thread, spawn_error};
+use super::job::{Job, spawn_error};
 use super::lane::LaneReplay;
 use super::pending_commit::is_transient;
 use super::repair::StopLanes;
@@ -78,19 +75,9 @@ impl Recovery {
 
 /// Runs a replay to its end on a new thread. A panic of that thread continues in the caller.
 pub(super) async fn spawn(mut job: Job) -> Result<()> {
-    let (sender, receiver) = oneshot::channel();
-    let work = move || {
-        let result = catch_unwind(AssertUnwindSafe(|| run_with_retries(&mut job)));
-        // Sending fails only during shutdown.
-        drop(sender.send(result));
-    };
-    replay_thread().spawn(work).map_err(spawn_error)?;
-
-    match receiver.await {
-        Ok(Ok(result)) => result,
-        Ok(Err(panic)) => resume_unwind(panic),
-        Err(_) => Err(StateError::ShuttingDown.into()),
-    }
+    logmill_task::on_thread("replay", move || run_with_retries(&mut job))
+        .map_err(spawn_error)?
+        .await
 }
 
 /// Runs a replay until it has finished or has failed for good. After each error,

@@ -429,7 +429,7 @@ fn most_informative_error(errors: Vec<Error>) -> Option<Error> {
     errors.into_iter().rev().max_by_key(Error::earliest_start)
 }
 
-pub(super) fn replay_thread() -> std::thread::Builder {
+fn replay_thread() -> std::thread::Builder {
     std::thread::Builder::new().name("replay".to_owned())
 }
 

@@ -1,4 +1,5 @@
 //! Lanes with scripted modules, on a log in memory or a disk that fails.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 mod ahead;
 mod breaker;

@@ -30,8 +30,8 @@ impl Modules {
         }
 
         let runtime = self.runtime.clone();
-        let cleaned = tokio::task::spawn_blocking(move || runtime.keep_only(&kept)).await;
-        cleaned.map_err(|_| Error::State(StateError::ShuttingDown))
+        let cleaned = logmill_task::blocking(move || runtime.keep_only(&kept)).await;
+        cleaned.map_err(|canceled| Error::State(canceled.into()))
     }
 
     /// Notes that a version uses a module, which ends its grace period: it is removed with the last

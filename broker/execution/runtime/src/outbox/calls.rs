@@ -137,7 +137,7 @@ impl CallSender {
                 continue;
             }
             let sending = Arc::clone(self).send(Arc::clone(gate), taken, permits);
-            logmill_log::spawn_logged("HTTP call", sending);
+            logmill_task::spawn_expendable("HTTP call", sending);
         }
     }
 

@@ -17,8 +17,8 @@ use logmill_state::clock::Clock;
 use logmill_state::database::Database;
 use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::RepairPhase;
+use logmill_task::TaskSet;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::breaker::Waits;
@@ -205,8 +205,8 @@ impl Sender {
         let quota = Arc::new(Semaphore::new(SENDER_KIB_MAX as usize));
         let mut available = lane.available.subscribe();
         // Dropping these sets cancels the requests in flight.
-        let mut sends = JoinSet::new();
-        let mut probe = JoinSet::new();
+        let mut sends = TaskSet::new("HTTP request");
+        let mut probe = TaskSet::new("HTTP request");
         let mut still_down = None;
 
         loop {

@@ -5,11 +5,10 @@ use std::sync::Arc;
 
 use logmill_matching::FailureCounter;
 use logmill_model::{DeploymentId, DeploymentName, LaneId, Timestamp};
-use logmill_state::database::panics::Panicked;
+use logmill_task::Task;
 use logmill_wasm::CancelFlag;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::JoinHandle;
 use tokio_util::sync::DropGuard;
 
 use crate::calls::pending::CallsStatus;
@@ -58,7 +57,7 @@ pub struct Deployment {
 }
 
 /// The task of a lane, or of an HTTP sender.
-pub(super) type LaneTask = JoinHandle<Result<(), Panicked>>;
+pub(super) type LaneTask = Task<()>;
 
 /// The running lanes of a deployment, and the handles to them.
 #[derive(Default)]

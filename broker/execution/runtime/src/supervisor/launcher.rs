@@ -17,6 +17,7 @@ use logmill_state::delivery::DeliveryPolicy;
 use logmill_state::internal::{DeploymentRecord, VersionRecord};
 use logmill_state::store::LaneState;
 use logmill_state::views::cursors::LaneCursor;
+use logmill_task::{Failed, TaskFuture, spawn_awaited};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
@@ -147,7 +148,7 @@ impl<'a> Launcher<'a> {
     /// Starts the task that finds the HTTP call histories of these lanes that no record needs any
     /// longer.
     fn start_sweep(
-        &self,
+        &mut self,
         consumer: &ConsumerSpec,
         lanes: &[Vec<PlannedLane>],
         loader: &Arc<HttpCallsLoader>,
@@ -163,11 +164,10 @@ impl<'a> Launcher<'a> {
             may_call: !consumer.http.hosts.is_empty(),
         };
         let loader = Arc::clone(loader);
-        let sweeping = self.stop.clone().run_until_cancelled_owned(async move {
+        self.spawn_helper("search for obsolete call histories", async move {
             loader.wait().await;
             sweep.run().await;
         });
-        logmill_log::spawn_logged("search for obsolete call histories", sweeping.map(drop));
     }
 
     /// Registers what the lanes of a consumer share, such as which of them are idle. If the first
@@ -181,24 +181,20 @@ impl<'a> Launcher<'a> {
             && (shared.activities.is_some() || shared.partitioners.is_some())
         {
             let following = shared.clone().follow(Arc::clone(db), name.clone(), shards);
-            logmill_log::spawn_logged(
-                "exchange of lane activity",
-                self.stop.clone().run_until_cancelled_owned(following).map(drop),
-            );
+            self.spawn_helper("exchange of lane activity", following);
         }
         self.lanes.shared = Some(shared);
     }
 
     /// Starts the task that asks other shards for their records in transit to a stream module.
     /// Returns `None` if there is only one shard.
-    fn start_transit(&self, stream: &StreamSpec) -> Option<Arc<Transit>> {
+    fn start_transit(&mut self, stream: &StreamSpec) -> Option<Arc<Transit>> {
         let db = &self.supervisor.db;
         if db.directory.shard_count() <= 1 {
             return None;
         }
         let transit = Arc::new(Transit::new(db, &self.version.settings.on, stream.lanes));
-        let asking = self.stop.clone().run_until_cancelled_owned(Arc::clone(&transit).run());
-        logmill_log::spawn_logged("requests for records in transit", asking.map(drop));
+        self.spawn_helper("requests for records in transit", Arc::clone(&transit).run());
         Some(transit)
     }
 
@@ -314,11 +310,10 @@ impl<'a> Launcher<'a> {
         let Some(sender) = sender.for_calls(calls, retries, status) else { return };
         *store.call_sender.lock() = Some(sender.to_send_alone());
 
-        let sending = self.stop.clone().run_until_cancelled_owned(async move {
+        self.spawn_helper("sender of HTTP calls", async move {
             loader.wait().await;
             Arc::new(sender).run().await;
         });
-        self.spawn(lane, None, sending.map(drop));
     }
 
     /// Starts a lane that leases records, and the task in which `sender` sends them over HTTP.
@@ -338,7 +333,8 @@ impl<'a> Launcher<'a> {
         let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts };
         let status = lane.status.clone();
         let connection = SenderLane { keys, requests, available, status };
-        self.spawn(lane, None, Arc::clone(sender).run(connection, self.stop.child_token()));
+        let sending = Arc::clone(sender).run(connection, self.stop.child_token());
+        self.spawn_helper("sender of HTTP requests", sending.instrument(lane.span.clone()));
     }
 
     /// Starts a lane that leases records, and returns the channel for its requests. Returns `None`
@@ -403,19 +399,15 @@ impl<'a> Launcher<'a> {
         Some(LaneDriver::new(Arc::clone(db), *id, spec.clone(), cursor, channels))
     }
 
-    /// Spawns a task that belongs to a lane. If the task panics, the module state in `store` is
-    /// discarded and the deployment restarts.
+    /// Spawns the task of a lane. If it fails, the module state in `store` is discarded and the
+    /// deployment restarts.
     fn spawn(
         &mut self,
         lane: &PlannedLane,
         store: Option<Arc<DeploymentStore>>,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        let supervisor = self.supervisor.this.clone();
-        let db = Arc::clone(&self.supervisor.db);
-        let name = self.deployment.name.clone();
         let source = lane.id.source;
-        let stop = self.stop.clone();
         let before_poll = self.supervisor.lane_services.before_lane_poll.clone();
 
         let task = Box::pin(task);
@@ -432,20 +424,50 @@ impl<'a> Launcher<'a> {
             polled.await;
         };
 
+        let watched = self.restart_after_failure("lane", task);
         let supervised = async move {
-            let Err(panicked) = db.tasks.catch_panic("lane", Some(&name), task).await else {
-                return Ok(());
-            };
-            if let Some(supervisor) = supervisor.upgrade() {
-                supervisor.restart_lanes(name, stop, panicked);
-            }
-            if let Some(store) = store {
+            if watched.await.is_err()
+                && let Some(store) = store
+            {
                 store.discard().await;
                 store.lane(source).set_revision(LaneState::AT_REST);
             }
-            Err(panicked)
         };
-        self.lanes.tasks.push(tokio::spawn(supervised.instrument(lane.span.clone())));
+        self.lanes.tasks.push(spawn_awaited("lane", supervised.instrument(lane.span.clone())));
+    }
+
+    /// Spawns a task that the lanes rely on, and that is canceled when they are stopped. It may
+    /// finish before that. If it panics, the deployment restarts.
+    fn spawn_helper(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let task = Box::pin(task).then(|()| std::future::pending());
+        let until_stopped = self.stop.clone().run_until_cancelled_owned(task);
+        let watched =
+            self.restart_after_failure(name, until_stopped.map(Option::unwrap_or_default));
+        self.lanes.tasks.push(spawn_awaited(name, watched.map(drop)));
+    }
+
+    /// Returns a future that runs `task`, and restarts the deployment if the task panics, or returns
+    /// before the lanes are stopped.
+    fn restart_after_failure(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> TaskFuture<'static, Result<(), Failed>> {
+        let supervisor = self.supervisor.this.clone();
+        let tasks = self.supervisor.db.tasks.clone();
+        let deployment = self.deployment.name.clone();
+        let stop = self.stop.clone();
+        Box::pin(async move {
+            let watched = tasks.watch(name, Some(&deployment), &stop, task).await;
+            if let (Err(failed), Some(supervisor)) = (watched, supervisor.upgrade()) {
+                supervisor.restart_lanes(deployment, stop, failed);
+            }
+            watched
+        })
     }
 
     /// Returns the settings and channels with which a lane leases records to `lessee` under these

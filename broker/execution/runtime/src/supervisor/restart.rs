@@ -4,7 +4,7 @@
 //! start again from the log.
 
 use logmill_model::{DeploymentName, as_ms, format_duration};
-use logmill_state::database::panics::Panicked;
+use logmill_task::{Failed, spawn_expendable};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -38,7 +38,7 @@ impl Supervisor {
         } else if !self.stopping.is_canceled() {
             self.activate(name).await;
         }
-        Err(StateError::Panicked("a change of a deployment panicked").into())
+        Err(StateError::Panicked(task).into())
     }
 
     /// Stops a deployment's lanes in the background and [restarts them later](Self::restart_later),
@@ -47,23 +47,23 @@ impl Supervisor {
         &self,
         name: DeploymentName,
         stop: CancellationToken,
-        panicked: Panicked,
+        failed: Failed,
     ) {
         let Some(this) = self.this.upgrade() else { return };
-        tokio::spawn(async move {
+        spawn_expendable("restart of a deployment", async move {
             let Some(_control) = stop.run_until_cancelled(this.control.lock(&name)).await else {
                 return;
             };
             if !stop.is_cancelled() {
                 this.stop_lanes(&name).await;
-                this.restart_later(name, panicked);
+                this.restart_later(name, failed);
             }
         });
     }
 
     /// Sets a deployment's status to failed, and activates it again after the backoff, unless it is
     /// changed first. The caller must hold the deployment's lock, and its lanes must be stopped.
-    pub(super) fn restart_later(&self, name: DeploymentName, Panicked { backoff }: Panicked) {
+    pub(super) fn restart_later(&self, name: DeploymentName, Failed { backoff }: Failed) {
         let Some(deployment) = self.get(&name) else { return };
         deployment.set_module_status(ModuleStatus::Failed(format!(
             "one of its tasks panicked, which is a bug in Logmill; it restarts from its last commit within {}",
@@ -74,7 +74,7 @@ impl Supervisor {
         let stop = CancellationToken::new();
         deployment.set_lanes(Lanes { stop: Some(stop.clone().drop_guard()), ..Lanes::default() });
         let supervisor = self.this.clone();
-        tokio::spawn(async move {
+        spawn_expendable("restart of a deployment", async move {
             stop.run_until_cancelled(sleep(backoff)).await;
             let Some(this) = supervisor.upgrade() else { return };
             let Some(_control) = stop.run_until_cancelled(this.control.lock(&name)).await else {

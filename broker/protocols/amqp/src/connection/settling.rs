@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use logmill_model::DeploymentName;
 use logmill_service::{QueueSession, RetryPosition};
+use logmill_task::TaskError;
 use logmill_wire::{Disposition, LeaseId, QueuePoll};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::task::JoinError;
 use tokio::time::Instant;
 
 use super::{Connection, open_channel, panicked};
@@ -193,7 +193,7 @@ impl Connection {
 
     /// Handles the end of a task that has submitted settlements, and records any error for its
     /// channel.
-    pub(super) fn handle_settled(&mut self, joined: Result<(u16, Result<()>), JoinError>) {
+    pub(super) fn handle_settled(&mut self, joined: Result<(u16, Result<()>), TaskError>) {
         match joined {
             Ok((_, Ok(()))) => {}
             Ok((number, Err(error))) => self.fail(number, error),

@@ -18,7 +18,7 @@ async fn get(address: SocketAddr, path: &str) -> String {
 #[tokio::test]
 async fn only_monitors_are_served_before_the_log_is_open() {
     let (_phase, phase) = watch::channel(logmill_service::Phase::Serving);
-    let tasks = logmill_service::EssentialTasks::default();
+    let tasks = logmill_task::EssentialTasks::default();
     let renderer = logmill_sqs::NotificationRenderer::new(None);
     let server =
         super::super::HttpServer::open("127.0.0.1:0".parse().unwrap(), phase, &tasks, renderer);

@@ -18,10 +18,10 @@ use logmill_model::{
 use logmill_service::{
     Batches, Caller, MemoryPermit, Permission, Published, Stored, TopicWriter, WriteOrder, ops,
 };
+use logmill_task::{Canceled, blocking};
 use logmill_wire::{ErrorCode, Fault, ScheduleRequest};
 use serde::Serialize;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use utoipa::ToSchema;
 
 use super::posted::{self, Form};
@@ -93,7 +93,7 @@ pub(super) async fn produce(
         decode()?
     } else {
         let _permit = PARSERS.acquire().await;
-        spawn_blocking(decode).await.map_err(|_| Fault::shutting_down())??
+        blocking(decode).await.map_err(|Canceled| Fault::shutting_down())??
     };
 
     let warning = AppendHeaders(warning.map(|text| (WARNING, text)));

@@ -1,8 +1,8 @@
 //! Runs the translation of batches between Kafka's format and Logmill's.
 
 use logmill_service::Fault;
+use logmill_task::{Canceled, blocking};
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 
 /// Uncompressed records of up to this size are translated on the connection's task, since that takes
 /// microseconds.
@@ -29,11 +29,11 @@ impl Translator {
             return Ok(translate());
         }
         let permit = self.0.acquire().await;
-        let translated = spawn_blocking(move || {
+        let translated = blocking(move || {
             // The thread continues if the request is canceled.
             let _permit = permit;
             translate()
         });
-        translated.await.map_err(|_| Fault::shutting_down())
+        translated.await.map_err(|Canceled| Fault::shutting_down())
     }
 }

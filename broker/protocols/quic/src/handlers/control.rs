@@ -1,7 +1,9 @@
 //! Serves control streams, each of which carries one request and its response.
 
+use bytes::Bytes;
 use logmill_model::DeploymentName;
 use logmill_service::{Cost, ErrorCode, Fault, ops};
+use logmill_task::{Canceled, blocking_if};
 use logmill_wire::{Disposition, Message, QueuePoll, QueueReply, Request, Response};
 
 use crate::client::Client;
@@ -9,10 +11,12 @@ use crate::limits;
 use crate::stream::FrameWriter;
 
 /// Runs the control request that is encoded in `bytes`, and sends its response.
-pub(crate) async fn control(client: &Client, bytes: &[u8], writer: FrameWriter) {
-    let request = match Request::from_bytes(bytes) {
-        Ok(request) => request,
-        Err(error) => return writer.reject(error.into()).await,
+pub(crate) async fn control(client: &Client, bytes: Bytes, writer: FrameWriter) {
+    let is_large = bytes.len() > limits::INLINE_REQUEST_BYTES_MAX;
+    let request = match blocking_if(is_large, move || Request::from_bytes(&bytes)).await {
+        Ok(Ok(request)) => request,
+        Ok(Err(error)) => return writer.reject(error.into()).await,
+        Err(Canceled) => return,
     };
     // The permit is held until the client has received the response.
     let _permit = match Cost::from(&request) {
@@ -41,20 +45,48 @@ pub(crate) async fn control(client: &Client, bytes: &[u8], writer: FrameWriter) 
         Ok(response) => response,
         Err(fault) => return writer.reject(fault).await,
     };
-    let is_delivered = reply(client, &response, writer).await;
-    if !is_delivered && let (Some(queue), Response::Queue(reply)) = (polled_queue, response) {
+    // The reports of an apply wait for memory, since they have secrets that no second request
+    // returns.
+    let waits_for_memory = matches!(response, Response::Reports(_));
+    let is_long = is_long(&response);
+    let encode = move || {
+        let encoded =
+            response.to_bytes().map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()));
+        (encoded, if let Response::Queue(reply) = response { Some(reply) } else { None })
+    };
+    let Ok((encoded, leased)) = blocking_if(is_long, encode).await else { return };
+    let is_delivered = reply(client, encoded, waits_for_memory, writer).await;
+    if !is_delivered && let (Some(queue), Some(reply)) = (polled_queue, leased) {
         release(client, queue, &reply).await;
     }
 }
 
+/// Whether a response lists so many resources that encoding it would hold up other connections.
+fn is_long(response: &Response) -> bool {
+    let items = match response {
+        Response::Reports(reports) => reports.len(),
+        Response::Topics(topics) => topics.len(),
+        Response::Deployments(deployments) => deployments.len(),
+        Response::Groups(groups) => groups.len(),
+        Response::Tokens(tokens) => tokens.len(),
+        Response::Crons(crons) => crons.len(),
+        Response::Status(status) => status.topics.len() + status.deployments.len(),
+        _ => 0,
+    };
+    items > limits::INLINE_ITEMS_MAX
+}
+
 /// Sends a response, or an error if a large one does not fit in memory. Returns whether the
 /// response was sent.
-async fn reply(client: &Client, response: &Response, mut writer: FrameWriter) -> bool {
+async fn reply(
+    client: &Client,
+    encoded: Result<Bytes, Fault>,
+    waits_for_memory: bool,
+    mut writer: FrameWriter,
+) -> bool {
     let mut memory = client.caller.identity().peer().responses.permit();
-    let encoded = response.to_bytes();
-    // The reports of an apply wait for memory, since they have secrets that no second request
-    // returns.
-    if let (Response::Reports(_), Ok(bytes)) = (response, &encoded)
+    if waits_for_memory
+        && let Ok(bytes) = &encoded
         && bytes.len() > limits::LARGE_RESPONSE_BYTES
     {
         memory.grow(bytes.len(), 0).await;
@@ -74,7 +106,7 @@ async fn reply(client: &Client, response: &Response, mut writer: FrameWriter) ->
             ErrorCode::Overloaded,
             "too many large responses are in flight; try again later",
         ),
-        Err(error) => Fault::new(ErrorCode::Internal, error.to_string()),
+        Err(fault) => fault,
     };
     writer.reject(fault).await;
     false

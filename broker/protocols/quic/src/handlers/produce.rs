@@ -78,7 +78,8 @@ pub(crate) async fn produce(
     debug!(topic = %open.topic, "produce stream opened");
     reader.accept(Accepts::PRODUCER);
     let (queue, responses) = mpsc::channel(limits::PRODUCE_FRAMES_MAX);
-    let responder = tokio::spawn(send_responses(writer, responses));
+    let responder =
+        logmill_task::spawn_awaited("responses to a producer", send_responses(writer, responses));
     let end = Receiver { client, open, topic, responses: queue }.run(&mut reader).await;
 
     if let Err(StreamError::Fault(fault)) = &end {

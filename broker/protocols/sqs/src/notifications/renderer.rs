@@ -274,13 +274,12 @@ impl Signing {
             Fault::new(ErrorCode::Internal, format!("failed to sign an SNS message: {error}"))
         };
         let this = Arc::clone(self);
-        let task = tokio::task::spawn_blocking(move || {
+        let task = logmill_task::blocking(move || {
             let derived = this.signer.get_or_init(|| Signer::derive(&this.secrets_key));
             let signer = derived.as_ref().map_err(failed)?;
             work(signer).map_err(|error| failed(&error))
         });
-        task.await
-            .map_err(|_| Fault::new(ErrorCode::Internal, "signing an SNS message panicked"))?
+        task.await.map_err(|logmill_task::Canceled| Fault::shutting_down())?
     }
 }
 

@@ -22,7 +22,6 @@ use logmill_wire::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::client::Client;
@@ -175,8 +174,8 @@ pub(crate) async fn start(
 
     let task_handle = task.handle.clone();
     let running = Arc::clone(&task);
-    let work = tokio::spawn(async move { running.run(&handle, target).await });
-    tokio::spawn(task.finish(work));
+    let work = async move { running.run(&handle, target).await };
+    logmill_task::spawn_expendable("SQS move", task.finish(work));
     Ok(Started { task_handle })
 }
 
@@ -276,10 +275,10 @@ impl Task {
         self.end.lock().clone()
     }
 
-    /// Waits for the task's background `work`, and stores its result. A panic becomes an internal
+    /// Runs the task's background `work`, and stores its result. A panic becomes an internal
     /// error.
-    async fn finish(self: Arc<Self>, work: JoinHandle<Result<(), Error>>) {
-        let end = work.await;
+    async fn finish(self: Arc<Self>, work: impl Future<Output = Result<(), Error>>) {
+        let end = logmill_task::catch("SQS move", work).await;
         let end = end.unwrap_or_else(|_| Err(Error::new(Kind::Internal, "the task panicked")));
         *self.end.lock() = Some(end);
     }
@@ -559,7 +558,7 @@ mod tests {
         let (moves, first) = (Moves::default(), task());
         moves.add(Arc::clone(&first)).unwrap();
         moves.add(task()).unwrap_err();
-        Arc::clone(&first).finish(tokio::spawn(async { panic!("scripted") })).await;
+        Arc::clone(&first).finish(async { panic!("scripted") }).await;
         let status = first.status(|_| true);
         assert_eq!(status.status, "FAILED");
         assert_eq!(status.failure_reason.unwrap(), "the task panicked");

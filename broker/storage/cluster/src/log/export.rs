@@ -18,8 +18,8 @@ use logmill_log::{
     StoredBatch, open,
 };
 use logmill_model::{BatchOrigin, Csn, Envelope, Offset, PartitionId, Timestamp};
+use logmill_task::blocking;
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
 
 use super::checkpoint::CheckpointLog;
 use super::partitions::Partitions;
@@ -104,12 +104,12 @@ pub(super) async fn export(
     };
     let dir = request.objects;
     let to = request.scratch.clone();
-    let opened = spawn_blocking(move || {
+    let opened = blocking(move || {
         std::fs::create_dir_all(&to).map_err(rejected)?;
         let storage = Arc::new(DiskStorage::open(&to).map_err(rejected)?);
         Ok::<_, Error>((Arc::clone(&storage), open(storage, Settings::default())?))
     });
-    let (storage, opened) = opened.await.map_err(|_| Error::Interrupted)??;
+    let (storage, opened) = opened.await??;
     let Opened { mut journal, log: copy, .. } = opened;
 
     let newest = match log {
@@ -117,7 +117,7 @@ pub(super) async fn export(
         Source::Checkpoint(log) => log.newest,
     };
     copy_entries(log, newest, &mut *journal, &*request.on_progress).await?;
-    spawn_blocking(|| journal.close()).await.map_err(|_| Error::Interrupted)??;
+    blocking(|| journal.close()).await??;
 
     let copies = ObjectFiles::new(storage);
     for name in objects.list(dir).await? {
@@ -129,8 +129,8 @@ pub(super) async fn export(
         }
     }
 
-    let copied = spawn_blocking(move || copy.back_up(&request)).await;
-    Ok(Copied { csn: newest, ..copied.map_err(|_| Error::Interrupted)?? })
+    let copied = blocking(move || copy.back_up(&request)).await;
+    Ok(Copied { csn: newest, ..copied?? })
 }
 
 /// Merges the batches of all partitions up to the commit `newest` into renumbered commits, and
@@ -185,7 +185,7 @@ async fn copy_entries(
         let (sender, outcome) = oneshot::channel();
         // Sending fails if the outcome is not awaited.
         let done = Box::new(move |durability| sender.send(durability).unwrap_or(()));
-        journal.append(NewEntry { csn, time, appends }, done).map_err(|_| Error::Interrupted)?;
+        journal.append(NewEntry { csn, time, appends }, done)?;
         if csn.0.is_multiple_of(IN_FLIGHT) {
             let is_durable = outcome.await == Ok(Durability::Durable);
             if !is_durable || !on_progress(bytes, log.index().total_bytes()) {

@@ -15,11 +15,12 @@ use std::time::Duration;
 
 use logmill_log::backup::{BackupRequest, Checkpoint, Copied};
 use logmill_log::{
-    Error, ExpectedState, LogFuture, LogStore, Objects, OnFatal, OnPanic, OpenLog, Recovered,
-    Stats, TimeCorrections, spawn_logged,
+    Error, ExpectedState, LogFuture, LogStore, Objects, OnFatal, OpenLog, Recovered, Stats,
+    TimeCorrections,
 };
 use logmill_model::{Csn, DiskUsage, Epoch, ShardId, Timestamp};
 use logmill_state::split::{self, Split};
+use logmill_task::{spawn_essential, spawn_expendable};
 use parking_lot::Mutex;
 use slatedb::admin::Admin;
 use slatedb::config::{
@@ -314,8 +315,10 @@ impl SlateStore {
             }
         };
 
-        tokio::spawn(watch_ownership(Arc::downgrade(&shared), Arc::clone(&on_fatal)));
-        spawn_logged("flush before a handoff", flush_before_handoff(Arc::downgrade(&shared)));
+        let checking = watch_ownership(Arc::downgrade(&shared), Arc::clone(&on_fatal));
+        let fail = Arc::clone(&on_fatal);
+        spawn_essential("ownership check", checking, move |task| fail(&Error::Panicked { task }));
+        spawn_expendable("flush before a handoff", flush_before_handoff(Arc::downgrade(&shared)));
         let log = SlateLog(Arc::clone(&shared));
         let stats = watch::Sender::default();
         let maintenance = Box::new(SlateMaintenance { log: log.clone(), compactions, stats });
@@ -388,7 +391,6 @@ impl SlateStore {
 /// The task that checks the store for fencing whenever the shard's read lease is doubtful. Calls
 /// `on_fatal` if another broker has taken over.
 async fn watch_ownership(log: Weak<Shared>, on_fatal: OnFatal) {
-    let _guard = OnPanic(|| on_fatal(&Error::Panicked { task: "ownership check" }));
     let Some(ownership) = log.upgrade().map(|log| Arc::clone(&log.ownership)) else { return };
     while ownership.wait_until_doubtful().await {
         let Some(log) = log.upgrade() else { return };

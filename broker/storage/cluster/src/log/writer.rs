@@ -13,14 +13,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use logmill_log::{
-    Completion, Durability, Error, LogWriter, NewEntry, OnDiskLevel, OnFatal, OnPanic, Stopped,
-    StoredBatch,
+    Completion, Durability, Error, LogWriter, NewEntry, OnDiskLevel, OnFatal, Stopped, StoredBatch,
 };
 use logmill_model::{Csn, DiskLevel, PartitionId, Timestamp};
+use logmill_task::{Task, spawn_essential, spawn_expendable};
 use slatedb::config::{CloseOptions, FlushType};
 use slatedb::{Db, WriteBatch};
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::pacer::Pacer;
@@ -159,19 +158,20 @@ impl WriteTask {
         let backlog_max = self.pacer.interval * BACKLOG_INTERVALS;
         let runtime = Handle::current();
         let queue = Arc::new(Queue::default());
-        let task = Some(runtime.spawn(self.run(Arc::clone(&queue))));
+        let (queued, on_fatal) = (Arc::clone(&queue), Arc::clone(&self.on_fatal));
+        let fail = move |error: &Error| {
+            queued.abort();
+            on_fatal(error);
+        };
+        let writing = self.run(Arc::clone(&queue), fail.clone());
+        let task =
+            Some(spawn_essential("writer", writing, move |task| fail(&Error::Panicked { task })));
         Box::new(SlateWriter { queue, task, runtime, db, last, backlog_max })
     }
 
-    /// Writes one group after another, until the queue is closed and empty. A failure fails all
-    /// queued entries, and is reported to `on_fatal`.
-    async fn run(mut self, queue: Arc<Queue>) -> Result<(), Error> {
-        let on_fatal = Arc::clone(&self.on_fatal);
-        let fail = |error: &Error| {
-            queue.abort();
-            on_fatal(error);
-        };
-        let _guard = OnPanic(|| fail(&Error::Panicked { task: "writer" }));
+    /// Writes one group after another, until the queue is closed and empty. A failure is passed to
+    /// `fail`.
+    async fn run(mut self, queue: Arc<Queue>, fail: impl Fn(&Error)) -> Result<(), Error> {
         loop {
             let group = self.pacer.next_group(&queue).await;
             if group.is_empty() {
@@ -284,7 +284,7 @@ async fn warn_if_slow<T>(place: &str, writing: impl Future<Output = T>) -> T {
 #[debug("SlateWriter({last:?})")]
 struct SlateWriter {
     queue: Arc<Queue>,
-    task: Option<JoinHandle<Result<(), Error>>>,
+    task: Option<Task<Result<(), Error>>>,
     runtime: Handle,
     db: Db,
     /// The sequence number of the last entry that was queued.
@@ -319,7 +319,7 @@ impl LogWriter for SlateWriter {
         self.queue.close();
         let Some(task) = self.task.take() else { return Ok(()) };
         self.runtime.block_on(async {
-            task.await.unwrap_or(Err(Error::Interrupted))?;
+            task.await.unwrap_or(Err(Error::Panicked { task: "writer" }))?;
             // The next owner replays the WAL.
             let close = CloseOptions::default().with_flush_type(Some(FlushType::Wal));
             let closed = self.db.close_with_options(close).await;
@@ -336,7 +336,10 @@ impl Drop for SlateWriter {
             task.abort();
             let db = self.db.clone();
             let no_flush = CloseOptions::default().with_flush_type(None);
-            self.runtime.spawn(async move { db.close_with_options(no_flush).await });
+            let _runtime = self.runtime.enter();
+            spawn_expendable("closing a log", async move {
+                drop(db.close_with_options(no_flush).await)
+            });
         }
     }
 }

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use logmill_log::{BrokerAddress, Cluster as _, EssentialTasks, Observation};
 use logmill_model::ShardId;
+use logmill_task::TaskSet;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStoreExt as _, PutPayload};
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::{Members, now};
@@ -157,7 +157,7 @@ struct Simulation {
     brokers: Vec<Broker>,
     shards: Vec<ShardId>,
     openings: Openings,
-    _tasks: JoinSet<()>,
+    _tasks: TaskSet<()>,
 }
 
 impl Simulation {
@@ -170,7 +170,7 @@ impl Simulation {
         let shards: Vec<_> = (0..shard_count).map(ShardId).collect();
         let objects = Arc::new(InMemory::new());
         let openings = Openings::default();
-        let mut tasks = JoinSet::new();
+        let mut tasks = TaskSet::new("shard manager");
         let mut brokers = Vec::new();
         for id in 0..broker_count {
             let fault = Arc::default();

@@ -1,4 +1,5 @@
 //! Logs on an in-memory store whose requests are counted. For tests on one thread with a paused clock.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

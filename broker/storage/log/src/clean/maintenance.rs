@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use logmill_model::{DiskLevel, as_ms};
+use logmill_task::{Canceled, OnPanic, blocking};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -23,8 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Cleaned, Cleaner, CleanerInputs, Job, Report, Throttle};
 use crate::journal::preallocate::FilePool;
 use crate::{
-    CleanerStats, Error, LogHost, LogMaintenance, MaintenanceTask, NotCommitted, OnPanic, Scrubber,
-    Settings, run_blocking,
+    CleanerStats, Error, LogHost, LogMaintenance, MaintenanceTask, NotCommitted, Scrubber, Settings,
 };
 
 /// How often an idle cleaner checks whether the log has changed.
@@ -158,7 +158,7 @@ impl JournalMaintenance {
 
         let planner = Arc::clone(host);
         let cleaner = Arc::clone(&self.cleaner);
-        let Some(job) = run_blocking(move || plan(&cleaner, &*planner)).await else {
+        let Ok(job) = blocking(move || plan(&cleaner, &*planner)).await else {
             return Outcome::Ended;
         };
         let backlog_bytes = self.cleaner.lock().backlog_bytes();
@@ -168,10 +168,10 @@ impl JournalMaintenance {
 
         let begin = Instant::now();
         let throttle = Arc::clone(&self.throttle);
-        match run_blocking(move || job.run(&throttle)).await {
-            Some(Ok(cleaned)) => self.commit(cleaned, &**host, begin).await,
-            Some(Err(Error::Interrupted)) | None => Outcome::Ended,
-            Some(Err(error)) => {
+        match blocking(move || job.run(&throttle)).await {
+            Ok(Ok(cleaned)) => self.commit(cleaned, &**host, begin).await,
+            Ok(Err(Error::Interrupted)) | Err(Canceled) => Outcome::Ended,
+            Ok(Err(error)) => {
                 tracing::warn!(%error, "cleaner job failed; no data was lost");
                 self.cleaner.lock().failed(&error);
                 self.stats.send_modify(|stats| stats.failed_jobs += 1);
@@ -208,8 +208,11 @@ impl JournalMaintenance {
                 self.count(report, begin);
                 Outcome::Done
             }
-            // Recovery determines whether it was committed.
-            Err(NotCommitted::Unknown) => Outcome::Ended,
+            // Only a recovery can determine whether it was committed.
+            Err(NotCommitted::Unknown) => {
+                self.is_inconsistent.store(true, Ordering::Relaxed);
+                Outcome::Ended
+            }
             Err(NotCommitted::Rejected(why)) => {
                 tracing::warn!(why, "failed to commit a cleaner job; no data was lost");
                 self.cleaner.lock().discard(cleaned);

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::{Envelope, PartitionId, RecordBatch};
+use logmill_task::OnPanic;
 
 use super::Throttle;
 use super::compact::{Horizon, LatestKeys, collect_keys};
@@ -20,7 +21,7 @@ use super::segment::{Origin, SegmentWriter, Written};
 use super::walk::Walk;
 use crate::files::{LogFile, Summary, index_file};
 use crate::read::VisibleLog;
-use crate::{ErasedRecords, Error, OnPanic, StoredBatch};
+use crate::{ErasedRecords, Error, StoredBatch};
 
 /// The largest total size of the batches in a group of several partitions, in bytes.
 const GROUP_BYTES: u64 = 16 * 1024 * 1024;

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use logmill_model::{Csn, DiskLevel};
+use logmill_task::OnPanic;
 
 use super::active_file::{ActiveFile, FileStart};
 use super::pacing::Pacer;
@@ -28,7 +29,7 @@ use crate::files::EntryLocation;
 use crate::format::{CommitInfo, ENTRY_HEADER_BYTES, EntryHeader, Kind, SealReason, StartIdentity};
 use crate::read::VisibleLog;
 use crate::storage::{Storage, StorageLock, SyncSite};
-use crate::{Error, OnPanic, Settings};
+use crate::{Error, Settings};
 pub(crate) use current::CurrentFile;
 use group::Group;
 

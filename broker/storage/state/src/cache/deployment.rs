@@ -680,8 +680,8 @@ impl Drop for DeploymentState {
         let (layers, contents) = self.take_contents();
         let has_scratch = self.partition.is_none() && contents.disk.is_some();
         // Closing the files waits for a compaction, which must not block an async task.
-        if has_scratch && let Ok(runtime) = Handle::try_current() {
-            runtime.spawn_blocking(move || drop((layers, contents)));
+        if has_scratch && Handle::try_current().is_ok() {
+            drop(logmill_task::blocking(move || drop((layers, contents))));
         }
     }
 }

@@ -18,8 +18,9 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use logmill_log::{Log, run_blocking};
+use logmill_log::Log;
 use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch, Timestamp};
+use logmill_task::{blocking, spawn_expendable};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
@@ -275,8 +276,8 @@ impl CopyWriter {
     /// Spawns the task, which calls `plan` on a blocking thread, writes the copies, and then
     /// replies to the proposer. If the task panics, the proposer gets an unknown outcome.
     pub(super) fn spawn(mut self, plan: impl FnOnce() -> CopyPlan + Send + 'static) {
-        logmill_log::spawn_logged("deferred copies", async move {
-            if let Some(plan) = run_blocking(plan).await {
+        spawn_expendable("deferred copies", async move {
+            if let Ok(plan) = blocking(plan).await {
                 self.write(plan).await;
             }
             self.reply().await;
@@ -289,7 +290,7 @@ impl CopyWriter {
         let mut in_flight = VecDeque::<CommitHandle>::new();
         loop {
             let take = move || (Step::take(&mut plan), plan);
-            let (step, rest) = run_blocking(take).await?;
+            let (step, rest) = blocking(take).await.ok()?;
             plan = rest;
 
             self.wait_for_space().await?;

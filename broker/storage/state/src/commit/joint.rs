@@ -118,7 +118,7 @@ impl JointCommit {
                 let _ = sequenced.send(());
             }
         }
-        logmill_log::spawn_logged("joint commit", async move {
+        logmill_task::spawn_expendable("joint commit", async move {
             let outcome = proposed.await;
             for (writer, share) in writers {
                 let _ = writer.send(outcome_of(&outcome, &share));

@@ -1,4 +1,5 @@
 //! Tests when outcomes are delivered while the log delays durability.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::time::Duration;
 
@@ -88,7 +89,7 @@ async fn a_panic_is_returned_only_after_the_commits_in_flight_are_durable() {
         _ = &mut caught => panic!("the commit is still in flight"),
         () = tokio::task::yield_now() => {}
     }
-    assert_eq!(db.tasks.recent_panics().len(), 1);
+    assert_eq!(db.tasks.recent_failures().len(), 1);
 
     storage.log.release();
     assert!(tokio::time::timeout(Duration::from_secs(60), caught).await.unwrap().is_err());

@@ -32,7 +32,7 @@ type Offsets = BTreeMap<TopicName, BTreeMap<u32, Range<Offset>>>;
 /// until `stop` is canceled. Returns at once in a standalone broker.
 pub async fn run(db: Arc<Database>, stop: CancellationToken) {
     let Directory { shard, epoch, cluster, .. } = &db.directory;
-    let Some(cluster) = cluster else { return };
+    let Some(cluster) = cluster else { return stop.cancelled().await };
 
     let mut published = None;
     let mut others = cluster.contents();

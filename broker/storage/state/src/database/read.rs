@@ -15,7 +15,7 @@
 
 use std::sync::Arc;
 
-use logmill_log::{Log, StoredBatch, run_blocking};
+use logmill_log::{Log, StoredBatch};
 use logmill_model::{
     Compression, Envelope, Offset, PartitionId, Record, RecordBatch, StartPosition, Timestamp,
 };
@@ -207,11 +207,7 @@ impl Reader {
             }
             Ok(Some(batches))
         };
-        if is_compressed {
-            run_blocking(remove).await.unwrap_or(Err(Error::ShuttingDown))
-        } else {
-            remove()
-        }
+        if is_compressed { logmill_task::blocking(remove).await? } else { remove() }
     }
 
     /// Reads the record at an offset, together with the envelope (the metadata) of its batch.

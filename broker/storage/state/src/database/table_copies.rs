@@ -135,7 +135,7 @@ impl TableCopies {
             let this = Arc::clone(self);
             let name = name.clone();
             let topic = Arc::clone(topic);
-            let update = tokio::spawn(async move {
+            let update = logmill_task::spawn_awaited("update of a table", async move {
                 let began = Instant::now();
                 let mut by_shard = BTreeMap::<ShardId, Vec<PartitionId>>::new();
                 for (partition, shard) in topic.queues() {
@@ -149,7 +149,7 @@ impl TableCopies {
                 *last_update = Some(began);
                 Ok::<_, Error>(())
             });
-            update.await.map_err(|_| Error::Panicked("the update of a table panicked"))??;
+            update.await??;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use logmill_log::{StoredBatch, run_blocking};
+use logmill_log::StoredBatch;
 use logmill_model::{Offset, PartitionId, Record, RecordBatch};
 
 use crate::Error;
@@ -120,7 +120,7 @@ impl ErasedSearch {
             }
             Ok(found)
         };
-        run_blocking(search).await.unwrap_or(Err(Error::ShuttingDown))
+        logmill_task::blocking(search).await?
     }
 }
 

@@ -79,7 +79,7 @@ pub async fn run(
                     Ok(Pass::Complete) => continue,
                     Ok(Pass::Held) => {}
                     Ok(Pass::Partial) => wait = Duration::ZERO,
-                    Err(Error::ShuttingDown | Error::Unknown) => return,
+
                     Err(error) => tracing::warn!(%error, "retention failed; will retry"),
                 }
                 complete_at = None;

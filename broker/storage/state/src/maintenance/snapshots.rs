@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
-use logmill_log::{Objects, offload};
+use logmill_log::Objects;
 use logmill_model::ClusterId;
+use logmill_task::offload;
 use tokio_util::sync::CancellationToken;
 
 use crate::Error;
@@ -49,7 +50,7 @@ impl SnapshotTask {
         // This runs on another thread, since encoding millions of records would block other tasks.
         let save =
             async move { task.db.tasks.catch_panic("snapshots", None, task.save_now()).await };
-        offload(Box::pin(save)).await?.ok()?
+        offload(Box::pin(save)).await.ok()?.ok()?
     }
 
     /// Replaces the snapshot, whose cursors may quote deleted records in their failures. Deletes it

@@ -85,7 +85,7 @@ mod tests {
         let id = |number| ScheduleId::new(ShardId(0), Epoch(1), number);
         let first = locks.try_lock([id(1), id(2)]);
         assert_eq!(locks.try_lock([id(2), id(3)]).ids(), [id(3)]);
-        let waits = tokio::spawn({
+        let waits = logmill_task::spawn_awaited("locker", {
             let locks = Arc::clone(&locks);
             async move { locks.lock(id(2)).await.ids().to_vec() }
         });

@@ -50,7 +50,7 @@ impl DeploymentState {
             if is_new { db.states.lock().insert(partition, Arc::clone(self)) } else { None };
         let log = Arc::clone(&db.log);
         let loader = Loader { state: Arc::clone(self), log, partition, selection: None };
-        let recovery = tokio::spawn(async move {
+        let recovery = logmill_task::spawn_awaited("recovery of module state", async move {
             let _writer = writer;
             if let Some(replaced) = replaced {
                 replaced.retire().await?;
@@ -63,7 +63,7 @@ impl DeploymentState {
             }
             recovered
         });
-        recovery.await.map_err(StateUnavailable::from_task)?
+        recovery.await?
     }
 }
 

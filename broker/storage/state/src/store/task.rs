@@ -69,14 +69,20 @@ impl StateTask {
         Self { db, cache, checkpoints: Arc::default() }
     }
 
-    /// Flushes, checkpoints and sweeps until `stop` is canceled. A flush in progress is completed
-    /// first.
-    pub async fn run(self, stop: CancellationToken) {
-        // The two loops are supervised separately, so that a panic of the second cannot interrupt a
-        // flush.
-        let flushing = self.db.tasks.supervise("state flushes", &stop, || self.flush_until(&stop));
-        let maintaining = self.db.tasks.supervise("state checkpoints", &stop, || self.maintain());
-        tokio::join!(flushing, stop.run_until_cancelled(Box::pin(maintaining)));
+    /// Spawns the tasks that flush, checkpoint and sweep until `stop` is canceled. A flush in
+    /// progress is completed first.
+    pub fn start(&self, stop: &CancellationToken) {
+        // The two loops are separate tasks, so that a panic of the second cannot interrupt a flush.
+        let (this, token) = (self.clone(), stop.clone());
+        self.db.tasks.spawn_restarted("state flushes", stop.clone(), move || {
+            let (this, stop) = (this.clone(), token.clone());
+            async move { this.flush_until(&stop).await }
+        });
+        let (this, token) = (self.clone(), stop.clone());
+        self.db.tasks.spawn_restarted("state checkpoints", stop.clone(), move || {
+            let (this, stop) = (this.clone(), token.clone());
+            async move { stop.run_until_cancelled(Box::pin(this.maintain())).await.unwrap_or_default() }
+        });
     }
 
     /// Runs the due flushes every [`CHECK_EVERY`], and whenever the memory budget asks for a flush,
@@ -90,7 +96,7 @@ impl StateTask {
 
     /// Flushes every state that has files, and closes the files. Failures are logged.
     ///
-    /// Call this method after the lanes and [`run`](Self::run) have stopped.
+    /// Call this method after the lanes and the tasks of [`start`](Self::start) have stopped.
     pub async fn close(&self) {
         for (partition, state) in self.states() {
             if state.progress().has_tail {
@@ -229,7 +235,7 @@ impl StateTask {
     /// The first failure, such as [`Error::DiskFull`]. The other states are cleaned regardless.
     pub async fn remove_old_values(&self) -> Result<(), Error> {
         let task = self.clone();
-        let removing = tokio::spawn(async move {
+        let removing = logmill_task::spawn_awaited("cleaning of module state", async move {
             let _checkpoints = task.checkpoints.lock().await;
             let mut result = task.sweep().await;
             let consumers = task.consumers();
@@ -241,7 +247,7 @@ impl StateTask {
             }
             result
         });
-        removing.await.map_err(StateUnavailable::from_task)?
+        removing.await.map_err(StateUnavailable::from)?
     }
 
     /// Removes a deployment's checkpoints that lack a change from before its state history, and so

@@ -652,7 +652,7 @@ async fn the_state_of_a_deployment_that_was_deleted_between_two_rounds_is_releas
     let scratch = site.cache().join("scratch-1-2");
     fs::create_dir_all(&scratch).unwrap();
     let stop = CancellationToken::new();
-    let running = tokio::spawn(broker.task.clone().run(stop.clone()));
+    broker.task.start(&stop);
     // The first round sweeps in any case.
     until(|| !scratch.exists()).await;
     let deleted = DeploymentState::new(DeploymentId(1));
@@ -660,7 +660,7 @@ async fn the_state_of_a_deployment_that_was_deleted_between_two_rounds_is_releas
     until(|| deleted.is_retired()).await;
     assert!(!broker.state.is_retired());
     stop.cancel();
-    running.await.unwrap();
+    broker.db.tasks.wait_for_all().await;
 }
 
 #[tokio::test]

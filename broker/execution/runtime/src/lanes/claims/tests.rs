@@ -1,4 +1,5 @@
 //! The holders of a key, from its first claim until the claim expires.
+#![expect(clippy::disallowed_methods, reason = "tests may spawn tasks directly")]
 
 use std::time::Duration;
 

@@ -72,8 +72,12 @@ impl DeploymentStore {
         }
         let store = Arc::clone(self);
         let db = Arc::clone(db);
-        let settled = tokio::spawn(async move { store.swap(&db).await });
-        settled.await.map_err(|_| StateError::Panicked("a swap of module state panicked"))?
+        let settled =
+            logmill_task::spawn_awaited(
+                "swap of module state",
+                async move { store.swap(&db).await },
+            );
+        settled.await.map_err(StateError::from)?
     }
 
     /// Applies all steps of the deployment's last repair if it is being swapped in, and then moves

@@ -85,7 +85,7 @@ impl Connection {
             Effect::LostResponse | Effect::Error => 20,
         });
         let failure = || Error::Generic { store: "simulated", source: "connection lost".into() };
-        let task = tokio::spawn(async move {
+        let task = logmill_task::spawn_awaited("request", async move {
             sleep(latency / 2).await;
             if effect == Effect::Error {
                 return Err(failure());

@@ -1,0 +1,36 @@
+//! A lane that ends by itself is restarted.
+
+use bytes::Bytes;
+use logmill_model::{DeploymentPatch, World};
+use logmill_wire::DeployRequest;
+
+use super::changes::Changes as _;
+use super::*;
+
+const MODULE: &[u8] = include_bytes!("../../../../../tests/golden/modules/stateful-1.0.0.wasm");
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lane_that_takes_an_error_for_a_shutdown_is_reported_and_restarted() {
+    let directory = tempfile::tempdir().unwrap();
+    let options = Options::new(Arc::new(MemoryStore::default()), directory.path().to_owned());
+    let engine = Engine::open(Options { create_topics: true, ..options }).await.unwrap();
+    let uploaded = engine.components().upload(Bytes::from_static(MODULE)).await.unwrap();
+    let request = DeployRequest {
+        world: Some(World::Consumer),
+        patch: DeploymentPatch { on: Some(vec![topic()]), ..DeploymentPatch::default() },
+        ..DeployRequest::new("m".parse().unwrap(), uploaded.digest)
+    };
+    engine.deploy(request).await.unwrap();
+
+    // Each invocation now fails as it would during a shutdown.
+    engine.executor().supervisor.workers.close();
+    send(&engine, "a").await;
+    let has_failed_again = async {
+        while !engine.status().await.panics.iter().any(|task| task.task == "lane" && task.count > 1)
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), has_failed_again).await.unwrap();
+    engine.shutdown().await.unwrap();
+}
