@@ -126,16 +126,25 @@ impl Reconciler {
         }
     }
 
-    /// Stops the lanes of all deployments, [accepts the wall clock](Database::accept_clock), and
-    /// starts the lanes again.
+    /// Stops all lanes, replays and expiries, [accepts the wall clock](Database::accept_clock), and
+    /// starts them again.
     ///
-    /// A lane keeps the time that it has read for a whole run. If the time were set back meanwhile,
-    /// the lane would take all idempotency keys for expired, and process duplicates.
+    /// Each of them keeps a time that it has read for a while. If the time were set back meanwhile,
+    /// a lane would take all idempotency keys for expired, and process duplicates.
     pub(crate) async fn accept_clock(&self) -> Result<(), Error> {
+        let _holders = self.db.clock.exclude_holders().await;
         let _change = self.supervisor.control.begin().await;
-        let names = self.db.views.catalog().deployments().map(|(name, _)| name.clone()).collect();
+        let names: BTreeSet<_> =
+            self.db.views.catalog().deployments().map(|(name, _)| name.clone()).collect();
         let _locks = self.lock(&names).await;
-        let accept = async { Ok(self.db.accept_clock().await?) };
+        let accept = self.replays.while_stopped(async {
+            let accepted = self.db.accept_clock().await;
+            // The jump is no time in which a client could have used a queue.
+            for deployment in names.iter().filter_map(|name| self.supervisor.get(name)) {
+                deployment.sessions.restart_idle_time(self.db.clock.now());
+            }
+            Ok(accepted?)
+        });
         self.while_stopped(&names, &Starts::new(), Box::pin(accept)).await
     }
 

@@ -185,3 +185,28 @@ async fn no_lane_runs_while_the_time_is_corrected() {
     assert!(deployment.queue().is_some());
     engine.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_expiry_and_no_replay_begins_while_the_time_is_corrected() {
+    use futures_util::FutureExt as _;
+
+    let directory = tempfile::tempdir().unwrap();
+    let store = MemoryStore::default();
+    let options = Options::new(Arc::new(store.clone()), directory.path().to_owned());
+    let engine = Engine::open(options).await.unwrap();
+
+    store.log.hold();
+    let accepting = tokio::spawn({
+        let engine = engine.clone();
+        async move { engine.accept_clock(&Mode::Force).await }
+    });
+    store.log.wait_for_held();
+    let has_expired =
+        Box::pin(engine.executor().delete_if_expired(&topic())).now_or_never().is_some();
+    let could_replay = engine.replays().lock_if(true).now_or_never().is_some();
+    store.log.release();
+    assert_eq!((has_expired, could_replay), (false, false));
+
+    accepting.await.unwrap().unwrap();
+    engine.shutdown().await.unwrap();
+}

@@ -233,6 +233,17 @@ impl Replays {
         let _ = task.await;
     }
 
+    /// Runs `work` while no replay runs or starts. Afterward, the replays resume as after a restart.
+    pub async fn while_stopped<T>(&self, work: impl Future<Output = T>) -> T {
+        let _guard = self.control.lock().await;
+        self.stop_all().await;
+        let result = work.await;
+        if !self.supervisor.stopping.is_canceled() {
+            self.resume_all();
+        }
+        result
+    }
+
     /// Stops the threads of all replays, for a shutdown.
     pub async fn stop_all(&self) {
         let running = std::mem::take(&mut *self.running.lock());

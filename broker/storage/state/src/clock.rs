@@ -25,7 +25,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use logmill_model::{Timestamp, as_ms};
 use logmill_wire::{ClockJump, UnconfirmedClock};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::{Instant, sleep};
 
 use boot_time::BootTime;
@@ -109,6 +109,8 @@ struct Inner {
     /// Notified when this clock has run ahead of Tokio's timers, so that sleeping tasks set their
     /// timers again. See [`Clock::gains`].
     gains: watch::Sender<()>,
+    /// Read-locked by [`Clock::hold`], and write-locked while an operator accepts the wall clock.
+    acceptance: RwLock<()>,
 }
 
 impl Clock {
@@ -126,6 +128,7 @@ impl Clock {
             guarded: Mutex::default(),
             boot_time: Mutex::default(),
             gains: watch::Sender::default(),
+            acceptance: RwLock::default(),
         }))
     }
 
@@ -195,6 +198,17 @@ impl Clock {
         let mut guarded = self.0.guarded.lock();
         let believed = guarded.read(reading);
         guarded.jumped.then_some(ClockJump { wall: reading.wall, believed })
+    }
+
+    /// Keeps an operator from accepting the wall clock until the guard is dropped. Take it before reading
+    /// a time by which something is deleted after a wait, and while holding no other lock.
+    pub async fn hold(&self) -> RwLockReadGuard<'_, ()> {
+        self.0.acceptance.read().await
+    }
+
+    /// Waits until nobody [holds](Self::hold) the clock, and keeps it so until the guard is dropped.
+    pub async fn exclude_holders(&self) -> RwLockWriteGuard<'_, ()> {
+        self.0.acceptance.write().await
     }
 
     /// Accepts the wall clock as correct, on an operator's request. The time follows it from now

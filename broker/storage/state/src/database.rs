@@ -244,7 +244,8 @@ impl Database {
     /// To a task that has read the time before a correction, the corrected records and keys look
     /// as old as the clock was ahead, so it would treat them as expired. This method therefore
     /// keeps retention from running until the correction is visible. **The caller must have stopped
-    /// all lanes**, for the same reason.
+    /// all lanes and replays, and [excluded the holders](Clock::exclude_holders) of the clock**, for the
+    /// same reason. Compaction notices a correction by itself.
     ///
     /// # Errors
     /// Any error of a commit. The clock is accepted even then.

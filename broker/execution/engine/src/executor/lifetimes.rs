@@ -59,6 +59,8 @@ struct Agenda {
     /// The end offset of the catalog from which `entries` was built. Any change to the catalog
     /// rebuilds them.
     revision: Offset,
+    /// The time of the last check. If the time has been set back since, the entries are rebuilt too.
+    checked_at: Timestamp,
     /// The time of each deployment's next check, and its name.
     entries: Vec<(Timestamp, DeploymentName)>,
 }
@@ -73,13 +75,14 @@ impl Agenda {
         earliest_end: impl Fn(&Catalog, &DeploymentName) -> Option<Timestamp>,
     ) -> Vec<DeploymentName> {
         let catalog = executor.db.views.catalog();
-        if self.revision != catalog.end() {
+        let now = executor.db.clock.confirmed_now();
+        let is_set_back = now < std::mem::replace(&mut self.checked_at, now);
+        if self.revision != catalog.end() || is_set_back {
             self.revision = catalog.end();
             let expiring = catalog.deployments_in(DeploymentSet::Expiring);
             self.entries = expiring.map(|(name, _)| (Timestamp::ZERO, name.clone())).collect();
         }
 
-        let now = executor.db.clock.confirmed_now();
         self.entries.retain_mut(|(check_at, name)| {
             if *check_at <= now {
                 let Some(end) = earliest_end(&catalog, name) else { return false };
@@ -122,8 +125,9 @@ async fn end_subscriptions(executor: &Executor, interval: Duration) {
         let expired = agenda.due(executor, |catalog, name| {
             catalog.settings(name)?.subscription()?.endpoint.expires_at()
         });
-        let now = executor.db.clock.confirmed_now();
         for name in expired {
+            let _clock = executor.db.clock.hold().await;
+            let now = executor.db.clock.confirmed_now();
             match executor.maintain(&name, Maintenance::EndSubscription(now)).await {
                 Ok(_) | Err(Error::State(StateError::ShuttingDown)) => {}
                 Err(error) => {
@@ -187,6 +191,7 @@ impl Executor {
     /// # Errors
     /// If the change of the catalog cannot be committed, for example during a shutdown.
     pub async fn delete_if_expired(&self, topic: &TopicName) -> Result<(), Error> {
+        let _clock = self.db.clock.hold().await;
         let now = self.db.clock.confirmed_now();
         let find =
             || self.db.views.catalog().topic(topic).map(|record| (record.id, record.expires_ts));

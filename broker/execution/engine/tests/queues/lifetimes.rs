@@ -5,7 +5,7 @@ use logmill_model::{
     DeploymentName, DeploymentPatch, PolicyChange, RecordConditions, RetentionLimit, Unrouted,
     Update,
 };
-use logmill_wire::{DeployRequest, QueuePoll};
+use logmill_wire::{DeployRequest, Mode, QueuePoll};
 
 use super::{Bench, queue, settings};
 use crate::harness::changes::Changes;
@@ -187,5 +187,21 @@ async fn a_shared_topic_ends_with_the_last_queue_that_has_a_lifetime() {
     bench.mock_clock.advance(60_000);
     until("the queue is deleted", || bench.engine.reports().describe(&heir).is_err()).await;
     assert!(!has_topic(&bench, "own"));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_accepted_jump_of_the_clock_neither_ends_an_idle_queue_nor_postpones_its_end() {
+    const DAY_MS: u64 = 86_400_000;
+    let bench = Bench::new(settings()).await;
+    deploy(&bench, request("own", expires(600_000))).await.unwrap();
+    for ahead_ms in [30 * DAY_MS, 0] {
+        bench.mock_clock.set_ahead(ahead_ms);
+        bench.engine.accept_clock(&Mode::Force).await.unwrap();
+        bench.engine.executor().delete_if_ended(&name()).await.unwrap();
+        assert!(has_topic(&bench, "own"), "{ahead_ms} ms ahead");
+    }
+    bench.mock_clock.advance(600_001);
+    wait_for_deletion(&bench).await;
     bench.engine.shutdown().await.unwrap();
 }

@@ -194,6 +194,11 @@ impl Sessions {
         self.update(|state| state.used_ts = state.used_ts.max(until));
     }
 
+    /// Starts the queue's idle time again at `now`, even if that is before its last use.
+    pub fn restart_idle_time(&self, now: Timestamp) {
+        self.update(|state| state.used_ts = now);
+    }
+
     /// Notes that an auto-delete queue has a consumer.
     pub fn note_consumer(&self) {
         self.update(|state| state.had_consumer = true);

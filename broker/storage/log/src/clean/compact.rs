@@ -66,11 +66,13 @@ pub(super) struct Horizon {
     pub(super) synced: Csn,
     /// The batches that are so old that their producer's state has expired.
     producers: Cutoff,
+    times: TimeCorrections,
 }
 
 impl Horizon {
     /// Evaluates `rules` for the time `now`. `synced` is the commit up to which the state of
-    /// producers is durably saved, and `tombstones_kept` is the default retention of tombstones.
+    /// producers is durably saved, and must have been read before `now`. `tombstones_kept` is the default
+    /// retention of tombstones.
     pub(super) fn new(
         now: Timestamp,
         rules: CompactionRules,
@@ -95,7 +97,18 @@ impl Horizon {
         let topics = rules.topics.iter().map(|(id, topic)| (*id, cutoffs(topic))).collect();
         let other_topics = cutoffs(&CompactionTimes::default());
         let producers = cutoff(limits::PRODUCER_IDLE_MS);
-        Self { rules, topics, other_topics, synced, producers }
+        Self { rules, topics, other_topics, synced, producers, times: times.clone() }
+    }
+
+    /// Whether the time may have been set back since this horizon was computed. Batches then look as
+    /// old as the clock was ahead, so none counts as old enough for anything.
+    fn is_outdated(&self) -> bool {
+        self.times.is_made_after(self.synced)
+    }
+
+    /// Whether the commit `csn`, which was written with `time`, has reached the age of `cutoff`.
+    fn has_reached(&self, cutoff: Cutoff, csn: Csn, time: Timestamp) -> bool {
+        cutoff.includes(csn, time) && !self.is_outdated()
     }
 
     fn cutoffs(&self, partition: PartitionId) -> &TopicCutoffs {
@@ -105,8 +118,10 @@ impl Horizon {
     /// Whether a batch is held, given its end offset, CSN and time. If it is, so are all later
     /// batches of the partition.
     fn holds(&self, partition: PartitionId, end: Offset, csn: Csn, time: Timestamp) -> bool {
-        let is_too_young =
-            self.cutoffs(partition).compactable.is_some_and(|cutoff| !cutoff.includes(csn, time));
+        let is_too_young = self
+            .cutoffs(partition)
+            .compactable
+            .is_some_and(|cutoff| !self.has_reached(cutoff, csn, time));
         // The list of open transactions does not cover later commits.
         let may_be_in_unknown_transaction =
             csn > self.rules.transactions_csn && !partition.topic.is_internal();
@@ -118,7 +133,8 @@ impl Horizon {
     /// Whether a batch of this `time` is in the recent history of the internal topic `_state`,
     /// which replays need in full.
     fn is_state_history(&self, partition: PartitionId, time: Timestamp) -> bool {
-        partition.topic == TopicId::STATE && time > self.rules.state_since.since(partition)
+        partition.topic == TopicId::STATE
+            && (time > self.rules.state_since.since(partition) || self.is_outdated())
     }
 
     fn holds_batch(&self, partition: PartitionId, envelope: &Envelope) -> bool {
@@ -147,7 +163,7 @@ impl Horizon {
     /// Whether the tombstones in a batch are old enough to be removed, and recovery no longer needs
     /// the batch's commit to rebuild the state of producers.
     fn have_tombstones_expired(&self, partition: PartitionId, envelope: &Envelope) -> bool {
-        self.cutoffs(partition).tombstones.includes(envelope.csn, envelope.append_ts)
+        self.has_reached(self.cutoffs(partition).tombstones, envelope.csn, envelope.append_ts)
             && envelope.csn <= self.synced
     }
 
@@ -202,7 +218,7 @@ impl LatestKeys<'_> {
 
         // The sequences of producers are recovered from envelopes.
         let has_producer_state = envelope.producer.is_some()
-            && !self.horizon.producers.includes(envelope.csn, envelope.append_ts);
+            && !self.horizon.has_reached(self.horizon.producers, envelope.csn, envelope.append_ts);
         // Consumers advance by the batches that they get, so only the last one leads them to the end.
         let is_last = envelope.end_offset() >= end && !partition.topic.is_internal();
         if kept == 0 && !has_producer_state && !is_last {
@@ -278,5 +294,36 @@ pub(super) fn collect_keys(
             let offset = RecordBatch::offset_at(base, record.offset_delta);
             keys.insert(partition, key, offset, supersedes);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_expires_by_a_time_that_was_read_before_a_correction() {
+        const DAY_MS: u64 = 86_400_000;
+        let (ahead, corrected) = (Timestamp(40 * DAY_MS), Timestamp(10 * DAY_MS));
+        let state = PartitionId { topic: TopicId::STATE, index: 1 };
+        let times = TimeCorrections::default();
+        let horizon_at = |now: Timestamp, synced| {
+            let rules = CompactionRules::from(now.minus_ms(DAY_MS));
+            Horizon::new(now, rules, synced, Duration::from_millis(DAY_MS), &times)
+        };
+        // Whether a tombstone of the corrected time has expired, and whether it has left the state history.
+        let is_old = |horizon: &Horizon| {
+            let tombstones = horizon.other_topics.tombstones;
+            (
+                horizon.has_reached(tombstones, Csn(5), corrected),
+                !horizon.is_state_history(state, corrected),
+            )
+        };
+
+        let running = horizon_at(ahead, Csn(9));
+        assert_eq!(is_old(&running), (true, true));
+        times.add(Csn(10), corrected);
+        assert_eq!(is_old(&running), (false, false));
+        assert_eq!(is_old(&horizon_at(corrected.plus_ms(2 * DAY_MS), Csn(11))), (true, true));
     }
 }

@@ -40,8 +40,8 @@ impl KeyCompaction {
         keys_bytes_max: usize,
         tombstones_kept: Duration,
     ) -> Self {
-        let now = host.confirmed_now();
         let synced = host.checkpointed_csn();
+        let now = host.confirmed_now();
         let horizon = Horizon::new(now, host.compaction_rules(), synced, tombstones_kept, times);
         Self {
             keys: KeyMap::in_range(range, keys_bytes_max),

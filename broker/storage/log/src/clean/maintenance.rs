@@ -254,8 +254,9 @@ async fn checkpoint(host: &dyn LogHost) -> Result<(), Outcome> {
 
 fn plan(cleaner: &Mutex<Cleaner>, host: &dyn LogHost) -> Option<Job> {
     cleaner.lock().plan(&CleanerInputs {
-        now: host.confirmed_now(),
+        // Read first, so that a correction of the time that follows `now` also follows this commit.
         views_csn: host.checkpointed_csn(),
+        now: host.confirmed_now(),
         is_compacted: &*host.compacted(),
         rules: host.compaction_rules(),
     })

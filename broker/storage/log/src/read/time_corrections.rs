@@ -8,6 +8,8 @@
 //! **An entry whose time goes backward starts a new file**, and no segment spans it. Times are
 //! therefore monotonic within a file, and can be corrected together.
 
+use std::sync::Arc;
+
 use logmill_model::{Csn, Envelope, Timestamp};
 use parking_lot::RwLock;
 
@@ -15,9 +17,9 @@ use crate::StoredBatch;
 use crate::files::LogFile;
 
 /// The time corrections of a log: the CSN of each correcting entry, and the time that it set. There
-/// are few, since only an operator can request one.
-#[derive(Debug, Default)]
-pub struct TimeCorrections(RwLock<Vec<(Csn, Timestamp)>>);
+/// are few, since only an operator can request one. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct TimeCorrections(Arc<RwLock<Vec<(Csn, Timestamp)>>>);
 
 /// Returns the corrected time of the entry `csn`, which was `written` with that time: the minimum
 /// of it and of all later corrections.
@@ -57,6 +59,11 @@ impl TimeCorrections {
         let corrections = self.0.read();
         let older = corrections.iter().filter(|(_, at)| *at <= time).map(|(csn, _)| *csn);
         older.max().unwrap_or_default()
+    }
+
+    /// Whether an entry after `csn` has made a time correction.
+    pub(crate) fn is_made_after(&self, csn: Csn) -> bool {
+        self.0.read().iter().any(|(at, _)| *at > csn)
     }
 
     /// Whether the entry `csn` made a time correction.
