@@ -245,6 +245,22 @@ mod tests {
         assert_eq!(record.control(&SubscriberProtocol::Http.message_header()), None);
     }
 
+    /// `serde_json` parses the string of this key as JSON again. Each layer once had its own limit of
+    /// nesting, so together they overflowed the stack (RUSTSEC-2026-0650).
+    #[test]
+    fn json_that_is_nested_in_strings_does_not_overflow_the_stack() {
+        let mut nested = "1".to_owned();
+        for _ in 0..100 {
+            let arrays = format!("{}{nested}{}", "[".repeat(120), "]".repeat(120));
+            let text = arrays.replace('\\', r"\u005c").replace('"', r"\u0022");
+            nested = format!(r#"{{"$serde_json::private::RawValue":"{text}"}}"#);
+        }
+        let form = format!(r#"MessageStructure=json&Message={{"default":"d","x":{nested}}}"#);
+        assert!(form.len() < BYTES_MAX);
+        let error = convert(&topic("t"), &form).unwrap_err();
+        assert_eq!(error.kind, Kind::BadParameter);
+    }
+
     #[test]
     fn a_fifo_topic_deduplicates_in_its_scope() {
         let mut fifo = topic("t.fifo");
