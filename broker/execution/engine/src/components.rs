@@ -21,9 +21,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::limits::{COMPILE_POLL, COMPILE_POLL_DEADLINE, COMPILE_WAIT_MAX, UNUSED_MODULES_EVERY};
-use crate::{Backups, Error, StateError};
+use crate::{Backups, Error};
 #[cfg(doc)]
-use crate::{CatalogError, RuntimeError};
+use crate::{CatalogError, RuntimeError, StateError};
 
 /// The handle for the uploaded WebAssembly components of modules.
 #[derive(Clone)]
@@ -45,12 +45,7 @@ impl Components {
     /// [`RuntimeError::ModuleRejected`]; [`StateError::DiskFull`]; [`StateError::Log`] if it cannot be stored.
     pub async fn upload(&self, bytes: Bytes) -> Result<ModuleDescription, Error> {
         self.db.committer.check_space(CommitClass::Produce)?;
-        let modules = &self.supervisor.modules;
-        let compiler = Arc::clone(modules);
-        let component = bytes.clone();
-        let compile = move || compiler.compile(&component);
-        let module = blocking(compile).await.map_err(StateError::from)??;
-        modules.keep(module.description().digest, bytes).await?;
+        let module = self.supervisor.modules.upload(bytes).await?;
         self.compile_on_other_brokers(module.description().digest).await;
         Ok(module.description().clone())
     }

@@ -30,7 +30,7 @@ use bytes::Bytes;
 use logmill_log::Objects;
 use logmill_model::ModuleDigest;
 use logmill_state::module_objects::{DIRECTORY, digest_of, path};
-use logmill_wasm::{Module, Runtime};
+use logmill_wasm::{Module, Origin, Runtime};
 use parking_lot::{Mutex, MutexGuard};
 use ring::digest::{SHA256, digest};
 
@@ -92,9 +92,9 @@ impl Modules {
             if digest_of_bytes(&bytes) != digest {
                 return Err(StateError::DamagedModule(path(digest)).into());
             }
-            modules.compile_with_digest(digest, &bytes)
+            modules.compile(Origin::Stored, digest, &bytes)
         };
-        logmill_task::blocking(compile).await.map_err(StateError::from)?
+        blocking(compile).await?
     }
 
     /// Whether [`get`](Self::get) finds a module's code in memory or on disk, and is therefore
@@ -127,22 +127,39 @@ impl Modules {
         Some(found.module.clone())
     }
 
-    /// Compiles a module from its bytes, unless it is cached. Does not store it.
+    /// Checks and compiles a module, and stores it durably. It is kept for a grace period even if no
+    /// version uses it. A module that is stored already need not meet the rules for new ones, so that
+    /// it can be deployed again.
     ///
     /// # Errors
     /// Fails with [`Error::ModuleRejected`] if the module is invalid, or if there is no room for
-    /// its code.
-    pub fn compile(&self, bytes: &[u8]) -> Result<Module, Error> {
-        self.compile_with_digest(digest_of_bytes(bytes), bytes)
+    /// its code. Also fails if it cannot be written, for example because the disk is full.
+    pub async fn upload(self: &Arc<Self>, bytes: Bytes) -> Result<Module, Error> {
+        let content = bytes.clone();
+        let digest = blocking(move || digest_of_bytes(&content)).await?;
+        let is_stored = list(&*self.objects).await?.contains(&digest);
+        let origin = if is_stored { Origin::Stored } else { Origin::New };
+
+        // The grace period starts before the code is in the cache, or a sweep could remove it there.
+        let earlier = self.undeployed.lock().await.insert(digest, Instant::now() + UPLOAD_KEPT);
+        let (modules, content) = (Arc::clone(self), bytes.clone());
+        let compiled = blocking(move || modules.compile(origin, digest, &content)).await?;
+        if compiled.is_ok() {
+            self.keep(digest, bytes).await?;
+        } else if earlier.is_none() {
+            self.undeployed.lock().await.remove(&digest);
+        }
+        compiled
     }
 
-    fn compile_with_digest(&self, digest: ModuleDigest, bytes: &[u8]) -> Result<Module, Error> {
+    /// Compiles a module from its bytes, unless it is cached.
+    fn compile(&self, origin: Origin, digest: ModuleDigest, bytes: &[u8]) -> Result<Module, Error> {
         if let Some(module) = self.compiled(digest) {
             return Ok(module);
         }
         let module = self
             .runtime
-            .compile(bytes)
+            .compile_as(origin, bytes)
             .map_err(|error| Error::ModuleRejected(error.to_string()))?;
 
         let bytes_max = logmill_platform::current().memory_bytes() / CODE_MEMORY_PART;
@@ -160,11 +177,8 @@ impl Modules {
         Ok(module)
     }
 
-    /// Stores a module durably. It is kept for a grace period even if no version uses it.
-    ///
-    /// # Errors
-    /// Fails if the module cannot be written, for example because the disk is full.
-    pub async fn keep(&self, digest: ModuleDigest, bytes: Bytes) -> Result<(), Error> {
+    /// Stores a module durably, and starts its grace period anew.
+    async fn keep(&self, digest: ModuleDigest, bytes: Bytes) -> Result<(), Error> {
         let mut undeployed = self.undeployed.lock().await;
         undeployed.insert(digest, Instant::now() + UPLOAD_KEPT);
         let stored = self.objects.put(&path(digest), bytes).await;
@@ -191,6 +205,13 @@ pub async fn precompile(
     });
     modules.get(digest).await?;
     Ok(())
+}
+
+/// Runs `work` on a thread that may block.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    Ok(tokio::task::spawn_blocking(work).await.map_err(|_| StateError::ShuttingDown)?)
 }
 
 /// Checks that these modules together use at most `bytes_max` bytes. Each counts as at least a

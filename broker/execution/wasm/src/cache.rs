@@ -103,7 +103,7 @@ impl Cache {
     }
 
     /// Makes the digest of a whole `module` a symbolic link to the file of `code`, the digest of
-    /// that module without its source section.
+    /// that module without its source section. That file need not exist yet.
     pub(crate) fn link(&self, module: ModuleDigest, code: ModuleDigest) {
         match self.locked(|| symlink(self.name(code), self.path(module))) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {

@@ -29,7 +29,7 @@ use crate::imports::Interface;
 use crate::instance::{new_store, run};
 use crate::module::Code;
 use crate::shared::Shared;
-use crate::{CallContext, CancelFlag, Error, Limits, Seed, deserialize};
+use crate::{CallContext, CancelFlag, Error, Limits, Origin, Seed, deserialize};
 
 /// The limits of the throwaway instance that is created to check the types of a component's
 /// exports.
@@ -63,8 +63,13 @@ impl Compiler {
     }
 
     /// Checks the component in `bytes`, and returns its linked code. Code that is in memory or in
-    /// the cache is not compiled again.
-    pub(crate) fn compile(&self, shared: &Shared, bytes: &[u8]) -> Result<Code, Error> {
+    /// the cache is not compiled again, and has been accepted before, whatever its `origin`.
+    pub(crate) fn compile(
+        &self,
+        shared: &Shared,
+        origin: Origin,
+        bytes: &[u8],
+    ) -> Result<Code, Error> {
         let exports = check(bytes)?;
         let code_end = exports.source.map_or(bytes.len(), |source| source.start);
         let (code, source_section) = bytes.split_at(code_end);
@@ -76,12 +81,13 @@ impl Compiler {
         hasher.update(source_section);
         let digest = finish_digest(hasher);
 
-        let (pre, compile_ms) = self.share_or_load(shared, code_digest, code, &exports)?;
+        // The link comes first, because only through it does `keep_only` know whose code that is.
         if let Some(cache) = &self.cache
             && digest != code_digest
         {
             cache.link(digest, code_digest);
         }
+        let (pre, compile_ms) = self.share_or_load(shared, origin, code_digest, code, &exports)?;
 
         let Exports { worlds, extensions, imports, source } = exports;
         let source = source.map(|source| bytes[source.content..].into());
@@ -98,6 +104,7 @@ impl Compiler {
     fn share_or_load(
         &self,
         shared: &Shared,
+        origin: Origin,
         digest: ModuleDigest,
         bytes: &[u8],
         exports: &Exports,
@@ -115,11 +122,12 @@ impl Compiler {
             }
             // The cache file was evicted. Compiling stores it again, so that the next start need
             // not compile. The second copy in memory is dropped.
-            let (_, compile_ms) = self.load_or_compile(&shared.engine, digest, bytes)?;
+            let (_, compile_ms) = self.load_or_compile(&shared.engine, origin, digest, bytes)?;
             return Ok((pre, compile_ms));
         }
 
-        let (component, compile_ms) = self.load_or_compile(&shared.engine, digest, bytes)?;
+        let (component, compile_ms) =
+            self.load_or_compile(&shared.engine, origin, digest, bytes)?;
         let pre = Arc::new(link(shared, &component, exports)?);
         *loaded = Arc::downgrade(&pre);
         Ok((pre, compile_ms))
@@ -130,6 +138,7 @@ impl Compiler {
     fn load_or_compile(
         &self,
         engine: &Engine,
+        origin: Origin,
         digest: ModuleDigest,
         bytes: &[u8],
     ) -> Result<(Component, u64), Error> {
@@ -142,7 +151,7 @@ impl Compiler {
         if let Some(component) = self.cached(engine, digest) {
             return Ok((component, 0));
         }
-        let component = self.compile_uncached(engine, digest, bytes)?;
+        let component = self.compile_uncached(engine, origin, digest, bytes)?;
         Ok((component, logmill_model::as_ms(began.elapsed()).max(1)))
     }
 
@@ -169,13 +178,14 @@ impl Compiler {
     fn compile_uncached(
         &self,
         engine: &Engine,
+        origin: Origin,
         digest: ModuleDigest,
         bytes: &[u8],
     ) -> Result<Component, Error> {
         let code = if self.use_subprocess {
-            compile_in_subprocess(bytes)?
+            compile_in_subprocess(origin, bytes)?
         } else {
-            precompile(engine, bytes)?
+            precompile(engine, origin, bytes)?
         };
         if let Some(cache) = &self.cache {
             cache.store(digest, &code);

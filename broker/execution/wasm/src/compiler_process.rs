@@ -14,11 +14,13 @@ use logmill_model::limits::MODULE_BYTES_MAX;
 use logmill_platform::ProcessLimits;
 use rustix::process::Signal;
 
-use crate::Error;
 use crate::engine::{Compiling, NICENESS, engine, precompile};
+use crate::{Error, Origin};
 
 /// The first argument of the broker's program when it is started as a compiler.
 const ARGUMENT: &str = "__compile-module";
+/// The second argument of a compiler process, if the module is [`Origin::Stored`].
+const STORED: &str = "stored";
 /// The maximum address space of a compiler process, in bytes. Compiling CPython takes a fifth of
 /// it.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
@@ -35,6 +37,8 @@ const COMPILED: u8 = 0;
 const REJECTED: u8 = 1;
 /// The status byte for a failure of the compiler itself. The error message follows it.
 const BROKEN: u8 = 2;
+/// The status byte for a proposal that the component may not use. Its name follows.
+const PROPOSAL: u8 = 3;
 
 /// If this process was started as a compiler, compiles stdin and returns the exit code. Programs
 /// that use [`crate::Settings::compile_in_subprocess`] must call this first in `main`.
@@ -43,8 +47,10 @@ pub fn run_if_compiler_process(mut args: impl Iterator<Item = OsString>) -> Opti
     if args.nth(1)?.to_str() != Some(ARGUMENT) {
         return None;
     }
+    let origin =
+        if args.next().is_some_and(|arg| arg == STORED) { Origin::Stored } else { Origin::New };
     let (status, response) = match limit_this_process().and_then(|()| read_standard_input()) {
-        Ok(bytes) => compile(&bytes),
+        Ok(bytes) => compile(origin, &bytes),
         Err(error) => (BROKEN, error.to_string().into_bytes()),
     };
     match write_response(status, &response) {
@@ -76,23 +82,24 @@ fn read_standard_input() -> io::Result<Vec<u8>> {
 
 /// Compiles a component in this process. Returns the status byte of the response, and the code or
 /// error text that follows it.
-fn compile(bytes: &[u8]) -> (u8, Vec<u8>) {
+fn compile(origin: Origin, bytes: &[u8]) -> (u8, Vec<u8>) {
     let engine = match engine(Compiling::OnAllThreads) {
         Ok(engine) => engine,
         Err(error) => return (BROKEN, format!("{error:#}").into_bytes()),
     };
-    match precompile(&engine, bytes) {
+    match precompile(&engine, origin, bytes) {
         Ok(code) => (COMPILED, code),
         Err(Error::Invalid(text)) => (REJECTED, text.into_bytes()),
+        Err(Error::Proposal(name)) => (PROPOSAL, name.into_bytes()),
         Err(error) => (BROKEN, error.to_string().into_bytes()),
     }
 }
 
 /// Compiles a component in a separate process.
-pub(crate) fn compile_in_subprocess(bytes: &[u8]) -> Result<Vec<u8>, Error> {
+pub(crate) fn compile_in_subprocess(origin: Origin, bytes: &[u8]) -> Result<Vec<u8>, Error> {
     let broken =
         |error: io::Error| Error::Runtime(format!("failed to run the compiler process: {error}"));
-    let mut child = start().map_err(broken)?;
+    let mut child = start(origin).map_err(broken)?;
     let response = communicate(&mut child, bytes);
     let status = child.wait().map_err(broken)?;
     if !status.success() {
@@ -105,6 +112,7 @@ pub(crate) fn compile_in_subprocess(bytes: &[u8]) -> Result<Vec<u8>, Error> {
             Ok(response)
         }
         Some(&REJECTED) => Err(Error::Invalid(text(&response[1..]))),
+        Some(&PROPOSAL) => Err(Error::Proposal(text(&response[1..]))),
         Some(_) => Err(Error::Runtime(format!("the compiler failed: {}", text(&response[1..])))),
         None => Err(Error::Runtime("the compiler process returned nothing".to_owned())),
     }
@@ -115,11 +123,12 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Re-executes this program as a compiler.
-fn start() -> io::Result<Child> {
+fn start(origin: Origin) -> io::Result<Child> {
     let program = logmill_platform::current().executable()?;
     // The compiler needs no environment variables.
     Command::new(program)
         .arg(ARGUMENT)
+        .args((origin == Origin::Stored).then_some(STORED))
         .env_clear()
         .env("RAYON_NUM_THREADS", THREADS_MAX.to_string())
         .stdin(Stdio::piped())

@@ -4,7 +4,7 @@ use std::thread;
 
 use wasmtime::{Config, Engine};
 
-use crate::Error;
+use crate::{Error, Origin, proposals};
 
 /// The maximum stack size of a module's code, in bytes. CPython reaches its own recursion limit
 /// with less.
@@ -41,8 +41,8 @@ const COMPILER_STACK_BYTES: usize = 16 << 20;
 
 /// Compiles a component on a low-priority thread with a large stack. A compiler panic is reported
 /// as an invalid component.
-pub(crate) fn precompile(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, Error> {
-    let compiled = thread::scope(|scope| {
+pub(crate) fn precompile(engine: &Engine, origin: Origin, bytes: &[u8]) -> Result<Vec<u8>, Error> {
+    thread::scope(|scope| {
         let thread = thread::Builder::new()
             .name("wasm-compile".to_owned())
             .stack_size(COMPILER_STACK_BYTES)
@@ -50,12 +50,15 @@ pub(crate) fn precompile(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, Error
                 if let Err(error) = logmill_platform::current().lower_thread_priority(NICENESS) {
                     tracing::debug!("failed to lower the compiler's priority: {error}");
                 }
-                engine.precompile_component(bytes)
+                if origin == Origin::New {
+                    proposals::check(bytes)?;
+                }
+                let compiled = engine.precompile_component(bytes);
+                compiled.map_err(|error| Error::Invalid(format!("{error:#}")))
             })
             .map_err(|error| {
                 Error::Runtime(format!("failed to spawn the compiler thread: {error}"))
             })?;
         thread.join().map_err(|_| Error::Invalid("the compiler panicked".to_owned()))
-    })?;
-    compiled.map_err(|error| Error::Invalid(format!("{error:#}")))
+    })?
 }

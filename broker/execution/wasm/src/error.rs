@@ -90,6 +90,11 @@ pub enum Error {
         /// The limit that was exceeded.
         what: String,
     },
+    /// A new component uses a WebAssembly proposal that no SDK needs. Holds the proposal's name.
+    #[error(
+        "the component uses the WebAssembly proposal {0}, which new modules may not use; build it for WebAssembly 2.0"
+    )]
+    Proposal(String),
     /// The bytes are not valid WebAssembly.
     #[error("not a valid component: {0}")]
     Invalid(String),

@@ -26,6 +26,7 @@ mod shared;
 mod check;
 mod imports;
 mod inspect;
+mod proposals;
 
 // Compiling and loading it.
 mod cache;
@@ -66,6 +67,7 @@ pub use instance::{CallContext, Called, Instance, InstanceOptions};
 pub use limits::Limits;
 pub use logmill_model::Failure;
 pub use module::Module;
+pub use proposals::Origin;
 pub use random::Seed;
 pub use runtime::{Runtime, Settings};
 pub use state_backend::{

@@ -16,7 +16,7 @@ use crate::engine::{Compiling, engine};
 use crate::host::{Host, wasi};
 use crate::shared::Shared;
 use crate::ticker::Ticker;
-use crate::{Error, Module, fatal_signals};
+use crate::{Error, Module, Origin, fatal_signals};
 
 /// The settings of the runtime.
 #[derive(Debug, Clone)]
@@ -95,14 +95,22 @@ impl Runtime {
         Ok(Self { shared: Arc::new(shared), compiler, is_cache_shared: settings.is_cache_shared })
     }
 
-    /// Checks and compiles a component, or loads its code from the cache. Takes seconds for a large
-    /// one, so don't call it on an async thread. Components are compiled one at a time with low
-    /// priority, so that running modules are not disturbed.
+    /// Checks and compiles a new component, or loads its code from the cache. Takes seconds for a
+    /// large one, so don't call it on an async thread. Components are compiled one at a time with
+    /// low priority, so that running modules are not disturbed.
     ///
     /// # Errors
     /// See [`Error`] for the reasons.
     pub fn compile(&self, bytes: &[u8]) -> Result<Module, Error> {
-        let code = self.compiler.compile(&self.shared, bytes)?;
+        self.compile_as(Origin::New, bytes)
+    }
+
+    /// Like [`compile`](Self::compile), for a component of either origin.
+    ///
+    /// # Errors
+    /// See [`Error`] for the reasons.
+    pub fn compile_as(&self, origin: Origin, bytes: &[u8]) -> Result<Module, Error> {
+        let code = self.compiler.compile(&self.shared, origin, bytes)?;
         Ok(Module::new(code, Arc::clone(&self.shared)))
     }
 

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Trial};
 use logmill_model::World;
-use logmill_wasm::{Error, Runtime, Settings, run_if_compiler_process};
+use logmill_wasm::{Error, Origin, Runtime, Settings, run_if_compiler_process};
 use support::{component, consumer, consumer_text, limits, start};
 
 fn main() -> ExitCode {
@@ -23,6 +23,7 @@ fn main() -> ExitCode {
             "code_that_the_compiler_rejects_is_invalid",
             code_that_the_compiler_rejects_is_invalid,
         ),
+        test("only_a_stored_module_may_use_tail_calls", only_a_stored_module_may_use_tail_calls),
         test("a_compile_bomb_is_rejected", a_compile_bomb_is_rejected),
     ];
     libtest_mimic::run(&Arguments::from_args(), tests).exit_code()
@@ -50,6 +51,14 @@ fn code_that_the_compiler_rejects_is_invalid(runtime: &Runtime) {
     let error = runtime.compile(&bytes).unwrap_err();
     assert!(matches!(error, Error::Invalid(_)), "{error}");
     assert!(error.to_string().contains("type mismatch"), "{error}");
+}
+
+fn only_a_stored_module_may_use_tail_calls(runtime: &Runtime) {
+    let text = consumer_text("(func $a) (func (return_call $a))", "(i32.const 0)");
+    let bytes = component("consumer-module", &text);
+    let error = runtime.compile(&bytes).unwrap_err();
+    assert!(matches!(&error, Error::Proposal(name) if name == "tail calls"), "{error}");
+    runtime.compile_as(Origin::Stored, &bytes).unwrap();
 }
 
 /// Half a megabyte with ten thousand variables that are live through forty thousand branches.

@@ -7,6 +7,7 @@ mod cache;
 mod check;
 mod limits;
 mod memory;
+mod proposals;
 mod source;
 mod stream;
 mod support;

@@ -48,6 +48,23 @@ fn versions_that_differ_in_their_source_are_compiled_once() {
 }
 
 #[test]
+fn a_sweep_that_keeps_a_module_leaves_the_code_that_is_compiled_meanwhile() {
+    let bytes = with_section(&interpreter(), SECTION, "first");
+    let digest = crate::compiled(&bytes).description().digest;
+    let dir = tempfile::tempdir().unwrap();
+    let settings = Settings { cache: Some(dir.path().to_owned()), ..Settings::default() };
+    let runtime = Runtime::new(settings).unwrap();
+    std::thread::scope(|scope| {
+        let compiling = scope.spawn(|| runtime.compile(&bytes).unwrap());
+        while !compiling.is_finished() {
+            runtime.keep_only(&HashSet::from([digest]));
+            std::thread::yield_now();
+        }
+    });
+    assert!(runtime.is_cached(digest));
+}
+
+#[test]
 fn versions_share_their_loaded_code_until_the_last_is_dropped() {
     // Without a directory, only code in memory saves a compilation.
     let runtime = Runtime::new(Settings::default()).unwrap();
