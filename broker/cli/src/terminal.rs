@@ -50,9 +50,14 @@ pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Prints a line on stderr. Errors are ignored.
+/// Prints a line on stderr, [`escaped`]. Errors are ignored.
 pub(crate) fn note(text: &str) {
-    let _ = writeln!(io::stderr(), "{text}");
+    let _ = writeln!(io::stderr(), "{}", escaped(text));
+}
+
+/// Prints text with line breaks and tabs, such as a compiler's output, as a [`note`] for each line.
+pub(crate) fn note_lines(text: &str) {
+    text.lines().for_each(|line| note(&line.replace('\t', "    ")));
 }
 
 /// Announces an action with the sentence `what`, and returns whether the user agrees to continue.
@@ -62,7 +67,7 @@ pub(crate) fn confirm(what: &str) -> Result<bool> {
 
 /// Prompts with `question` on stderr, and returns whether the user enters `y` or `yes`.
 pub(crate) fn ask(question: &str) -> Result<bool> {
-    write!(io::stderr(), "{question} [y/N] ").context("cannot write the prompt")?;
+    write!(io::stderr(), "{} [y/N] ", escaped(question)).context("cannot write the prompt")?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer).context("cannot read the confirmation")?;
     Ok(is_yes(&answer))
@@ -74,9 +79,11 @@ pub(crate) fn counter(noun: &'static str) -> ProgressBar {
     progress("{spinner} {human_pos} {prefix} ({per_sec})", line).with_prefix(noun)
 }
 
-/// Shows an activity and its latest message on stderr, until it is finished or dropped.
+/// Shows an activity and its latest message on stderr, until it is finished or dropped. An
+/// untrusted message must be [`escaped`].
 pub(crate) fn spinner(activity: impl Into<Cow<'static, str>>) -> ProgressBar {
-    let line = |bar: &ProgressBar| format!("{} {}", bar.prefix(), escaped(&bar.message()));
+    let line = |bar: &ProgressBar| format!("{} {}", bar.prefix(), bar.message());
+    let activity = escaped(&activity.into()).into_owned();
     progress("{spinner} {prefix} {wide_msg:.dim}", line).with_prefix(activity)
 }
 

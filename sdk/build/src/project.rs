@@ -6,6 +6,7 @@
 
 mod convert;
 mod display;
+mod escape;
 mod file;
 mod form;
 mod keys;

@@ -14,7 +14,9 @@ use serde_json::{Value as Json, json};
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 use toml_edit::DocumentMut;
+use toml_edit::visit_mut::VisitMut as _;
 
+use super::escape::Escaper;
 use super::form::{Context, Definitions, Form as _};
 use super::syntax::{FileText, Invalid, Node, as_list, as_table, as_table_mut, check_keys};
 use super::{DEFAULT_ENVIRONMENT, Declarations, FILE, Variables};
@@ -235,8 +237,11 @@ fn check_names(root: &Node<'_>, context: Context<'_>) -> Result<(), Invalid> {
 
 impl Declarations {
     /// Writes a project file that parses to the same declarations. Keys with their default are omitted.
+    /// Characters that a terminal would interpret are escaped.
     pub fn to_toml(&self) -> String {
-        DocumentMut::from(Self::write(self).into_table().unwrap_or_default()).to_string()
+        let mut document = DocumentMut::from(Self::write(self).into_table().unwrap_or_default());
+        Escaper.visit_document_mut(&mut document);
+        document.to_string()
     }
 }
 

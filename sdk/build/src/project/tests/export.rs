@@ -2,7 +2,7 @@
 
 use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, ModuleLimits, Right, Rights,
-    SecretHeader, World,
+    SecretHeader, World, is_unsafe_to_display,
 };
 
 use super::{Declarations, EVERYTHING, ExportedDeployment, Path, Token, Topic, declared};
@@ -59,7 +59,9 @@ fn defaults_are_omitted() {
 
 #[test]
 fn any_text_and_bytes_are_read_back() {
-    for text in ["", "${N}", "$${N}", "'''\"\"\"\\", "a\r\nb\n", "\0\u{7f}é", "true", "-0"] {
+    let controls = ["\u{9b}2J", "'\"\\\u{202e}\n\u{1b}", "\u{2028}\t"];
+    let others = ["", "${N}", "$${N}", "'''\"\"\"\\", "a\r\nb\n", "\0\u{7f}é", "true", "-0"];
+    for text in others.into_iter().chain(controls) {
         let mut all = declared(EVERYTHING);
         let cron = &mut all.crons[0].declaration;
         cron.key = Some(text.into());
@@ -68,7 +70,9 @@ fn any_text_and_bytes_are_read_back() {
         all.modules[0].declaration.deploy.config = Some([(text.into(), text.into())].into());
         all.tokens[0].declaration.max_deployments = Some(u64::MAX);
         all.topics[1].declaration.policy.retention_bytes = Some(u64::MAX - 1);
-        assert_eq!(declared(&all.to_toml()), all, "{text:?}");
+        let written = all.to_toml();
+        assert_eq!(declared(&written), all, "{text:?}");
+        assert!(!written.replace('\n', "").contains(is_unsafe_to_display), "{written:?}");
     }
 }
 
