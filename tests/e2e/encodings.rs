@@ -1,4 +1,4 @@
-//! Text input with a byte order mark, or in UTF-16, and binary files.
+//! Input files as users save them, binary files, and control characters in the output.
 
 use logmill_tests::{Broker, http};
 
@@ -62,4 +62,41 @@ async fn http_ignores_a_utf8_bom_and_names_utf16() {
         http(&broker, request, &headers, &utf16(body)).await.rejected(400, "encoded as UTF-16");
     }
     assert_eq!(broker.values("t").await, ["1", "2"]);
+}
+
+#[tokio::test]
+async fn produce_reads_files_as_they_are_saved_or_names_the_flag_for_them() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let produce = async |flags: &str, content: &str| {
+        let args = Vec::from_iter("produce t --file -".split(' ').chain(flags.split_whitespace()));
+        broker.logmill_with_stdin(&args, content.as_bytes()).await
+    };
+    let (array, table) = ("[\r\n  {\r\n    \"id\": \"1\"\r\n  }\r\n]\r\n", "id;name\r\n2;Ada\r\n");
+    produce("", array).await.rejected(1, "--format json");
+    produce("--format csv", table).await.rejected(1, "--delimiter ';'");
+
+    produce("", "ada\r\n\r\n").await.ok();
+    produce("--format lines", "bob\r\n").await.ok();
+    produce("--format json --key-from /id", array).await.ok();
+    produce("--format csv --delimiter ; --key-from /id", table).await.ok();
+    let short = produce("--format csv --value-from /b", "a,b\n1,x\n2\n").await;
+    short.rejected(1, "names; 1 record was produced before it");
+    let expected = ["ada", "bob\r", r#"{"id":"1"}"#, r#"{"id":"2","name":"Ada"}"#, "x"];
+    assert_eq!(broker.values("t").await, expected);
+}
+
+#[tokio::test]
+async fn export_escapes_what_a_terminal_would_interpret() {
+    let broker = Broker::start(PROGRAM).await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    // The queue's name is printed in the file, and the virtual host's in a note.
+    let definitions = r#"{"queues":[
+        {"name":"a\u009b2J\u202e","vhost":"/","durable":true,"auto_delete":false,"arguments":{}},
+        {"name":"b","vhost":"\u009b2J\u202e","durable":true,"auto_delete":false,"arguments":{}}]}"#;
+    std::fs::write(&file, definitions).unwrap();
+    let result =
+        broker.logmill(&["export", "--rabbitmq", file.path().to_str().unwrap()]).await.ok();
+    let printed = format!("{}{}", result.stdout, result.stderr);
+    assert!(printed.contains("2J") && !printed.contains(['\u{9b}', '\u{202e}']), "{printed:?}");
 }

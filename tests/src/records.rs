@@ -43,7 +43,8 @@ impl Connector {
     /// Produces a record for each value.
     pub async fn produce(&self, topic: &str, values: &[impl AsRef<str>]) {
         let lines: String = values.iter().map(|value| format!("{}\n", value.as_ref())).collect();
-        self.logmill_with_stdin(&["produce", topic, "--file", "-"], lines.as_bytes()).await.ok();
+        let args = ["produce", topic, "--file", "-", "--format", "lines"];
+        self.logmill_with_stdin(&args, lines.as_bytes()).await.ok();
     }
 
     /// The values of all records of a topic, by partition and offset.

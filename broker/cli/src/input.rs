@@ -1,4 +1,8 @@
-//! Reads records from a file or stdin, one per line, on a separate thread.
+//! Reads records from a file or stdin, on a separate thread.
+//!
+//! A [`Source`] splits the input into lines, as its format demands, and the [`Mapping`] converts
+//! each to a record. **A source never guesses**: where a file can be read in two ways, it stops
+//! with an error that names the remedy.
 //!
 //! The thread forwards records in *groups* of whatever it could read without blocking, so a slow
 //! pipe is forwarded line by line and a file in large chunks. Groups and lines are size-limited,
@@ -8,12 +12,16 @@
 //! pointer to a key or header must match one of the first lines, so a misspelled one is an error
 //! before anything is produced. So is a binary file in the format `text`.
 
+mod lines;
+mod rows;
+mod values;
+
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read, Seek as _, Write as _};
+use std::io::{self, Read, Seek as _, Write as _};
 use std::path::Path;
 
 use anyhow::Context as _;
-use logmill_model::Record;
+use logmill_model::{NotUtf8, Record};
 use tempfile::SpooledTempFile;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -21,9 +29,13 @@ use tokio::task::JoinHandle;
 use crate::Result;
 use crate::mapping::{BadLine, LineFormat, Mapping};
 use crate::pointer_misses::PointerMisses;
+use lines::{BadLayout, Lines};
+pub(crate) use rows::Delimiter;
+use rows::{BadRow, Rows};
+use values::Values;
 
-/// Maximum length of a line, in bytes. It exceeds the largest record, since a line may encode its
-/// record, or have more than the pointers select.
+/// Maximum length of a line, a row or an input in the format `json`, in bytes. It exceeds the
+/// largest record, since a line may encode its record, or have more than the pointers select.
 const LINE_BYTES_MAX: u64 = 48 << 20;
 /// The total size of its lines at which a group is forwarded, in bytes. It is also the size of the
 /// read buffer.
@@ -40,8 +52,24 @@ const CHECKED_BYTES_IN_MEMORY: usize = 16 << 20;
 /// The error that stops reading before the end of the input.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Stop {
+    #[error("{unit} {number} {why}")]
+    Line { unit: &'static str, number: u64, why: BadLine },
     #[error("line {number} {why}")]
-    Line { number: u64, why: BadLine },
+    Layout { number: u64, why: BadLayout },
+    #[error("line {number} {why}")]
+    Row { number: u64, why: BadRow },
+    #[error("line {number} is {why}")]
+    Encoding { number: u64, why: NotUtf8 },
+    #[error(
+        "line {number} is not UTF-8 text (save a text file as UTF-8, convert a binary or compressed file first, or use `logmill produce --format lines` to split any bytes at newlines)"
+    )]
+    NotText { number: u64 },
+    #[error("the input is not JSON ({0})")]
+    NotJson(serde_json::Error),
+    #[error(
+        "the format json reads at most {LINE_BYTES_MAX} bytes; put each value on one line, as `jq -c '.[]'` does for an array, and use the format ndjson"
+    )]
+    LongJson,
     #[error("line {number} has more than {LINE_BYTES_MAX} bytes")]
     LongLine { number: u64 },
     #[error("cannot read line {number}: {why}")]
@@ -62,7 +90,7 @@ fn none_of(lines: u64) -> String {
 /// A record, with the number of the input line that it came from.
 #[derive(Debug)]
 pub(crate) struct Line {
-    /// The line's number in the input, from 1.
+    /// The line's number in the input, from 1; see [`Records::unit`].
     pub(crate) number: u64,
     pub(crate) record: Record,
 }
@@ -72,30 +100,40 @@ pub(crate) struct Line {
 pub(crate) struct Records {
     groups: mpsc::Receiver<Result<Vec<Line>, Stop>>,
     reading: JoinHandle<PointerMisses>,
+    unit: &'static str,
 }
 
 impl Records {
     /// Opens a file, or stdin if the path is `-`, and starts reading.
     pub(crate) fn open(path: &Path, mapping: Mapping) -> Result<Self> {
         if path == Path::new("-") {
-            return Ok(Self::read(Box::new(io::stdin()), mapping));
+            return Ok(Self::read(Box::new(io::stdin()), Pace::Live, mapping));
         }
         let file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
-        Ok(Self::read(Box::new(file), mapping))
+        let is_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
+        Ok(Self::read(Box::new(file), if is_file { Pace::Stored } else { Pace::Live }, mapping))
     }
 
-    fn read(bytes: Box<dyn Read + Send>, mapping: Mapping) -> Self {
+    fn read(bytes: Box<dyn Read + Send>, pace: Pace, mapping: Mapping) -> Self {
+        let unit = unit(mapping.format);
         let (sender, groups) = mpsc::channel(GROUPS_MAX);
         let reading = tokio::task::spawn_blocking(move || {
-            let checked = checked(bytes, &mapping);
-            let read = checked.and_then(|bytes| Reader::new(bytes, mapping).forward(&sender));
+            let checked = checked(bytes, pace, &mapping);
+            let read =
+                checked.and_then(|bytes| Reader::new(bytes, pace, &mapping).forward(&sender));
             read.unwrap_or_else(|stop| {
                 // An error means that the receiver was dropped.
                 let _ = sender.blocking_send(Err(stop));
                 PointerMisses::default()
             })
         });
-        Self { groups, reading }
+        Self { groups, reading, unit }
+    }
+
+    /// Returns what the number of a [`Line`] counts: `line`, or `value` in the format `json`, where
+    /// a line of the file may have many.
+    pub(crate) fn unit(&self) -> &'static str {
+        self.unit
     }
 
     /// Returns the next group of records, or `None` at the end of the input.
@@ -119,10 +157,15 @@ impl Records {
     }
 }
 
+fn unit(format: LineFormat) -> &'static str {
+    if format == LineFormat::Json { "value" } else { "line" }
+}
+
 /// Checks that each pointer to a key or header matches one of the first lines of `source`. Returns
 /// a reader that yields all of `source` again, including those lines.
 fn checked(
     mut source: Box<dyn Read + Send>,
+    pace: Pace,
     mapping: &Mapping,
 ) -> Result<Box<dyn Read + Send>, Stop> {
     if !mapping.has_optional_pointers() {
@@ -130,7 +173,7 @@ fn checked(
     }
     let mut seen = SpooledTempFile::new(CHECKED_BYTES_IN_MEMORY);
     let copied = Tee { from: &mut source, to: &mut seen };
-    Reader::new(copied, mapping.clone()).check_pointers()?;
+    Reader::new(copied, pace, mapping).check_pointers()?;
     seen.rewind().map_err(|why| Stop::Io { number: 1, why })?;
     Ok(Box::new(seen.chain(source)))
 }
@@ -149,12 +192,31 @@ impl<R: Read> Read for Tee<'_, R> {
     }
 }
 
-/// Splits an input into lines, and converts them to records.
-struct Reader<R> {
-    lines: BufReader<R>,
-    mapping: Mapping,
-    /// The number of the line that was read last, from 1.
-    number: u64,
+/// Whether reading on may have to wait for a writer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    /// A regular file, in which looking ahead delays no record.
+    Stored,
+    /// A pipe or a terminal.
+    Live,
+}
+
+/// Splits an input of one format into the lines that a [`Mapping`] converts.
+trait Source {
+    /// Replaces the content of `line` by the next line, and returns its number, or `None` at the end
+    /// of the input. A part of the input without a record yields a blank line.
+    fn read_line(&mut self, line: &mut Vec<u8>) -> Result<Option<u64>, Stop>;
+
+    /// Whether the next line can be read without waiting for the input.
+    fn has_buffered_line(&self) -> bool;
+}
+
+/// Converts the lines of a source to records.
+struct Reader<'a> {
+    source: Box<dyn Source + 'a>,
+    mapping: &'a Mapping,
+    /// The line that was read last.
+    line: Vec<u8>,
     misses: PointerMisses,
 }
 
@@ -162,23 +224,31 @@ struct Reader<R> {
 enum Piece {
     /// A line with a record, and the line's length in bytes.
     Line(Line, usize),
-    /// A blank line that the format skips.
+    /// A blank line that the format skips, or the header of a table.
     Blank,
     /// The end of the input.
     End,
 }
 
-impl<R: Read> Reader<R> {
-    fn new(bytes: R, mapping: Mapping) -> Self {
-        let lines = BufReader::with_capacity(GROUP_BYTES, bytes);
-        Self { lines, mapping, number: 0, misses: PointerMisses::default() }
+impl<'a> Reader<'a> {
+    fn new(bytes: impl Read + 'a, pace: Pace, mapping: &'a Mapping) -> Self {
+        let source: Box<dyn Source + 'a> = match mapping.format {
+            LineFormat::Csv => Box::new(Rows::new(bytes, mapping.delimiter)),
+            LineFormat::Json => Box::new(Values::new(bytes)),
+            LineFormat::Text | LineFormat::Lines | LineFormat::Ndjson | LineFormat::Record => {
+                Box::new(Lines::new(bytes, pace, mapping))
+            }
+        };
+        Self { source, mapping, line: Vec::new(), misses: PointerMisses::default() }
     }
 
     /// Reads until each pointer to a key or header has matched a line. Fails if one has not within
     /// [`CHECKED_LINES_MAX`] lines, or by the end of the input.
     fn check_pointers(mut self) -> Result<(), Stop> {
+        let mut read = 0;
         loop {
-            let is_end = matches!(self.line()?, Piece::End) || self.number == CHECKED_LINES_MAX;
+            read += 1;
+            let is_end = matches!(self.line()?, Piece::End) || read == CHECKED_LINES_MAX;
             let lines = self.misses.lines();
             let pointers = self.misses.never_found();
             match (lines, pointers.is_empty()) {
@@ -222,7 +292,7 @@ impl<R: Read> Reader<R> {
             }
 
             // Unless the next line is already buffered, it may take long to arrive.
-            if group_bytes < GROUP_BYTES && self.lines.buffer().contains(&b'\n') {
+            if group_bytes < GROUP_BYTES && self.source.has_buffered_line() {
                 continue;
             }
             group_bytes = 0;
@@ -234,35 +304,26 @@ impl<R: Read> Reader<R> {
 
     /// Reads the next line, and converts it to a record.
     fn line(&mut self) -> Result<Piece, Stop> {
-        self.number += 1;
-        let number = self.number;
-        let mut line = Vec::new();
-        let read = (&mut self.lines).take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut line);
-        let bytes = read.map_err(|why| Stop::Io { number, why })?;
-        if bytes == 0 {
-            return Ok(Piece::End);
+        let Some(number) = self.source.read_line(&mut self.line)? else { return Ok(Piece::End) };
+        match self.mapping.record(&self.line, &mut self.misses) {
+            Ok(Some(record)) => Ok(Piece::Line(Line { number, record }, self.line.len() + 1)),
+            Ok(None) => Ok(Piece::Blank),
+            Err(why) => Err(Stop::Line { unit: unit(self.mapping.format), number, why }),
         }
-        if line.last() == Some(&b'\n') {
-            line.pop();
-        }
-        if line.len() as u64 > LINE_BYTES_MAX {
-            return Err(Stop::LongLine { number });
-        }
+    }
+}
 
-        let text = self.mapping.strip_bom(&line, number == 1);
-        let record = text.and_then(|text| self.mapping.record(text, &mut self.misses));
-        let record = record.map_err(|why| Stop::Line { number, why })?;
-        // The first line of a binary file may happen to be text, so look at the buffered ones too.
-        if number == 1
-            && self.mapping.format == LineFormat::Text
-            && let Some(index) = first_binary_line(self.lines.buffer())
-        {
-            return Err(Stop::Line { number: 2 + index as u64, why: BadLine::NotText });
-        }
-        match record {
-            Some(record) => Ok(Piece::Line(Line { number, record }, bytes)),
-            None => Ok(Piece::Blank),
-        }
+/// Returns `line`, whose number is `number`, as text.
+fn as_text(line: &[u8], number: u64) -> Result<&str, Stop> {
+    str::from_utf8(line).ok().filter(|text| !text.contains('\0')).ok_or(Stop::NotText { number })
+}
+
+/// Checks that the buffered `bytes`, which start with the line `number`, are text. The first line
+/// of a binary file may happen to be, and must not become a record.
+fn check_text_ahead(bytes: &[u8], number: u64) -> Result<(), Stop> {
+    match first_binary_line(bytes) {
+        Some(index) => Err(Stop::NotText { number: number + index as u64 }),
+        None => Ok(()),
     }
 }
 
@@ -272,6 +333,23 @@ fn first_binary_line(bytes: &[u8]) -> Option<usize> {
     bytes.split_inclusive(|byte| *byte == b'\n').position(|line| {
         line.contains(&0) || str::from_utf8(line).is_err_and(|error| error.error_len().is_some())
     })
+}
+
+/// Reads a file, and returns the values of its records and the error that has ended it, if any.
+#[cfg(test)]
+fn read_values(content: &[u8], mapping: &Mapping) -> (Vec<String>, String) {
+    let mut reader = Reader::new(content, Pace::Stored, mapping);
+    let mut values = Vec::new();
+    loop {
+        match reader.line() {
+            Ok(Piece::Line(Line { record, .. }, _)) => {
+                values.push(String::from_utf8_lossy(&record.value.unwrap()).into_owned());
+            }
+            Ok(Piece::Blank) => {}
+            Ok(Piece::End) => return (values, String::new()),
+            Err(stop) => return (values, stop.to_string()),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -297,7 +375,7 @@ mod tests {
     ) -> (Vec<Vec<String>>, Option<Stop>) {
         let pieces = pieces.iter().map(|piece| piece.as_bytes()).collect();
         let mapping = Mapping { format, ..Mapping::default() };
-        let mut records = Records::read(Box::new(Pieces(pieces)), mapping);
+        let mut records = Records::read(Box::new(Pieces(pieces)), Pace::Live, mapping);
         let mut groups = Vec::new();
         while let Some(group) = records.next().await {
             let text = |line: Line| {
@@ -326,6 +404,14 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_row_does_not_wait_for_the_next_one() {
+        let (groups, stop) = groups(&["n\r\n1\r\n2\r\n", "3\r\n\r\n", "4"], LineFormat::Csv).await;
+        let row = |n: u8| format!("{{\"n\":\"{n}\"}}");
+        assert_eq!(groups, [vec![row(1), row(2)], vec![row(3)], vec![row(4)]]);
+        assert!(stop.is_none());
+    }
+
+    #[tokio::test]
     async fn reading_stops_at_a_bad_line_after_the_good_ones_before_it() {
         let (groups, stop) = groups(&["1\n\n2\nthree\n4\n"], LineFormat::Ndjson).await;
         assert_eq!(groups, [vec!["1", "2"]]);
@@ -335,8 +421,8 @@ mod tests {
     #[tokio::test]
     async fn text_may_be_split_anywhere_and_is_checked_to_its_end() {
         let pieces = Pieces([&b"a\n\xc3"[..], b"\xa9\n", b"\xc3"].into());
-        let read = Records::read(Box::new(pieces), Mapping::default()).read_all().await;
-        assert!(matches!(read, Err(Stop::Line { number: 3, why: BadLine::NotText })), "{read:?}");
+        let read = Records::read(Box::new(pieces), Pace::Live, Mapping::default()).read_all().await;
+        assert!(matches!(read, Err(Stop::NotText { number: 3 })), "{read:?}");
     }
 
     /// Reads lines with the key at /id and a header at /kind; returns the number of records, and
@@ -348,7 +434,7 @@ mod tests {
             headers: vec![("kind".to_owned(), pointer("/kind"))],
             ..Mapping::default()
         };
-        let mut records = Records::read(Box::new(io::Cursor::new(text)), mapping);
+        let mut records = Records::read(Box::new(io::Cursor::new(text)), Pace::Stored, mapping);
         let mut count = 0;
         while let Some(group) = records.next().await {
             match group {
@@ -390,7 +476,7 @@ mod tests {
     #[tokio::test]
     async fn an_endless_line_is_not_read_into_memory() {
         let endless = io::repeat(b'x');
-        let mut records = Records::read(Box::new(endless), Mapping::default());
+        let mut records = Records::read(Box::new(endless), Pace::Live, Mapping::default());
         let stop = records.next().await.unwrap().unwrap_err();
         assert!(matches!(stop, Stop::LongLine { number: 1 }));
     }

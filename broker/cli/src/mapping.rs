@@ -1,27 +1,50 @@
-//! Converts a line of input to a record.
+//! Converts a line of input to a record. A row of CSV, or a value in the format `json`, arrives here
+//! as a line of JSON.
 //!
 //! A *pointer* is a JSON pointer, such as `/user/id`, that selects the record's key, value or a
 //! header from a line of JSON.
 
+use std::path::Path;
+
+use anyhow::ensure;
 use bytes::Bytes;
-use logmill_model::{Header, Idempotency, NotUtf8, Pointer, Record, strip_bom};
+use logmill_model::{Header, Idempotency, Pointer, Record};
 use serde_json::value::RawValue;
 
 use crate::Result;
+use crate::input::Delimiter;
 use crate::pointer_misses::PointerMisses;
 
-/// The format of an input line.
+/// The format of an input file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(crate) enum LineFormat {
-    /// UTF-8 without NUL bytes: the value, unless pointers select parts of it.
+    /// Each line is a value in UTF-8, without its line end (LF or CRLF). Blank lines are skipped.
     #[default]
     Text,
-    /// Like text, but with any bytes.
+    /// The bytes before each LF are a value, whatever they are: also a CR, or none at all.
     Lines,
-    /// A JSON document: the value, unless pointers select parts of it. Blank lines are skipped.
+    /// Each line is a JSON value. Blank lines are skipped.
     Ndjson,
-    /// A record as `consume -o json` prints it. Blank lines are skipped.
+    /// The elements of a JSON array, or JSON values in any layout, without their whitespace.
+    Json,
+    /// Each row is a JSON object of strings, with the names in the first row. Blank rows are skipped.
+    Csv,
+    /// Each line is a record as `consume -o json` prints it. Blank lines are skipped.
     Record,
+}
+
+impl LineFormat {
+    /// Returns the format that the user has `named` for a file, or else `default`. A file whose name
+    /// says CSV has no default, since its header would pass for a record.
+    pub(crate) fn choose(named: Option<Self>, default: Self, file: &Path) -> Result<Self> {
+        let extension = file.extension().unwrap_or_default().to_ascii_lowercase();
+        ensure!(
+            named.is_some() || (extension != "csv" && extension != "tsv"),
+            "{} is named like a table; read its rows with --format csv (in logmill.toml, format = \"csv\"), or its lines with --format text",
+            file.display()
+        );
+        Ok(named.unwrap_or(default))
+    }
 }
 
 /// The rules for converting input lines to records: their format, and pointers to the parts of a
@@ -29,6 +52,8 @@ pub(crate) enum LineFormat {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Mapping {
     pub(crate) format: LineFormat,
+    /// The separator of CSV fields, if the user has named one.
+    pub(crate) delimiter: Option<Delimiter>,
     pub(crate) key: Option<Pointer>,
     /// The pointer to the record's value. With `None`, the whole line is the value.
     pub(crate) value: Option<Pointer>,
@@ -44,12 +69,6 @@ pub(crate) struct Mapping {
 pub(crate) enum BadLine {
     #[error("is not JSON ({})", in_line(.0))]
     NotJson(#[from] serde_json::Error),
-    #[error("is {0}")]
-    Encoding(NotUtf8),
-    #[error(
-        "is not UTF-8 text (convert a binary or compressed file first, or use `logmill produce --format lines` to split any bytes at newlines)"
-    )]
-    NotText,
     #[error("is not a record as consume -o json prints it ({})", in_line(.0))]
     NotRecord(serde_json::Error),
     /// The pointer to the value has no match. This is an error, because a record without a value
@@ -64,8 +83,21 @@ pub(crate) fn in_line(error: &serde_json::Error) -> String {
 }
 
 impl Mapping {
+    /// Checks that the format can be combined with the other rules.
+    pub(crate) fn check(&self) -> Result<()> {
+        ensure!(
+            self.format != LineFormat::Record || !self.has_pointers(),
+            "the format record cannot be combined with JSON pointers; remove them"
+        );
+        ensure!(
+            self.format == LineFormat::Csv || self.delimiter.is_none(),
+            "a delimiter requires the format csv"
+        );
+        Ok(())
+    }
+
     /// Whether a pointer selects a part of the line, which must then be JSON.
-    pub(crate) fn has_pointers(&self) -> bool {
+    fn has_pointers(&self) -> bool {
         self.value.is_some() || self.has_optional_pointers()
     }
 
@@ -75,28 +107,12 @@ impl Mapping {
     }
 
     /// Whether each line must be JSON.
-    fn is_json(&self) -> bool {
+    pub(crate) fn is_json(&self) -> bool {
         !matches!(self.format, LineFormat::Text | LineFormat::Lines) || self.has_pointers()
     }
 
-    /// Removes a UTF-8 byte order mark from `line`, and rejects other encodings. Any line of JSON
-    /// may have one, as in concatenated files. Lines in other formats may be binary, so only the
-    /// input's first line is examined.
-    pub(crate) fn strip_bom<'a>(
-        &self,
-        line: &'a [u8],
-        is_first: bool,
-    ) -> Result<&'a [u8], BadLine> {
-        match strip_bom(line) {
-            stripped if self.is_json() => stripped.map_err(BadLine::Encoding),
-            Ok(stripped) if is_first => Ok(stripped),
-            Err(error) if is_first && error.is_certain => Err(BadLine::Encoding(error)),
-            _ => Ok(line),
-        }
-    }
-
-    /// Converts a line, without its newline, to a record. Returns `None` for a blank line if lines
-    /// must be JSON.
+    /// Converts a line, without its newline, to a record. Returns `None` for a blank line, unless
+    /// the format keeps it.
     ///
     /// A record without a create time gets one when it is sent. Pointers to the key and headers
     /// that have no match are counted in `misses`.
@@ -106,7 +122,7 @@ impl Mapping {
         misses: &mut PointerMisses,
     ) -> Result<Option<Record>, BadLine> {
         let is_json = self.is_json();
-        if is_json && line.trim_ascii().is_empty() {
+        if (is_json || self.format == LineFormat::Text) && line.trim_ascii().is_empty() {
             return Ok(None);
         }
         let mut record = match self.format {
@@ -114,9 +130,6 @@ impl Mapping {
                 logmill_wire::record_from_json(line).map_err(BadLine::NotRecord)?
             }
             _ if is_json => self.record_from_pointers(line, misses)?,
-            LineFormat::Text if line.contains(&0) || str::from_utf8(line).is_err() => {
-                return Err(BadLine::NotText);
-            }
             _ => Record { value: Some(Bytes::copy_from_slice(line)), ..Record::default() },
         };
         record.headers.splice(0..0, self.fixed_headers.iter().cloned());
@@ -189,6 +202,7 @@ mod tests {
     fn webhooks() -> Mapping {
         Mapping {
             format: LineFormat::Ndjson,
+            delimiter: None,
             key: Some(pointer("/payload/repository/full_name")),
             value: Some(pointer("/payload")),
             headers: vec![("event".into(), pointer("/event"))],
@@ -274,8 +288,8 @@ mod tests {
     }
 
     #[test]
-    fn blank_lines_are_skipped_in_json_formats() {
-        for format in [LineFormat::Ndjson, LineFormat::Record] {
+    fn blank_lines_are_skipped_in_text_and_json() {
+        for format in [LineFormat::Text, LineFormat::Ndjson, LineFormat::Record] {
             let mapping = Mapping { format, ..Mapping::default() };
             assert_eq!(record(&mapping, b" \r").unwrap(), None);
         }

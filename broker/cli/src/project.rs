@@ -110,21 +110,31 @@ impl ProjectInput {
             headers.push((Header::typed_name(name).to_owned(), parse_input(text)?));
         }
 
+        let format = input.format.as_deref().map(|name| clap::ValueEnum::from_str(name, false));
+        let format = format.transpose().map_err(|_| {
+            invalid_input("format must be text, lines, ndjson, json, csv or record")
+        })?;
         let mapping = Mapping {
-            format: LineFormat::Ndjson,
+            format: LineFormat::choose(format, LineFormat::Ndjson, &input.file)?,
+            delimiter: input.delimiter.as_deref().map(parse_input).transpose()?,
             key,
             value,
             headers,
             idempotency_key: pointer(&input.idempotency_key)?,
             fixed_headers: Vec::new(),
         };
+        mapping.check().map_err(invalid_input)?;
         Ok(Self { topic: parse_input(&input.topic)?, file: input.file.clone(), mapping })
     }
 }
 
 /// Parses a value in the `input` table of a project file.
 fn parse_input<T: FromStr<Err: Display>>(text: &str) -> Result<T> {
-    text.parse().map_err(|why| anyhow!("invalid `input` in logmill.toml: {why}"))
+    text.parse().map_err(invalid_input)
+}
+
+fn invalid_input(why: impl Display) -> anyhow::Error {
+    anyhow!("invalid `input` in logmill.toml: {why}")
 }
 
 /// The files and directories that builds have read, so that a change of one calls for a rebuild.
@@ -206,8 +216,8 @@ fn with_progress<T>(
     let spinner = terminal::spinner(title);
     let may_install = |command: &str| spinner.suspend(|| may_install(command));
     let progress = |progress: Progress<'_>| match progress {
-        Progress::Note(text) => spinner.suspend(|| terminal::note(text)),
-        Progress::Output(line) => spinner.set_message(line.trim().to_owned()),
+        Progress::Note(text) => spinner.suspend(|| terminal::note_lines(text)),
+        Progress::Output(line) => spinner.set_message(terminal::escaped(line.trim()).into_owned()),
         Progress::Input(path) => {
             inputs.borrow_mut().paths.insert(path.to_owned());
         }
@@ -247,6 +257,6 @@ fn failure(error: logmill_build::Error) -> anyhow::Error {
         }
         _ => return error.into(),
     };
-    terminal::note(output.trim_end());
+    terminal::note_lines(output.trim_end());
     anyhow!("{what}; see the output above")
 }

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::schedule::DelayFlags;
 use crate::codec::Codec;
-use crate::input::Records;
+use crate::input::{Delimiter, Records};
 use crate::mapping::{LineFormat, Mapping};
 use crate::pointer_misses::MissedPointer;
 use crate::quantity::{counted, format_bytes, format_time, parse_assignment};
@@ -21,7 +21,7 @@ use crate::{Result, Session, terminal, usage};
 use sending::send;
 pub(crate) use sending::{Sent, send_all};
 
-/// Produce a record, or the lines of a file
+/// Produce a record, or the lines, CSV rows or JSON values of a file
 ///
 /// Returns when all records are durable. JSON pointers select parts of a line: a string yields its
 /// text, null is absent, and anything else yields its exact source bytes. A missing value is an
@@ -31,6 +31,7 @@ pub(crate) use sending::{Sent, send_all};
 #[command(after_help = "Example:\n  logmill produce orders '{\"total\":12}' --key customer-7\n  \
     logmill produce github.events --file webhooks.jsonl --value-from /payload --header-from event=/event\n  \
     logmill produce orders --file orders.ndjson --format ndjson --compression zstd\n  \
+    logmill produce customers --file customers.csv --format csv --key-from /id\n  \
     logmill produce reminders pay --delay 5m")]
 pub(crate) struct Args {
     /// Topic to produce to
@@ -62,12 +63,15 @@ pub(crate) struct Args {
     /// Produce a tombstone, which deletes the key
     #[arg(long, conflicts_with = "file")]
     tombstone: bool,
-    /// Produce each line of this file; - reads stdin
+    /// Produce the records in this file; - reads stdin
     #[arg(long, value_name = "FILE|-")]
     file: Option<PathBuf>,
-    /// Format of the lines [default: text]
-    #[arg(long, value_enum, value_name = "text|lines|ndjson|record")]
+    /// Format of the file [default: text]
+    #[arg(long, value_enum, value_name = "text|lines|ndjson|json|csv|record")]
     format: Option<LineFormat>,
+    /// Character that separates the fields of CSV, such as ';' or tab [default: a comma]
+    #[arg(long, value_name = "CHAR|tab")]
+    delimiter: Option<Delimiter>,
     /// JSON pointer to the key in a line
     #[arg(long, value_name = "/POINTER")]
     key_from: Option<Pointer>,
@@ -137,6 +141,7 @@ impl Args {
     fn file_only_flag(&self) -> Option<&'static str> {
         let flags = [
             ("--format", self.format.is_some()),
+            ("--delimiter", self.delimiter.is_some()),
             ("--key-from", self.key_from.is_some()),
             ("--value-from", self.value_from.is_some()),
             ("--header-from", !self.header_from.is_empty()),
@@ -174,18 +179,15 @@ impl Args {
         };
 
         let mapping = Mapping {
-            format: self.format.unwrap_or_default(),
+            format: LineFormat::choose(self.format, LineFormat::Text, &file).map_err(usage)?,
+            delimiter: self.delimiter,
             key: self.key_from,
             value: self.value_from,
             headers: self.header_from,
             idempotency_key: self.idempotency_key_from,
             fixed_headers: headers,
         };
-        if mapping.format == LineFormat::Record && mapping.has_pointers() {
-            return Err(usage(
-                "--format record cannot be combined with JSON pointers; remove them",
-            ));
-        }
+        mapping.check().map_err(usage)?;
         Ok(Plan::Lines(file, mapping))
     }
 
@@ -337,6 +339,7 @@ mod tests {
         let pointer = |text: &str| text.parse::<Pointer>().unwrap();
         let mapping = Mapping {
             format: LineFormat::Ndjson,
+            delimiter: None,
             key: Some(pointer("/k")),
             value: Some(pointer("/v")),
             headers: vec![("a".into(), pointer("/h"))],
@@ -358,7 +361,13 @@ mod tests {
             "t --file f --tombstone",
             "t v --key-from /k",
             "t v --format lines",
-            "t --file f --format csv",
+            "t --file f --format xml",
+            "t --file f.csv",
+            "t --file f.TSV --key-from /k",
+            "t v --delimiter ;",
+            "t --file f --delimiter ;",
+            "t --file f --format csv --delimiter ;;",
+            "t --file f --format csv --delimiter \"",
             "t --file f --key-from k",
             "t --file f --header-from /h",
             "t --file f --format record --key-from /k",

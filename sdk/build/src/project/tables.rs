@@ -62,12 +62,16 @@ table! {
 }
 
 table! {
-    /// Test input: a file with one JSON value per line, and JSON pointers to the parts of a record.
+    /// Test input: a file of JSON values or CSV rows, and JSON pointers to the parts of a record.
     Input {
         /// The path of the file, such as `"input.ndjson"`.
         "file" file: PathBuf;
         /// The topic to produce to, such as `"orders"`.
         "topic" topic: String as TopicText;
+        /// The format of the file, as for `logmill produce --format`, such as `"csv"` or `"json"`. Default: `"ndjson"`.
+        "format" format: Option<String> = None;
+        /// The character that separates the fields of CSV, such as `";"` or `"tab"`. Default: a comma.
+        "delimiter" delimiter: Option<String> = None;
         /// A JSON pointer to the key, such as `"/customer/id"`. Default: no key.
         "key" key: Option<String> as Option<PointerText> = None;
         /// A JSON pointer to the value, such as `"/payload"`. Default: the whole line.

@@ -111,6 +111,8 @@ fn a_file_may_describe_a_single_module() {
         Some(Input {
             file: "/p/input.ndjson".into(),
             topic: "github.events".into(),
+            format: None,
+            delimiter: None,
             key: Some("/a/b".into()),
             value: Some("/payload".into()),
             headers: [("event".into(), "/event".into())].into(),

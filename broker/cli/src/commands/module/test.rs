@@ -231,11 +231,13 @@ fn expected(path: &Path) -> Result<BTreeMap<u64, Value>> {
         format!("cannot read {}; create it with `logmill module test DIR --update`", path.display())
     })?;
     let mut lines = BTreeMap::new();
-    for (number, line) in (1..).zip(text.lines()) {
+    for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
         let bad = || format!("{}, line {number}", path.display());
         let value: Value = serde_json::from_str(line).with_context(bad)?;
         let Some(input_line) = value["line"].as_u64() else { bail!("{} has no `line`", bad()) };
-        lines.insert(input_line, value);
+        if lines.insert(input_line, value).is_some() {
+            bail!("{} is a second result for line {input_line}", bad());
+        }
     }
     Ok(lines)
 }

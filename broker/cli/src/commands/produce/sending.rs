@@ -41,6 +41,7 @@ pub(crate) async fn send_all(
     let mut sending = Sending {
         producer,
         partition,
+        unit: records.unit(),
         in_flight: VecDeque::new(),
         sent: Sent::default(),
         after_stop: 0,
@@ -102,6 +103,8 @@ fn content_bytes(record: &Record) -> u64 {
 struct Sending<'a> {
     producer: &'a Producer,
     partition: Option<u32>,
+    /// What the number of a line counts; see [`Records::unit`].
+    unit: &'static str,
     /// The records that await their ack, in the order of sending.
     in_flight: VecDeque<InFlight>,
     sent: Sent,
@@ -173,7 +176,7 @@ impl Sending<'_> {
     }
 
     fn on_error(&mut self, line: u64, error: &Error) {
-        self.stop_at(line, format!("line {line}: {}", client_message(error)));
+        self.stop_at(line, format!("{} {line}: {}", self.unit, client_message(error)));
     }
 
     /// Records that a line has failed, unless an earlier one already has.

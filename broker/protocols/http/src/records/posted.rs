@@ -301,7 +301,11 @@ fn lines(body: &[u8]) -> Result<Vec<Record>, Failure> {
             let text = format!("a request may have at most {HTTP_LINES_MAX} records");
             return Err(Fault::new(ErrorCode::BatchTooLarge, text).into());
         }
-        let bad = |error| Failure::bad(format!("line {number} is not a valid record: {error}"));
+        let bad = |error| {
+            Failure::bad(format!(
+                "line {number} is not a valid record: {error}; application/x-ndjson has one JSON object on each line, and no array around them"
+            ))
+        };
         records.push(record_from_json(line).map_err(bad)?);
     }
     Ok(records)
@@ -386,6 +390,8 @@ mod tests {
         for (all, query, body, expected) in [
             (&[kind][..], "", "{\"value\":\"1\"}\nx", "line 2"),
             (&[kind], "", "\n\n", "no records"),
+            (&[kind], "", "[\n  {\"value\":\"1\"}\n]\n", "one JSON object on each line"),
+            (&[kind], "", "{\n  \"value\": \"1\"\n}\n", "one JSON object on each line"),
             (&[kind], "key=k", "{\"value\":\"1\"}", "a list"),
             (&[kind, ("idempotency-key", "1")], "", "{\"value\":\"1\"}", "a list"),
             (&[], "partition=x", "", "invalid partition"),

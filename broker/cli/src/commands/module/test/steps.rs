@@ -25,7 +25,7 @@ use crate::input::{Line, Records};
 use crate::mapping::in_line;
 use crate::project::ProjectInput;
 
-const NOT_A_STEP: &str = "a step must be a JSON object with `topic`, `advance_time`, `advance_watermark`, `respond` or `read_state`";
+const NOT_A_STEP: &str = "a step must be a JSON object on one line, with `topic`, `advance_time`, `advance_watermark`, `respond` or `read_state`";
 
 /// All steps of a test, and the file that they come from.
 pub(super) struct Steps {
@@ -210,7 +210,10 @@ impl TryFrom<RespondLine> for TestResponse {
 }
 
 fn from_json<T: DeserializeOwned>(line: &str) -> Result<T> {
-    serde_json::from_str(line).map_err(|error| anyhow!(in_line(&error)))
+    serde_json::from_str(line).map_err(|error| {
+        let hint = if error.is_eof() { "; write each step on one line" } else { "" };
+        anyhow!("{}{hint}", in_line(&error))
+    })
 }
 
 fn parse_time(value: &Value) -> Option<Timestamp> {
@@ -285,7 +288,7 @@ mod tests {
         for (line, expected) in [
             ("[]", "a step must be"),
             (r#"{"user":"ada"}"#, "a step must be"),
-            (r#"{"topic":"t""#, "at column 12"),
+            (r#"{"topic":"t""#, "at column 12; write each step on one line"),
             (r#"{"topic":"t"}"#, "missing field `value`"),
             (r#"{"topic":"t","value":1,"advance_time":"1s"}"#, "unknown field `advance_time`"),
             (r#"{"topic":"t","value":1,"create_ts":"1s"}"#, "`create_ts` must be"),
