@@ -17,6 +17,8 @@ use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, LoadBalancer, ObjectStore, Setup, guest, metric,
     read_all, record, require_python, text, until, within,
 };
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 
 use crate::PROGRAM;
@@ -121,6 +123,53 @@ async fn a_failed_connection_says_what_was_tried() {
         command.env("LOGMILL_TOKEN", token).args(["topic", "ls", "--connect", &address]);
         let result = CommandResult::run(&mut command, b"").await;
         assert!(result.code != Some(0) && result.stderr.contains(expected), "{result}");
+    }
+}
+
+/// Accepts a request for a tunnel as a proxy, and returns its connection and its head.
+async fn accept_upgrade(proxy: &TcpListener) -> (TcpStream, String) {
+    let (mut stream, _) = proxy.accept().await.unwrap();
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        assert!(head.len() < 4096);
+        head.push(stream.read_u8().await.unwrap());
+    }
+    let head = String::from_utf8(head).unwrap();
+    assert!(head.contains("user-agent: logmill-client/"), "{head}");
+    (stream, head)
+}
+
+/// Passes the next request for a tunnel on to the broker, until either side disconnects.
+async fn pass_on(proxy: &TcpListener, broker: &Connector) {
+    let (mut client, head) = accept_upgrade(proxy).await;
+    let mut upstream =
+        TcpStream::connect(broker.connection().http.as_ref().unwrap()).await.unwrap();
+    upstream.write_all(head.as_bytes()).await.unwrap();
+    let _ = copy_bidirectional(&mut client, &mut upstream).await;
+}
+
+#[tokio::test]
+async fn a_client_reconnects_whatever_a_proxy_responds_while_no_broker_is_ready() {
+    let broker = Broker::start(PROGRAM).await;
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", proxy.local_addr().unwrap());
+    // The end of this also closes the tunnel.
+    let client = tokio::select! {
+        client = Client::connect(ConnectOptions::new(url, Trust::System, broker.token())) => client,
+        () = pass_on(&proxy, &broker) => panic!("the tunnel was closed"),
+    };
+    let admin = client.unwrap().admin();
+
+    let recovering = async {
+        for status in [404, 404, 403, 403, 200, 200] {
+            let response = format!("HTTP/1.1 {status} Status\r\ncontent-length: 0\r\n\r\n");
+            let _ = accept_upgrade(&proxy).await.0.write_all(response.as_bytes()).await;
+        }
+        pass_on(&proxy, &broker).await;
+    };
+    tokio::select! {
+        status = within("the status", admin.status()) => drop(status.unwrap()),
+        () = recovering => panic!("the tunnel was closed"),
     }
 }
 

@@ -83,6 +83,7 @@ impl Client {
             Link::await_owner(&options, options.timeout, options.retry_for).await?;
         // Trying both transports on each later connection would slow down every failover.
         options.transport = link.transport;
+        options.has_connected = true;
         Ok(Self::new(options, link, welcome, Arc::default(), None))
     }
 

@@ -111,6 +111,8 @@ pub struct ConnectOptions {
     file: Option<PathBuf>,
     /// The shard to whose owner the client connects.
     pub(crate) shard: ShardId,
+    /// Whether a client has reached a broker with these options, which proves its address right.
+    pub(crate) has_connected: bool,
 }
 
 impl ConnectOptions {
@@ -141,6 +143,7 @@ impl ConnectOptions {
             http: None,
             file: None,
             shard: ShardId(0),
+            has_connected: false,
         }
     }
 

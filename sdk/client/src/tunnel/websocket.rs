@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use futures_util::{SinkExt as _, StreamExt as _};
-use http::header::AUTHORIZATION;
+use http::header::{AUTHORIZATION, USER_AGENT};
 use http::{HeaderValue, StatusCode, Uri};
 use logmill_wire::tunnel::{BROKER_PARAMETER, DATAGRAM_BYTES_MAX, FINGERPRINT_HEADER, PATH};
 use logmill_wire::{ErrorCode, Fault};
@@ -22,6 +22,8 @@ use crate::{ConnectOptions, Error, tls};
 
 /// The size in bytes at which datagrams are written to the WebSocket, even if more are queued.
 const WRITE_BYTES: usize = 64 * 1024;
+/// The `user-agent` of the request for a tunnel. Many firewalls reject a request without one.
+const AGENT: &str = concat!("logmill-client/", env!("CARGO_PKG_VERSION"));
 
 /// A TCP connection with or without TLS.
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -121,6 +123,7 @@ impl Opening<'_> {
             .config(Config::default().flush_threshold(WRITE_BYTES))
             .limits(Limits::default().max_payload_len(Some(DATAGRAM_BYTES_MAX.into())))
             .add_header(AUTHORIZATION, bearer)
+            .and_then(|request| request.add_header(USER_AGENT, HeaderValue::from_static(AGENT)))
             .map_err(|error| self.rejected(&error))?;
 
         request.connect_on(stream).await.map_err(|error| match error {
@@ -149,8 +152,8 @@ impl Opening<'_> {
                 let advice = with_status("no broker is ready, or it has too many connections");
                 Fault::new(ErrorCode::NotOwner, format!("{url} responds with {advice}")).into()
             }
-            StatusCode::NOT_FOUND => self.rejected(&with_status(
-                "the tunnel is disabled, or this is no broker; start the broker with --http-tunnel",
+            StatusCode::NOT_FOUND => self.failed(&with_status(
+                "no broker is ready at this URL, or its tunnel is disabled; start the broker with --http-tunnel",
             )),
             StatusCode::FORBIDDEN => self.rejected(&with_status(
                 "use https://, or start the broker with --http-behind-proxy if a proxy is in front of it",
@@ -174,11 +177,13 @@ impl Opening<'_> {
             .connect_failed(format!("cannot open a tunnel at {}: {reason}", self.tunnel.url))
     }
 
-    /// Returns the error for a failure that retrying does not fix.
+    /// Returns the error for a failure that suggests a wrong URL or setting, which retrying does not
+    /// fix. If the URL has worked before, the failure counts as temporary: while no broker is ready,
+    /// a proxy may respond with any status, a default page or its default certificate.
     fn rejected(&self, reason: &dyn Display) -> Error {
         let mut error = self.failed(reason);
         if let Error::Connect { is_rejected, .. } = &mut error {
-            *is_rejected = true;
+            *is_rejected = !self.options.has_connected;
         }
         error
     }
