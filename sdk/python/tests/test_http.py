@@ -1,7 +1,9 @@
 """The requests, responses and errors of `logmill.http`, on a plain `TestHost`."""
 
 import contextlib
+from collections.abc import Callable
 from typing import Any
+from urllib.parse import urlencode
 
 import logmill.testing
 import pytest
@@ -64,6 +66,63 @@ def test_a_body_is_read_as_text_or_json(kind: Any) -> None:
     assert (valid.text, valid.json(), valid.json(tuple[int])) == ("[1]", [1], (1,))
     with pytest.raises(DecodeError, match="the body is not UTF-8"):
         kind(body=b"\xff").json()
+
+
+@pytest.mark.parametrize(
+    ("parameters", "body", "text"),
+    [
+        ("; charset=ISO-8859-1", b"\xe9\x80\x81", "é€\x81"),
+        (';a=b; Charset="iso-8859-15"', b"\xa4", "€"),
+        ("; charset=Shift_JIS", b"\x93\xfa", "日"),
+        ("; charset=utf-16", b"\xe9\x00", "é"),
+        ("; charset=utf-16", b"\xfe\xff\x00\xe9", "é"),
+        ("", b"\xef\xbb\xbf\xc3\xa9", "é"),
+        ("; charset=utf8mb4", b"\xc3\xa9", "é"),
+        ("; charset=unicode_escape", b"\\x41", "\\x41"),
+    ],
+)
+def test_text_is_decoded_from_the_charset(parameters: str, body: bytes, text: str) -> None:
+    response = fetch_with(Response(200, body, headers={"content-type": f"text/plain{parameters}"}))
+    assert (response.text, response.body) == (text, body)
+
+
+def test_json_is_decoded_from_the_charset_and_invalid_text_is_an_error() -> None:
+    def response(charset: str) -> Response:
+        return Response(200, b'"\xe9"', headers={"content-type": f"a/json; charset={charset}"})
+
+    assert response("latin1").json() == "é"
+    with pytest.raises(DecodeError, match="the body is not Shift_JIS"):
+        response("Shift_JIS").json()
+
+
+@pytest.mark.parametrize(
+    "misuse",
+    [
+        lambda secret: http.post(URL, body=secret),
+        lambda secret: http.post(URL, json={"tokens": [secret]}),
+        lambda secret: http.post(URL, body=urlencode({"token": secret})),
+        lambda secret: http.post(URL, body=str({"token": secret})),
+        lambda secret: http.post(URL, headers={"authorization": f"Bearer {secret}"}),
+        lambda secret: http.post(URL, headers={"authorization": f"Bearer {secret!r}"}),
+        lambda secret: http.fetch("order", "GET", f"{URL}?token={secret:>8}"),
+        lambda secret: http.fetch("order", "GET", f"{URL}?{urlencode({'tokens': [secret]})}"),
+    ],
+)
+def test_a_secret_outside_a_header_is_an_error(misuse: Callable[[Any], object]) -> None:
+    with TestHost() as host, pytest.raises(TypeError, match="Secret"):
+        misuse(http.Secret("token"))
+    assert (host.requests, host.fetches) == ([], [])
+
+
+def test_a_rejection_with_retry_after_stands_for_a_call_whose_tries_ran_out() -> None:
+    with pytest.raises(CallError, match="had no effect: the receiver responded with 403"):
+        fetch_with(Response(403, headers={"Retry-After": "1"}))
+    assert fetch_with(Response(202, headers={"Retry-After": "1"})).ok
+
+
+def test_a_compressed_response_cannot_be_supplied() -> None:
+    with pytest.raises(ValueError, match="supply the plain body"):
+        fetch_with(Response(200, b"\x1f\x8b", headers={"content-encoding": "gzip"}))
 
 
 def test_a_response_has_its_headers_as_text() -> None:

@@ -3,16 +3,17 @@
 `fetch` makes a *call*: a request whose response the handler needs. `send` and its shortcuts return
 nothing: the broker sends their requests once the verdict `Done` is durable.
 
-The broker sends each request at least once. It retries after a timeout, a lost connection and the
-statuses 408, 425, 429 and 5xx, always with the same `idempotency-key` header. A request to another
-host fails the attempt as `not-granted`.
+The broker sends each request at least once. It retries after a timeout, a lost connection, the
+statuses 408, 425, 429 and 5xx, and a 4xx status with `retry-after`, always with the same
+`idempotency-key` header. A request to another host fails the attempt as `not-granted`.
 """
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias, TypeVar, overload
+from typing import Any, NoReturn, TypeAlias, TypeVar, overload
 
 from . import _host
+from ._charset import decode_body
 from ._convert import Data, to_bytes, to_text, to_unsigned, wrong_type
 from ._frozen import private_slots
 from ._message import UNSET
@@ -34,20 +35,50 @@ __all__ = [
 T = TypeVar("T")
 
 _JSON_HEADER = ("content-type", "application/json")
+# The part of a secret's `repr` by which it is found in a request. No escaping changes it.
+_SECRET_MARK = "__filled_in_by_the_broker__"
+_SECRET_ADVICE = (
+    "a Secret can only be the whole value of a header, "
+    'as in headers={"authorization": http.Secret("token", prefix="Bearer ")}'
+)
 
 
-@dataclass(frozen=True, slots=True)
+# This is no dataclass, since that would have a JSON form.
 class Secret:
-    """A header value that the broker fills in, so that the module never sees it."""
+    """A header value that the broker fills in, so that the module never sees it. Using it as text,
+    or in a URL or a body, raises `TypeError`.
+    """
 
-    name: str
-    """The name under which the deployment grants the secret: `--secret NAME=env:VARIABLE`."""
-    prefix: str = ""
-    """The text before the secret, such as `"Bearer "`."""
+    __slots__ = ("_name", "_prefix")
 
-    def __post_init__(self) -> None:
-        to_text("the name of a secret", self.name)
-        to_text("the prefix of a secret", self.prefix)
+    def __init__(self, name: str, prefix: str = "") -> None:
+        self._name = to_text("the name of a secret", name)
+        self._prefix = to_text("the prefix of a secret", prefix)
+
+    @property
+    def name(self) -> str:
+        """The name under which the deployment grants the secret: `--secret NAME=env:VARIABLE`."""
+        return self._name
+
+    @property
+    def prefix(self) -> str:
+        """The text before the secret, such as `"Bearer "`."""
+        return self._prefix
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Secret) and (self.name, self.prefix) == (other.name, other.prefix)
+
+    def __hash__(self) -> int:
+        return hash((self.name, self.prefix))
+
+    def __repr__(self) -> str:
+        return f"Secret(name={self.name!r}, prefix={self.prefix!r}, value={_SECRET_MARK})"
+
+    def __str__(self) -> NoReturn:
+        raise TypeError(f"the secret {self.name!r} cannot be converted to text; {_SECRET_ADVICE}")
+
+    def __format__(self, spec: str) -> str:
+        return str(self)
 
 
 _RequestHeaders: TypeAlias = Mapping[str, str | Secret] | Iterable[tuple[str, str | Secret]]
@@ -124,6 +155,13 @@ class Response(_Body):
         self._status = to_unsigned("status", status, 16)
         self._headers = tuple(pairs)
         self._body = _to_body(body, json)
+
+    @property
+    def text(self) -> str:
+        """The body as text, decoded from the `charset` of its `content-type`, by default UTF-8.
+        Raises `DecodeError` if it is not valid in that charset.
+        """
+        return decode_body(self.body, self.header("content-type") or "")
 
     @property
     def ok(self) -> bool:
@@ -263,9 +301,15 @@ def _build_request(
     ]
     if json is not UNSET and not _has_content_type(pairs):
         pairs.append(_JSON_HEADER)
-    return Request(
+    request = Request(
         to_text("method", method), to_text("url", url), tuple(pairs), _to_body(body, json)
     )
+
+    # Formatting a list or a dict uses the `repr` of a secret in it, which raises no error.
+    texts = [request.url, *(value for _, value in pairs if isinstance(value, str))]
+    if _SECRET_MARK.encode() in request.body or any(_SECRET_MARK in text for text in texts):
+        raise TypeError(f"the request contains the repr of a secret; {_SECRET_ADVICE}")
+    return request
 
 
 def _has_content_type(headers: Iterable[tuple[str, object]]) -> bool:

@@ -196,8 +196,8 @@ class TestDriver(Generic[M]):
         `name` matches any rest.
 
         A call that is sent takes the oldest unused result for its name, or else the last used one
-        again. If there is none, the test fails. A status that the broker retries (408, 425, 429 or
-        5xx) stands for exhausted retries, and becomes a `CallError`.
+        again. If there is none, the test fails. A response that the broker retries, such as
+        a 503, stands for exhausted retries, and becomes a `CallError`.
         """
         self.host.respond(name, result)
 

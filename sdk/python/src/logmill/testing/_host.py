@@ -70,7 +70,7 @@ class TestHost:
         """Supplies the result of a later `http.fetch`. A final `*` in `name` matches any rest.
 
         A call takes the oldest unused result for its name, or else the last used one again. If
-        there is none, the test fails. A status that the broker retries (408, 425, 429 or 5xx)
+        there is none, the test fails. A response that the broker retries, such as a 503,
         stands for exhausted retries, and becomes a `CallError`.
         """
         self._imports.responses.add(name, result)

@@ -7,8 +7,9 @@ from ..http import CallError, Response
 
 Result: TypeAlias = Response | CallError
 
-# The broker also retries each status of 5xx.
+# The broker also retries each status of 5xx, and each of 4xx with a `retry-after` header.
 _RETRIED_STATUSES = (408, 425, 429)
+_COMPRESSIONS = ("gzip", "x-gzip", "deflate", "br", "zstd")
 
 
 class _Supplied(NamedTuple):
@@ -31,6 +32,11 @@ class Responses:
     def add(self, pattern: str, result: Result) -> None:
         if not isinstance(result, (Response, CallError)):
             raise wrong_type("result", "a Response or a CallError", result)
+        if isinstance(result, Response) and _is_compressed(result):
+            raise ValueError(
+                "the broker decompresses a response before the handler gets it; "
+                "supply the plain body, without content-encoding"
+            )
         self._unused.append(_Supplied(to_text("name", pattern), _after_retries(result)))
 
     def take(self, name: str) -> Result | None:
@@ -64,12 +70,20 @@ def deliver(name: str, result: Result) -> Response:
     )
 
 
+def _is_compressed(response: Response) -> bool:
+    """Returns whether the broker would decompress a response. It leaves a range as it is."""
+    codings = (response.header("content-encoding") or "").lower().split(",")
+    is_whole = bool(response.body) and response.status != 206
+    return is_whole and any(coding.strip() in _COMPRESSIONS for coding in codings)
+
+
 def _after_retries(result: Result) -> Result:
     """Converts a response that the broker would retry to the failure of its last try."""
     if isinstance(result, CallError):
         return result
     is_server_error = 500 <= result.status <= 599
-    if not is_server_error and result.status not in _RETRIED_STATUSES:
+    is_postponed = result.status >= 400 and result.header("retry-after") is not None
+    if not (is_server_error or is_postponed or result.status in _RETRIED_STATUSES):
         return result
     reason = f"the receiver responded with {result.status}"
     return CallError(reason, status=result.status, may_have_arrived=is_server_error)
