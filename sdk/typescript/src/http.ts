@@ -6,7 +6,10 @@ import { consumerHost } from "./host.js";
 import { type HeadersInit, checkJsonField, headerPairs, valueOrJson } from "./message.js";
 import { CallError, HttpResponse } from "./response.js";
 
-/** A header value that the broker fills in. The module never sees the secret. */
+/**
+ * A header value that the broker fills in. The module never sees the secret. Create one with
+ * `http.secret`.
+ */
 export interface Secret {
   /** The name of a secret that the deployment grants with `--secret`. */
   readonly secret: string;
@@ -42,8 +45,37 @@ export interface HttpRequest {
 const SEND_FIELDS = ["headers", "body", "json"];
 const FETCH_FIELDS = [...SEND_FIELDS, "safe"];
 
+const SECRET_ADVICE =
+  "a secret can only be the whole value of a header, " +
+  'as in { authorization: http.secret("token", "Bearer ") }';
+
+/** A secret that throws when it is converted to text or JSON, which would send its name instead. */
+class OpaqueSecret implements Secret {
+  readonly secret: string;
+  readonly prefix: string;
+
+  constructor(name: string, prefix: string) {
+    this.secret = checkString("the name of a secret", name);
+    this.prefix = checkString("the prefix of a secret", prefix);
+  }
+
+  toString(): never {
+    throw new TypeError(`the secret "${this.secret}" has no text or JSON form; ${SECRET_ADVICE}`);
+  }
+
+  toJSON(): never {
+    return this.toString();
+  }
+}
+
+/** Throws if an object, such as a secret that is an object literal, was put into a template. */
+function checkNoObject(what: string, text: string): string {
+  if (!text.includes("[object Object]")) return text;
+  throw new TypeError(`${what} contains "[object Object]"; ${SECRET_ADVICE}`);
+}
+
 function checkHeader(name: string, value: string | Secret): string | Secret {
-  if (typeof value === "string") return value;
+  if (typeof value === "string") return checkNoObject(`header ${name}`, value);
   if (typeof value?.secret !== "string")
     throw mismatch(`header ${name}`, "a string or { secret, prefix }", value);
   checkFields(`header ${name}`, value, ["secret", "prefix"]);
@@ -64,7 +96,7 @@ function toRequest(method: string, url: string | URL, options: RequestOptions): 
   }
   return {
     method: checkString("a method", method),
-    url: url instanceof URL ? url.href : checkString("a URL", url),
+    url: checkNoObject("a URL", url instanceof URL ? url.href : checkString("a URL", url)),
     headers,
     body: checkData("a body", valueOrJson("body", options.body, json) ?? ""),
   };
@@ -86,10 +118,19 @@ function sender(method: string): (url: string | URL, options?: RequestOptions) =
 
 /**
  * Makes HTTP requests. The broker sends each at least once: it retries after a timeout, a lost
- * connection and the statuses 408, 425, 429 and 5xx, with the same `idempotency-key` header. The
- * deployment grants hosts with `--allow-http`; any other host fails the attempt as `not-granted`.
+ * connection, the statuses 408, 425, 429 and 5xx, and a 4xx status with `retry-after`, with the same
+ * `idempotency-key` header. The deployment grants hosts with `--allow-http`; any other host fails
+ * the attempt as `not-granted`.
  */
 export const http = {
+  /**
+   * Returns a header value that the broker fills in: `prefix`, followed by the secret that the
+   * deployment grants under this name. Using it as text, or in a URL or a body, throws.
+   */
+  secret(name: string, prefix = ""): Secret {
+    return new OpaqueSecret(name, prefix);
+  },
+
   /**
    * Makes a call, and returns its response. Rejects with a `CallError` if it has none. The name has
    * 1 to 128 bytes, and identifies the call within its record or timer.

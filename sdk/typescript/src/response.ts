@@ -1,6 +1,7 @@
 /** The results of `http.fetch`: a response or an error. */
 
-import { type Bytes, toLatin1, toText, tryText } from "./bytes.js";
+import { type Bytes, toLatin1, tryText } from "./bytes.js";
+import { decodeBody } from "./charset.js";
 import { checkBoolean, checkFields, checkInteger, checkString } from "./check.js";
 import type { Responded } from "./host.js";
 import { type Schema, parse, validate } from "./json.js";
@@ -35,9 +36,12 @@ export class HttpResponse {
     return matching.map((header) => header[1]).join(", ");
   }
 
-  /** Returns the body as text. Throws if it is not UTF-8. */
+  /**
+   * Returns the body as text, decoded from the `charset` of its `content-type`, by default UTF-8.
+   * Throws if it is not valid in that charset.
+   */
   text(): string {
-    return toText("the body", this.body);
+    return decodeBody(this.body, this.header("content-type") ?? "");
   }
 
   /** Parses the body as JSON, as `Message.json` does. */

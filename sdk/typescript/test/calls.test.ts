@@ -57,6 +57,62 @@ test("a response has a status, headers and a body", async () => {
 });
 
 test.each([
+  ["; charset=ISO-8859-1", [0xe9, 0x80, 0x81], "é€\x81"],
+  [';a=b; Charset="iso-8859-15"', [0xa4], "€"],
+  ["; charset=Shift_JIS", [0x93, 0xfa], "日"],
+  ["; charset=utf-16", [0xe9, 0], "é"],
+  ["; charset=utf-16", [0xfe, 0xff, 0, 0xe9], "é"],
+  ["", [0xef, 0xbb, 0xbf, 0xc3, 0xa9], "é"],
+  ["; charset=utf8mb4", [0xc3, 0xa9], "é"],
+])("text is decoded from the charset of text/plain%s", async (parameters, bytes, text) => {
+  const body = Uint8Array.from(bytes);
+  const response = await receive({ headers: { "content-type": `text/plain${parameters}` }, body });
+  expect([response.text(), response.body]).toEqual([text, body]);
+});
+
+test("JSON is decoded from the charset, and invalid text is an error", async () => {
+  const body = Uint8Array.of(0x22, 0xe9, 0x22);
+  const inCharset = (charset: string) =>
+    receive({ headers: { "content-type": `a/json; charset=${charset}` }, body });
+  expect((await inCharset("latin1")).json()).toBe("é");
+  const invalid = await inCharset("Shift_JIS");
+  expect(() => invalid.json()).toThrow("the body is not Shift_JIS");
+});
+
+test("a secret can only be the whole value of a header", () => {
+  const secret = http.secret("token", "Bearer ");
+  const literal = { secret: "token" };
+  const host = new TestHost();
+  host.run(() => {
+    for (const misuse of [
+      () => http.post(API, { json: { tokens: [secret] } }),
+      () => http.post(API, { body: `token=${secret}` }),
+      () => http.post(API + "?token=" + secret),
+      () => http.post(`${API}?token=${literal}`),
+      () => http.post(API, { headers: { authorization: `Bearer ${literal}` } }),
+    ]) {
+      expect(misuse).toThrow("a secret can only be the whole value of a header");
+    }
+    http.post(API, { headers: { authorization: secret } });
+  });
+  expect(host.requests().map(({ headers }) => headers)).toEqual([
+    [["authorization", { secret: "token", prefix: "Bearer " }]],
+  ]);
+});
+
+test("a rejection with retry-after stands for a call whose tries ran out", async () => {
+  const headers = { "Retry-After": "1" };
+  const failure = { status: 403, mayHaveArrived: false };
+  await expect(receive({ status: 403, headers })).rejects.toMatchObject(failure);
+  expect((await receive({ status: 202, headers })).ok).toBe(true);
+});
+
+test("a compressed response cannot be supplied", () => {
+  const compressed = { headers: { "content-encoding": "gzip" }, body: "x" };
+  expect(() => receive(compressed)).toThrow("supply the plain body");
+});
+
+test.each([
   [408, false],
   [425, false],
   [429, false],

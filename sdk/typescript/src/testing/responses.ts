@@ -1,6 +1,6 @@
 /** The results that a test supplies for HTTP calls. */
 
-import { type Data, toBytes } from "../bytes.js";
+import { type Data, toBytes, toLatin1 } from "../bytes.js";
 import { checkFields, checkString, mismatch } from "../check.js";
 import type { CallResult } from "../host.js";
 import { type HeadersInit, checkJsonField, headerPairs, valueOrJson } from "../message.js";
@@ -10,8 +10,9 @@ import type { TestFetch } from "./readable.js";
 /** An HTTP response for `respond`. */
 export interface TestResponse {
   /**
-   * The status code, by default 200. The broker retries 408, 425, 429 and 5xx, so these stand for a
-   * call whose tries ran out: the module gets a `CallError`.
+   * The status code, by default 200. The broker retries 408, 425, 429, 5xx, and a 4xx with the
+   * header `retry-after`, so these stand for a call whose tries ran out: the module gets a
+   * `CallError`.
    */
   status?: number | undefined;
   headers?: HeadersInit<Data> | undefined;
@@ -19,6 +20,9 @@ export interface TestResponse {
   /** A value whose JSON is the body. The `content-type` then defaults to `application/json`. */
   json?: unknown;
 }
+
+/** Matches a `content-encoding` that the broker decompresses. */
+const COMPRESSION = /(^|,)\s*((x-)?gzip|deflate|br|zstd)\s*(,|$)/i;
 
 /** A result that the test has supplied for the HTTP calls with a matching name. */
 interface Supplied {
@@ -90,8 +94,20 @@ function toResult(supplied: TestResponse | CallError): CallResult {
     headers.push(["content-type", toBytes("a content type", "application/json")]);
   }
 
+  const isCompressed = headers.some(
+    ([name, value]) => name === "content-encoding" && COMPRESSION.test(toLatin1(value)),
+  );
+  // The broker leaves a range of a compressed file as it is.
+  if (isCompressed && body.length > 0 && status !== 206) {
+    throw new TypeError(
+      "the broker decompresses a response before the handler gets it; " +
+        "supply the plain body, without content-encoding",
+    );
+  }
+
   const isServerError = status >= 500;
-  if (isServerError || [408, 425, 429].includes(status)) {
+  const isPostponed = status >= 400 && headers.some(([name]) => name === "retry-after");
+  if (isServerError || isPostponed || [408, 425, 429].includes(status)) {
     const reason = `the receiver responded with ${status}`;
     return { kind: "failed", reason, status, mayHaveArrived: isServerError };
   }
