@@ -31,7 +31,11 @@
 //! tries of a request have the same `idempotency-key` header, by which the receiver can recognize
 //! duplicates.
 
-use std::{fmt, str};
+use std::borrow::Cow;
+use std::fmt;
+use std::sync::OnceLock;
+
+use encoding_rs::{Encoding, UTF_8};
 
 use crate::{Context, Result};
 
@@ -193,14 +197,28 @@ pub struct Response {
     pub status: u16,
     /// The headers, with lowercase names. A value that is not UTF-8 is decoded as Latin-1.
     pub headers: Vec<(String, String)>,
-    /// The bytes of the body.
+    /// The bytes of the body, which the broker has decompressed.
     pub body: Vec<u8>,
+    converted: ConvertedText,
 }
+
+/// The body of a response as UTF-8, once [`Response::text`] has had to convert it. It follows from
+/// the other fields, so comparisons ignore it.
+#[derive(Debug, Clone, Default)]
+struct ConvertedText(OnceLock<String>);
+
+impl PartialEq for ConvertedText {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for ConvertedText {}
 
 impl Response {
     /// Creates a response without headers, for a test.
     pub fn new(status: u16, body: impl Into<Vec<u8>>) -> Self {
-        Self { status, headers: Vec::new(), body: body.into() }
+        Self { status, headers: Vec::new(), body: body.into(), converted: ConvertedText::default() }
     }
 
     /// Adds a header. Its name is converted to lowercase, and a value that is not UTF-8 is decoded
@@ -228,13 +246,30 @@ impl Response {
         if values.is_empty() { None } else { Some(values.join(", ")) }
     }
 
-    /// Returns the body as text.
+    /// Returns the body as text, decoded from the encoding that its byte order mark or else the
+    /// `charset` of its `content-type` names. The default is UTF-8.
     ///
     /// # Errors
-    /// If the body is not UTF-8.
+    /// If the body is not valid in that encoding.
     #[track_caller]
     pub fn text(&self) -> Result<&str> {
-        str::from_utf8(&self.body).ok().context("the response's body is not UTF-8")
+        let (encoding, mark_bytes) = Encoding::for_bom(&self.body)
+            .unwrap_or_else(|| (self.declared_encoding().unwrap_or(UTF_8), 0));
+        let bytes = &self.body[mark_bytes..];
+        let text = encoding.decode_without_bom_handling_and_without_replacement(bytes);
+        match text.context(format_args!("the response's body is not {}", encoding.name()))? {
+            Cow::Borrowed(text) => Ok(text),
+            Cow::Owned(text) => Ok(self.converted.0.get_or_init(|| text)),
+        }
+    }
+
+    /// Returns the encoding that the `charset` of the content type names, if that is a known one.
+    fn declared_encoding(&self) -> Option<&'static Encoding> {
+        let content_type = self.header("content-type")?;
+        let mut parameters = content_type.split([';', ',']).filter_map(|part| part.split_once('='));
+        let (_, label) =
+            parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"))?;
+        Encoding::for_label_no_replacement(label.trim().trim_matches('"').as_bytes())
     }
 }
 
@@ -290,6 +325,25 @@ mod tests {
     fn only_get_and_head_are_safe_by_default() {
         for (method, is_safe) in [("GET", true), ("head", true), ("POST", false), ("PUT", false)] {
             assert_eq!(Request::new(method, "https://example.com").is_safe, is_safe, "{method}");
+        }
+    }
+
+    #[test]
+    fn text_is_decoded_from_the_charset() {
+        for (parameters, body, expected) in [
+            ("; charset=ISO-8859-1", &b"\xe9\x80\x81"[..], Some("é€\u{81}")),
+            (";a=b; Charset=\"iso-8859-15\"", b"\xa4", Some("€")),
+            ("; charset=Shift_JIS", b"\x93\xfa", Some("日")),
+            ("; charset=utf-16", b"\xe9\0", Some("é")),
+            ("; charset=utf-16", b"\xfe\xff\0\xe9", Some("é")),
+            ("", b"\xef\xbb\xbf\xc3\xa9", Some("é")),
+            ("; charset=utf8mb4", b"\xc3\xa9", Some("é")),
+            ("; charset=Shift_JIS", b"\x93", None),
+            ("", b"\xe9", None),
+        ] {
+            let content_type = format!("text/plain{parameters}");
+            let response = Response::new(200, body).with_header("content-type", content_type);
+            assert_eq!(response.text().ok(), expected, "{parameters}");
         }
     }
 

@@ -143,14 +143,14 @@ impl Request {
 }
 
 impl Response {
-    /// Parses the response's body as JSON. Needs the feature `json`.
+    /// Parses the response's [text](Self::text) as JSON. Needs the feature `json`.
     ///
     /// # Errors
     /// If the body is not the JSON of a `T`.
     #[track_caller]
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T> {
         let status = self.status;
-        serde_json::from_slice(&self.body)
+        serde_json::from_str(self.text()?)
             .context(format_args!("invalid body in a response with status {status}"))
     }
 }
@@ -193,6 +193,13 @@ mod tests {
     fn invalid_state_or_an_invalid_response_is_an_ordinary_error() {
         assert!(!Json::<u32>::decode(b"x").unwrap_err().is_invalid_record());
         assert!(!Response::new(200, "x").json::<u32>().unwrap_err().is_invalid_record());
+    }
+
+    #[test]
+    fn a_response_is_parsed_in_its_charset() {
+        let response = Response::new(200, *b"\"\xe9\"");
+        let response = response.with_header("content-type", "application/json; charset=latin1");
+        assert_eq!(response.json::<&str>().unwrap(), "é");
     }
 
     #[test]

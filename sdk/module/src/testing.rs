@@ -163,9 +163,9 @@ impl TestHost {
     /// suffix.
     ///
     /// Each call that is sent takes the oldest unused result that matches it, or else the last
-    /// matching one again. A call without any result makes the test panic. A response with a status
-    /// that the broker would retry (408, 425, 429 or 5xx) becomes a [`CallError`], as if its tries
-    /// had run out.
+    /// matching one again. A call without any result makes the test panic. A response that the
+    /// broker would retry, such as a 503, becomes a [`CallError`], as if its tries had run out. A
+    /// compressed response makes the test panic, since a handler gets the plain body.
     pub fn respond(&self, name: &str, result: Result<Response, CallError>) {
         with_state(|state| state.responses.push(name, result));
     }

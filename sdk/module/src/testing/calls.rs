@@ -45,14 +45,35 @@ pub(super) struct Responses {
     used: Vec<(String, CallResult)>,
 }
 
+/// Whether the broker would send the request again after this response.
+fn is_retried(response: &Response) -> bool {
+    matches!(response.status, 408 | 425 | 429 | 500..)
+        || (response.status >= 400 && response.header("retry-after").is_some())
+}
+
+/// Whether the broker would decompress a response. It leaves a range as it is.
+fn is_compressed(response: &Response) -> bool {
+    let codings = response.header("content-encoding").unwrap_or_default().to_ascii_lowercase();
+    let is_known =
+        |name: &str| matches!(name.trim(), "gzip" | "x-gzip" | "deflate" | "br" | "zstd");
+    !response.body.is_empty() && response.status != 206 && codings.split(',').any(is_known)
+}
+
 impl Responses {
     pub(super) const EMPTY: Self = Self { unused: Vec::new(), used: Vec::new() };
 
     /// Adds a result for the calls that match `pattern`. A response with a status that the broker
     /// would retry becomes an error, as if its tries had run out.
+    ///
+    /// # Panics
+    /// If the response is compressed.
     pub(super) fn push(&mut self, pattern: &str, result: CallResult) {
+        assert!(
+            !result.as_ref().is_ok_and(is_compressed),
+            "the broker decompresses a response before the handler gets it; supply the plain body, without content-encoding"
+        );
         let result = result.and_then(|response| match response.status {
-            status @ (408 | 425 | 429 | 500..) => Err(CallError {
+            status if is_retried(&response) => Err(CallError {
                 reason: format!("the receiver responded with {status}"),
                 status: Some(status),
                 may_have_arrived: status >= 500,

@@ -142,3 +142,19 @@ fn a_host_keeps_state_until_it_is_dropped() {
 fn an_empty_key_is_rejected() {
     let _claim = idempotency::claim_key("");
 }
+
+#[test]
+fn a_rejection_with_retry_after_stands_for_a_call_whose_tries_ran_out() {
+    for (status, is_response) in [(403, false), (202, true)] {
+        let host = TestHost::new();
+        host.respond("a", Ok(Response::new(status, "").with_header("Retry-After", "1")));
+        assert_eq!(http::get("https://example.com").fetch("a").is_ok(), is_response, "{status}");
+    }
+}
+
+#[test]
+#[should_panic(expected = "supply the plain body")]
+fn a_compressed_response_cannot_be_supplied() {
+    let response = Response::new(200, "x").with_header("content-encoding", "gzip");
+    TestHost::new().respond("a", Ok(response));
+}
