@@ -114,6 +114,20 @@ async fn waiting_calls_are_shown_as_part_of_their_deployment_and_protect_it() {
 }
 
 #[tokio::test]
+async fn a_shutdown_finishes_the_running_calls() {
+    let receiver = Receiver::start(|_, _| Reply::Late(Duration::from_secs(2), "100".into())).await;
+    let broker = start(&receiver, "").await;
+    pay(&broker, (0..8).map(|id| (format!("account-{id}"), format!("{id} 100")))).await;
+    receiver.received(8).await;
+    let (status, _, data) = broker.terminate().await;
+    assert!(status.success(), "{status}");
+
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    assert_eq!(broker.settled("payer").await.counts.done, 8);
+    assert_eq!(receiver.received(8).await.len(), 8);
+}
+
+#[tokio::test]
 async fn a_waiting_charge_keeps_its_claim_across_a_kill() {
     let receiver = Receiver::start(|_, _| Reply::Hang).await;
     let broker = start(&receiver, "").await;

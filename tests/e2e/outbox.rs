@@ -1,7 +1,10 @@
 //! Outbound HTTP: webhooks and module requests.
 
+use std::io::Read as _;
 use std::time::Duration;
 
+use flate2::Compression;
+use flate2::read::GzEncoder;
 use logmill_client::World;
 use logmill_tests::{Broker, Received, Receiver, Reply, Setup, guest, http, read_all, text};
 use serde_json::{Value, json};
@@ -218,6 +221,39 @@ async fn a_module_sends_requests_to_granted_hosts_and_gets_the_responses_of_its_
         .described("c", |status| status.requests.as_ref().is_some_and(|counts| counts.sent == 1))
         .await;
     assert_eq!(receiver.received(3).await.len(), 3);
+}
+
+#[tokio::test]
+async fn a_handler_gets_a_compressed_response_decompressed_and_masked() {
+    let mut body = Vec::new();
+    let mut encoder = GzEncoder::new(&b"got hunter%32"[..], Compression::fast());
+    encoder.read_to_end(&mut body).unwrap();
+    let reply = Reply::Binary("content-encoding: gzip\r\n", body);
+    let receiver = Receiver::start(move |_, _| reply.clone()).await;
+    let broker = consumer(&receiver).await;
+    broker.produce("in", &[format!("1 http {} out", receiver.url("/"))]).await;
+    broker.settled("c").await;
+    assert_eq!(broker.values("out").await, ["got *********"]);
+}
+
+#[tokio::test]
+async fn a_shutdown_finishes_the_running_requests() {
+    let receiver = Receiver::start(|request, _| match request.body.as_str() {
+        "slow" => Reply::Late(Duration::from_secs(2), String::new()),
+        _ => Reply::status(200),
+    })
+    .await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 1).await;
+    webhook(&broker, &receiver, "--order partition").await;
+    broker.produce("in", &["slow", "next"]).await;
+    receiver.received(1).await;
+    let (status, _, data) = broker.terminate().await;
+    assert!(status.success(), "{status}");
+
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    broker.described("w", |status| status.counts.done == 2).await;
+    assert_eq!(bodies(&receiver.received(2).await), ["slow", "next"]);
 }
 
 #[tokio::test]

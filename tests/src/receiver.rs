@@ -31,6 +31,8 @@ pub struct Received {
 pub enum Reply {
     /// Responds with this status, header lines and body.
     Status(u16, &'static str, String),
+    /// Responds with 200, these header lines and a body that is not text.
+    Binary(&'static str, Vec<u8>),
     /// Responds with 200 and this body, after this time.
     Late(std::time::Duration, String),
     /// Never responds.
@@ -145,18 +147,18 @@ async fn serve(stream: TcpStream, ledger: Ledger, decide: Arc<Decide>) {
             all.all.push(request.clone());
         });
         let (status, headers, body) = match decide(&request, before) {
-            Reply::Status(status, headers, body) => (status, headers, body),
+            Reply::Status(status, headers, body) => (status, headers, body.into_bytes()),
+            Reply::Binary(headers, body) => (200, headers, body),
             Reply::Late(delay, body) => {
                 crate::pause(delay).await;
-                (200, "", body)
+                (200, "", body.into_bytes())
             }
             Reply::Hang => std::future::pending().await,
             Reply::Reset => return,
         };
         let length = body.len();
-        let response =
-            format!("HTTP/1.1 {status} Status\r\n{headers}content-length: {length}\r\n\r\n{body}");
-        if stream.write_all(response.as_bytes()).await.is_err() {
+        let head = format!("HTTP/1.1 {status} Status\r\n{headers}content-length: {length}\r\n\r\n");
+        if stream.write_all(&[head.into_bytes(), body].concat()).await.is_err() {
             return;
         }
     }

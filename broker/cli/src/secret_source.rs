@@ -28,7 +28,7 @@ pub(crate) fn read(source: &SecretSource, owner: &str) -> Result<String> {
         }
     };
     let secret = text.trim_end_matches(['\r', '\n']);
-    if secret.is_empty() {
+    if secret.trim().is_empty() {
         bail!("the secret of {owner} in {place} is empty");
     }
     Ok(secret.to_owned())
@@ -61,7 +61,9 @@ mod tests {
             read(&SecretSource::File(path.clone()), "header a")
         };
         assert_eq!(read("\u{feff}hunter2\r\n").unwrap(), "hunter2");
-        assert!(read("\n").unwrap_err().to_string().ends_with("is empty"));
+        for blank in ["\n", " \t\n"] {
+            assert!(read(blank).unwrap_err().to_string().ends_with("is empty"));
+        }
     }
 
     #[test]

@@ -12,11 +12,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
-use logmill_engine::{BoxError, HttpClient, HttpError, HttpRequest, HttpResponse};
+use logmill_engine::{BodyCut, BoxError, HttpClient, HttpError, HttpRequest, HttpResponse};
 use logmill_model::Secret;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::CONTENT_LENGTH;
 use reqwest::redirect::Policy;
-use reqwest::{Client, ClientBuilder, Request, Response};
+use reqwest::{Client, ClientBuilder, Method, Request, Response};
 use tokio::time::{Instant, timeout_at};
 
 use crate::limits::{CONNECT_TIME_MAX, IDLE_CONNECTION_TIME, IDLE_CONNECTIONS_MAX};
@@ -67,10 +68,15 @@ impl Requests {
 
     /// Sends a request, and reads its response up to the request's size limit.
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let HttpRequest { method, url, headers, body, allow_private, .. } = request;
+        let HttpRequest { method, url, mut headers, body, allow_private, .. } = request;
         let HttpRequest { time_max, response_bytes_max, large_bodies, .. } = request;
         if !allow_private && let Some(address) = address::from_url(&url) {
             address::check(address).map_err(|error| HttpError::Unreachable(error.to_string()))?;
+        }
+
+        // The library omits the length of an empty body, and many servers then respond with 411.
+        if body.is_empty() && method != Method::GET && method != Method::HEAD {
+            headers.insert(CONTENT_LENGTH, 0.into());
         }
 
         let pool = if allow_private { &self.private } else { &self.public };
@@ -89,7 +95,10 @@ impl Requests {
         let mut permit = None;
         // The rest of a longer body is not read. A body that is cut off or times out is not an
         // error, because the status has arrived.
-        while body.len() <= response_bytes_max {
+        response.cut = loop {
+            if body.len() > response_bytes_max {
+                break Some(BodyCut::TooLarge);
+            }
             if let Some(large_bodies) = &large_bodies
                 && body.len() > HttpRequest::SMALL_BODY_BYTES
                 && permit.is_none()
@@ -101,15 +110,12 @@ impl Requests {
             }
             match timeout_at(deadline, upstream.chunk()).await {
                 Ok(Ok(Some(chunk))) => body.extend_from_slice(&chunk),
-                Ok(Ok(None)) => break,
-                Ok(Err(_)) | Err(_) => {
-                    response.is_truncated = true;
-                    break;
-                }
+                Ok(Ok(None)) => break None,
+                Ok(Err(_)) => break Some(BodyCut::Incomplete),
+                Err(_) => break Some(BodyCut::TimedOut),
             }
-        }
+        };
 
-        response.is_truncated |= body.len() > response_bytes_max;
         body.truncate(response_bytes_max);
         response.body = body.into();
         Ok(response)

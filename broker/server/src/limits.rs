@@ -45,6 +45,7 @@ pub(crate) const SPANS_SENT_MAX: usize = 1024;
 /// Maximum size of token files, PEM files and the like, in bytes.
 pub(crate) const SMALL_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
+const _: () = assert!(logmill_engine::REQUESTS_FINISH_MAX.as_secs() < SETTLE_DEADLINE.as_secs());
 const _: () = assert!(
     SETTLE_DEADLINE.as_secs() + 2 * GOODBYE_DEADLINE.as_secs() < SHUTDOWN_DEADLINE.as_secs()
 );

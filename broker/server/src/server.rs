@@ -21,7 +21,7 @@ use logmill_wire::Protocol;
 use parking_lot::Mutex;
 use quinn::VarInt;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{error, info, warn};
 
@@ -423,8 +423,9 @@ impl Server {
         Err(Error::Journal(failure))
     }
 
-    /// Stops accepting work, finishes running work, seals the journal, responds to in-flight
-    /// requests, and closes all connections with a reason. Takes at most ten seconds.
+    /// Finishes the outgoing HTTP requests in flight, stops accepting work, finishes running work,
+    /// seals the journal, responds to in-flight requests, and closes all connections with a reason.
+    /// Takes at most ten seconds.
     ///
     /// # Errors
     /// [`Error::Unsettled`] when the engine did not stop in time; [`Error::Engine`] when the
@@ -454,7 +455,9 @@ impl Server {
         }
 
         let engine = self.engine.take();
+        let deadline = Instant::now() + limits::SETTLE_DEADLINE;
         if let Some(engine) = &engine {
+            engine.finish_requests().await;
             engine.suspend_queue_lifetimes();
         }
         self.phase.send_replace(Phase::Stopping);
@@ -464,7 +467,7 @@ impl Server {
                 None => Ok(()),
             }
         };
-        let settled = timeout(limits::SETTLE_DEADLINE, settled).await;
+        let settled = timeout_at(deadline, settled).await;
 
         self.close_connections().await;
         match settled {

@@ -195,6 +195,10 @@ impl Shards {
             () = close.cancelled() => None,
         };
 
+        // Clients are served meanwhile, so this does not lengthen their wait for the next owner.
+        if failure.is_none() && self.cluster.impairment().is_none() {
+            engine.finish_requests().await;
+        }
         engine.suspend_queue_lifetimes();
         self.service.set_shard(shard, None);
         // After a failure, in-flight requests have no outcome: clients retry with the next owner.

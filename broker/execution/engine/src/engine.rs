@@ -636,6 +636,16 @@ impl Engine {
         }
     }
 
+    /// Stops sending HTTP requests, and waits a few seconds at most until the results of those in
+    /// flight are committed. Call it before a [shutdown](Self::shutdown), which cancels them so that
+    /// they are sent again. Clients are served as usual meanwhile.
+    pub async fn finish_requests(&self) {
+        tokio::select! {
+            () = self.0.supervisor.lane_services().outbox.finish() => {}
+            _ = self.failed() => {}
+        }
+    }
+
     /// Stops deleting queues whose lifetime has ended. Call it before closing the connections for a shutdown,
     /// which would otherwise delete the durable auto-delete queues that they consume.
     pub fn suspend_queue_lifetimes(&self) {

@@ -54,9 +54,12 @@ pub use logmill_log::{
 pub use logmill_matching::{InvalidFilterPolicy, check_filter_policy};
 pub use logmill_runtime::Error as RuntimeError;
 pub use logmill_runtime::lanes::call::BeforeCall;
+pub use logmill_runtime::limits::REQUESTS_FINISH_MAX;
 pub use logmill_runtime::modules::crash_reports::report_crash;
 pub use logmill_runtime::outbox::format::{WebhookDelivery, WebhookFormat, WebhookFormatFactory};
-pub use logmill_runtime::outbox::{BoxError, HttpClient, HttpError, HttpRequest, HttpResponse};
+pub use logmill_runtime::outbox::{
+    BodyCut, BoxError, HttpClient, HttpError, HttpRequest, HttpResponse,
+};
 pub use logmill_runtime::queues::sessions::SessionRole;
 pub use logmill_runtime::queues::takeover::{LeaseAction, LeaseChange, TransferAttempt};
 pub use logmill_runtime::queues::{QueuedRecord, RetryPosition};

@@ -276,6 +276,42 @@ async fn a_record_that_is_rejected_or_fails_too_often_is_a_dead_letter_and_can_b
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_conflict_is_retried_only_if_the_record_may_have_been_sent_before() {
+    let mut bench = Bench::new(|body, before| match (body, before) {
+        ("slow", 0) => Some(TIMED_OUT),
+        ("slow", 1) | ("conflicting", _) => Some(409),
+        ("interrupted", _) => None,
+        _ => Some(200),
+    })
+    .await;
+    bench.produce(&[("a", "first")]).await;
+    bench.sent(1).await;
+    bench.produce(&[("a", "slow"), ("b", "conflicting")]).await;
+    assert_eq!(bench.outcomes(3).await, (2, 1));
+    assert_eq!(bench.sent(5).await.len(), 5);
+
+    bench.produce(&[("c", "interrupted")]).await;
+    bench.sent(6).await;
+    bench.restart(|_, before| Some(if before == 0 { 409 } else { 200 })).await;
+    assert_eq!(bench.outcomes(4).await, (3, 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_request_starts_once_the_running_ones_are_being_finished() {
+    let mut bench = Bench::new(|_, _| Some(200)).await;
+    bench.produce(&[("a", "1")]).await;
+    bench.sent(1).await;
+    bench.engine.finish_requests().await;
+    assert_eq!(bench.engine.reports().describe(&hook()).unwrap().counts.done, 1);
+
+    bench.produce(&[("a", "2")]).await;
+    let before = bench.sent.clone();
+    bench.restart(|_, _| Some(200)).await;
+    assert_eq!(bodies(&bench.sent(1).await), ["2"]);
+    assert_eq!(bodies(&before.borrow()), ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restart_resends_in_flight_records_without_counting_an_attempt() {
     let mut bench = Bench::new(|_, _| None).await;
     bench.produce(&[("a", "1"), ("b", "2")]).await;

@@ -102,6 +102,13 @@ pub(crate) const PROBE_MS_MAX: u64 = HttpLimits::TIMEOUT_MS_DEFAULT;
 pub(crate) const SEND_BYTES_PER_SECOND_MIN: usize = 128 << 10;
 /// The maximum number of bytes of a response's body that are read to explain a failure.
 pub(crate) const RESPONSE_QUOTED_BYTES_MAX: usize = 1024;
+/// The size of the largest HTTP response whose secrets are masked in an async task, in bytes.
+pub(crate) const RESPONSE_INLINE_BYTES_MAX: usize = 16 << 10;
+/// The maximum number of HTTP responses that a shard decompresses or masks on blocking threads at
+/// once.
+pub(crate) const RESPONSE_CLEANERS_MAX: usize = 4;
+/// How long a shutdown waits for the HTTP requests in flight, and for the commits of their results.
+pub const REQUESTS_FINISH_MAX: Duration = Duration::from_secs(5);
 /// The backoff after the first failure of a module's HTTP request, in milliseconds.
 pub(crate) const REQUEST_BACKOFF_MS_FIRST: u64 = 1_000;
 /// The maximum backoff after a failure of a module's HTTP request, in milliseconds.

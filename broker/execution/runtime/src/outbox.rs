@@ -7,11 +7,16 @@
 //!
 //! A module's [HTTP calls](crate::calls), whose responses return to its handler, have a sender of
 //! their own. It shares the limits of the sender of the module's other requests.
+//!
+//! Before a shutdown, the outbox [finishes](Outbox::finish) the tries in flight, so that they are
+//! not repeated.
 
 mod adaptive_rate;
 mod breaker;
 pub(crate) mod calls;
+mod cleaning;
 mod cloud_events;
+pub mod decompression;
 pub(crate) mod flow;
 pub mod format;
 mod gate;
@@ -36,10 +41,15 @@ use logmill_matching::InvalidExpression;
 use logmill_model::{DeploymentName, Secret};
 use logmill_state::secrets_key::{Secrets, SecretsKeyError};
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
-use crate::limits::{SEND_BYTES_PER_SECOND_MIN, SENDING_KIB_MAX};
+use crate::limits::{REQUESTS_FINISH_MAX, SEND_BYTES_PER_SECOND_MIN, SENDING_KIB_MAX};
+use cleaning::ResponseCleaner;
 use format::WebhookFormatFactory;
 use gate::Hosts;
+use masking::Masker;
 
 /// The longest sleep of a sender before it reads the clock again, since that may have been
 /// adjusted.
@@ -111,8 +121,21 @@ pub struct HttpResponse {
     pub headers: HeaderMap,
     /// The body, up to the request's `response_bytes_max`.
     pub body: Bytes,
-    /// Whether the body was truncated or incomplete.
-    pub is_truncated: bool,
+    /// Why `body` is only the start of the response's body; `None` if it is all of it.
+    pub cut: Option<BodyCut>,
+}
+
+/// The reason why a response lacks a part of its body.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BodyCut {
+    /// The body is larger than the request's `response_bytes_max`.
+    TooLarge,
+    /// The request's time ran out while the body was being read.
+    TimedOut,
+    /// The receiver stopped sending before the end of the body.
+    Incomplete,
+    /// The body cannot be decompressed, for this reason.
+    Corrupt(String),
 }
 
 /// The reason why an HTTP request got no response.
@@ -143,6 +166,9 @@ pub enum SetupError {
     Denied(BoxError),
     #[error("secret {0} not readable: {1}")]
     UnreadableSecret(String, BoxError),
+    /// The secret with this name and source is empty, or has only white space.
+    #[error("secret {0} is empty; put its value into {1}")]
+    EmptySecret(String, String),
     #[error(transparent)]
     Header(#[from] InvalidHeader),
     /// The stored secrets of this webhook cannot be decrypted.
@@ -173,6 +199,11 @@ pub struct Outbox {
     /// Limits the total size of the records and HTTP calls that all senders are sending. Each
     /// permit stands for one KiB.
     memory: Arc<Semaphore>,
+    cleaner: ResponseCleaner,
+    /// Canceled once no further try may start, because the shard is about to shut down.
+    closing: CancellationToken,
+    /// Has a token for each try from its start until its result is durable or discarded.
+    unfinished: TaskTracker,
 }
 
 impl Outbox {
@@ -182,7 +213,42 @@ impl Outbox {
         formats: Vec<Arc<dyn WebhookFormatFactory>>,
     ) -> Self {
         let memory = Arc::new(Semaphore::new(SENDING_KIB_MAX as usize));
-        Self { client, secrets, formats, hosts: Hosts::default(), memory }
+        Self {
+            client,
+            secrets,
+            formats,
+            hosts: Hosts::default(),
+            memory,
+            cleaner: ResponseCleaner::new(),
+            closing: CancellationToken::new(),
+            unfinished: TaskTracker::new(),
+        }
+    }
+
+    /// Starts no further tries, and waits until the results of those in flight are durable, for at
+    /// most [`REQUESTS_FINISH_MAX`]. The lanes must keep running meanwhile, since they commit these
+    /// results.
+    pub async fn finish(&self) {
+        self.closing.cancel();
+        self.unfinished.close();
+        if timeout(REQUESTS_FINISH_MAX, self.unfinished.wait()).await.is_err() {
+            let requests = self.unfinished.len();
+            tracing::warn!(
+                requests,
+                "HTTP requests did not finish in time, and will be sent again"
+            );
+        }
+    }
+
+    /// Makes one try of a request. The response is decompressed, and its secrets are masked.
+    async fn send(
+        &self,
+        client: &dyn HttpClient,
+        request: HttpRequest,
+        masker: &Arc<Masker>,
+    ) -> Result<HttpResponse, HttpError> {
+        let bytes_max = request.response_bytes_max;
+        self.cleaner.clean(client.send(request).await?, bytes_max, masker).await
     }
 
     fn client(&self) -> Result<Arc<dyn HttpClient>, SetupError> {

@@ -35,17 +35,20 @@ async fn send_with(
     url: String,
     allow_private: bool,
 ) -> Result<HttpResponse, HttpError> {
-    let request = HttpRequest {
-        method: reqwest::Method::POST,
+    client.send(HttpRequest { allow_private, ..request(&url) }).await
+}
+
+fn request(url: &str) -> HttpRequest {
+    HttpRequest {
+        method: Method::POST,
         url: url.parse().unwrap(),
         headers: reqwest::header::HeaderMap::new(),
         body: "body".into(),
-        allow_private,
+        allow_private: true,
         time_max: Duration::from_millis(500),
         response_bytes_max: 10,
         large_bodies: None,
-    };
-    client.send(request).await
+    }
 }
 
 #[tokio::test]
@@ -58,27 +61,29 @@ async fn a_private_address_is_reached_only_with_a_grant() {
         assert!(why.contains("is not a public address"), "{host}: {why}");
     }
     let response = send(format!("http://localhost:{port}/"), true).await.unwrap();
-    assert_eq!(
-        (response.status, &response.body[..], response.is_truncated),
-        (200, &b"ok"[..], false)
-    );
+    assert_eq!((response.status, &response.body[..], response.cut), (200, &b"ok"[..], None));
 }
 
 #[tokio::test]
 async fn responses_are_limited_in_time_and_size() {
+    let cut = |cut| Ok((200, Some(cut)));
     for (response, closes, expected) in [
         (&b""[..], false, Err(HttpError::TimedOut)),
         (b"HTTP/1.1 200 OK\r\n", false, Err(HttpError::TimedOut)),
         // A body that never ends.
-        (b"HTTP/1.1 200 OK\r\ncontent-length: 99999\r\n\r\n12345678901234", false, Ok((200, true))),
+        (
+            b"HTTP/1.1 200 OK\r\ncontent-length: 99999\r\n\r\n12345678901234",
+            false,
+            cut(BodyCut::TooLarge),
+        ),
         // A body that is cut off or stalls after the status has arrived.
-        (b"HTTP/1.1 200 OK\r\ncontent-length: 99999\r\n\r\n123", true, Ok((200, true))),
-        (b"HTTP/1.1 200 OK\r\ncontent-length: 99999\r\n\r\n123", false, Ok((200, true))),
-        (b"HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1/\r\n\r\n", true, Ok((302, false))),
+        (b"HTTP/1.1 200 OK\r\ncontent-length: 99999\r\n\r\n123", true, cut(BodyCut::Incomplete)),
+        (b"HTTP/1.1 200 OK\r\ncontent-length: 99999\r\n\r\n123", false, cut(BodyCut::TimedOut)),
+        (b"HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1/\r\n\r\n", true, Ok((302, None))),
     ] {
         let address = receiver(response, closes).await;
         let response = send(format!("http://{address}/"), true).await;
-        assert_eq!(response.map(|response| (response.status, response.is_truncated)), expected);
+        assert_eq!(response.map(|response| (response.status, response.cut)), expected);
     }
     let reset = receiver(b"", true).await;
     assert!(matches!(send(format!("http://{reset}/"), true).await, Err(HttpError::Failed(_))));
@@ -125,6 +130,26 @@ async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> String {
         head.push(stream.read_u8().await.unwrap());
     }
     String::from_utf8(head).unwrap()
+}
+
+#[tokio::test]
+async fn an_empty_body_has_a_length_unless_the_method_takes_no_body() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    let client = Requests::new(None);
+    for (method, has_length) in
+        [("POST", true), ("PUT", true), ("PATCH", true), ("DELETE", true), ("GET", false)]
+    {
+        let empty = HttpRequest {
+            method: method.parse().unwrap(),
+            body: "".into(),
+            time_max: Duration::from_secs(30),
+            ..request(&url)
+        };
+        let receiving = async { read_head(&mut listener.accept().await.unwrap().0).await };
+        let (_, head) = tokio::join!(client.send(empty), receiving);
+        assert_eq!(head.contains("content-length: 0\r\n"), has_length, "{head}");
+    }
 }
 
 async fn listen_as_proxy() -> (TcpListener, Proxy) {
@@ -179,7 +204,7 @@ async fn a_proxy_gets_an_address_and_tls_verifies_the_name() {
         (tunnel, request, stream)
     });
     let client = ProxyClient::with_tls(&proxy, true, &Arc::new(trust));
-    let request = Request::new(reqwest::Method::GET, "https://localhost/hook".parse().unwrap());
+    let request = Request::new(Method::GET, "https://localhost/hook".parse().unwrap());
     let deadline = Instant::now() + Duration::from_secs(30);
     assert_eq!(client.execute(request, deadline).await.unwrap().status().as_u16(), 204);
     let (tunnel, request, _stream) = serving.await.unwrap();

@@ -22,6 +22,7 @@ use logmill_state::internal::{CallHistory, CallState, RecordPosition};
 use logmill_state::store::LaneState;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::history::key_material;
 use super::sweep::ObsoleteHistory;
@@ -37,6 +38,8 @@ pub struct PendingCalls {
     /// The number of tries in flight, including those that an earlier version of the deployment has
     /// begun.
     in_flight: watch::Sender<usize>,
+    /// Whether no further try starts, because the shard is about to shut down.
+    is_closed: AtomicBool,
 }
 
 #[derive(Default)]
@@ -72,6 +75,9 @@ struct PendingCall {
     call: Arc<OutgoingCall>,
     tries: Tries,
     progress: Progress,
+    /// Makes a shutdown wait for the call, from the start of a try until that fails or its result
+    /// is durable.
+    unfinished: Option<TaskTrackerToken>,
 }
 
 enum Progress {
@@ -289,6 +295,12 @@ impl PendingCalls {
         }
     }
 
+    /// Whether the sender has stopped for a shutdown. Lanes then handle no new records: after a
+    /// restart, the calls of those would count as possibly arrived, although none was sent.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+
     /// Returns the result of a record's call with this ticket, if it has arrived.
     pub(crate) fn result(&self, record: RecordPosition, ticket: u32) -> Option<CallResult> {
         let inner = self.inner.lock();
@@ -346,6 +358,11 @@ impl PendingCalls {
         self.queued.subscribe()
     }
 
+    /// Notes that the sender has [stopped for a shutdown](Self::is_closed).
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
     /// Returns when a call to one of these hosts can next be tried.
     pub(crate) fn next_try(&self, hosts: &[String], choice: Choice, now: Timestamp) -> NextTry {
         let inner = self.inner.lock();
@@ -358,12 +375,14 @@ impl PendingCalls {
         }
     }
 
-    /// Takes a call to one of these hosts for a try; `None` if none is due.
+    /// Takes a call to one of these hosts for a try; `None` if none is due. The call keeps the
+    /// token `unfinished` until it is requeued or forgotten.
     pub(crate) fn take(
         &self,
         hosts: &[String],
         choice: Choice,
         now: Timestamp,
+        unfinished: TaskTrackerToken,
     ) -> Option<TakenCall> {
         let mut inner = self.inner.lock();
         let QueuePlace { due, id, record } = inner.choose(hosts, choice, now)?;
@@ -371,8 +390,9 @@ impl PendingCalls {
             return None;
         }
         inner.set_progress(record, Progress::Sending);
-        let PendingCall { call, tries, .. } = &inner.calls[&record];
-        Some(TakenCall { id, call: Arc::clone(call), tries: tries.clone() })
+        let pending = inner.calls.get_mut(&record)?;
+        pending.unfinished = Some(unfinished);
+        Some(TakenCall { id, call: Arc::clone(&pending.call), tries: pending.tries.clone() })
     }
 
     /// Hands back a call whose try has failed, with its updated tries, to be tried again at the
@@ -381,6 +401,7 @@ impl PendingCalls {
         let mut inner = self.inner.lock();
         if let Some(pending) = inner.sending(&taken) {
             pending.tries = taken.tries;
+            pending.unfinished = None;
             inner.set_progress(taken.call.record, Progress::Queued { due });
             self.queued.send_replace(());
         }
@@ -461,6 +482,7 @@ impl Inner {
             // cannot starve the retries.
             progress: Progress::Queued { due: call.since },
             call: Arc::new(call),
+            unfinished: None,
         };
         self.calls.insert(record, pending);
         self.link(record);
@@ -574,6 +596,7 @@ fn result_bytes(result: &CallResult) -> usize {
 #[cfg(test)]
 mod tests {
     use logmill_model::{CallResponse, TopicId};
+    use tokio_util::task::TaskTracker;
 
     use super::*;
 
@@ -608,7 +631,7 @@ mod tests {
     }
 
     fn take(calls: &PendingCalls) -> Option<TakenCall> {
-        calls.take(&["a:443".to_owned()], Choice::LongestDue, NOW)
+        calls.take(&["a:443".to_owned()], Choice::LongestDue, NOW, TaskTracker::new().token())
     }
 
     fn response(bytes: usize) -> CallResult {
@@ -629,6 +652,21 @@ mod tests {
 
         calls.answer(&in_flight, response(0));
         assert_eq!(calls.inbox(LANE).answered(), [(record(0), 1)]);
+    }
+
+    #[test]
+    fn a_try_is_unfinished_until_it_fails_or_its_result_is_durable() {
+        let (calls, unfinished) = (PendingCalls::default(), TaskTracker::new());
+        let hosts = ["a:443".to_owned()];
+        let take = || calls.take(&hosts, Choice::LongestDue, NOW, unfinished.token()).unwrap();
+        calls.replace(record(0), Some(outgoing(0, 1)));
+        calls.requeue(take(), NOW);
+        assert!(unfinished.is_empty());
+
+        calls.answer(&take(), response(0));
+        assert_eq!(unfinished.len(), 1);
+        calls.replace(record(0), Some(outgoing(0, 2)));
+        assert!(unfinished.is_empty());
     }
 
     #[test]

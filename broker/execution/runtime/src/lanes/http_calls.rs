@@ -115,7 +115,8 @@ pub(super) struct LaneHttpCalls {
     /// When the obsolete histories get a run of their own, if no other run has deleted them by
     /// then. `None` if there are none.
     delete_at: Option<Instant>,
-    /// Whether so many records wait for HTTP calls that the lane reads no new ones.
+    /// Whether the lane reads no new records, because too many wait for HTTP calls, or because no
+    /// further call is sent before a shutdown.
     pub(super) is_saturated: bool,
 }
 
@@ -175,7 +176,9 @@ impl Lane {
         let calling = self.drivers.calling_records();
         // Between the two limits nothing changes, so that each read of the source serves many
         // records.
-        if is_at_http_call_limit(calling, self.store.state.bytes(), self.context.max_state_bytes) {
+        if is_at_http_call_limit(calling, self.store.state.bytes(), self.context.max_state_bytes)
+            || self.context.deployment_store.calls.is_closed()
+        {
             self.http_calls.is_saturated = true;
         } else if calling <= CALLING_RECORDS_RESUME {
             self.http_calls.is_saturated = false;

@@ -5,6 +5,7 @@
 //! deployment's other requests. Their tries cost no commit: the state of the retries is in memory,
 //! and starts over after a restart of the broker.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,18 +24,15 @@ use tokio::time::timeout;
 use super::breaker::Health;
 use super::flow::{Flow, Permit};
 use super::gate::{Entered, Gate};
-use super::masking::mask;
 use super::module_requests::ModuleRequests;
 use super::outcome::{Outcome, had_no_effect};
 use super::request_key::RequestKeys;
-use super::{HttpClient, HttpError, HttpResponse, Outbox, WAIT_MAX};
+use super::{BodyCut, HttpClient, HttpError, HttpResponse, Outbox, WAIT_MAX};
 use crate::StateError;
 use crate::calls::pending::{Choice, NextTry, OutgoingCall, PendingCalls, TakenCall, TryInFlight};
 use crate::lanes::deployment_store::SendAlone;
 use crate::lanes::status::SharedStatus;
 use crate::limits::{CALL_RETRY_AFTER_MS_MAX, LANE_RETRY_WAIT, SENDER_KIB_MAX};
-
-const CONFLICT: u16 = 409;
 
 /// Sends the HTTP calls of one deployment version.
 ///
@@ -83,9 +81,15 @@ enum TryResult {
 
 impl CallSender {
     /// Sends the pending calls until the future is dropped. Returns at once if the deployment may
-    /// call no host.
+    /// call no host. Starts no try once the outbox is closing.
     pub(crate) async fn run(self: Arc<Self>) {
-        join_all(self.requests.gates().map(|gate| self.serve(gate))).await;
+        if self.requests.gates().len() == 0 {
+            return;
+        }
+        let serving = join_all(self.requests.gates().map(|gate| self.serve(gate)));
+        self.outbox.closing.run_until_cancelled(serving).await;
+        self.calls.close();
+        pending().await
     }
 
     /// Returns a function that sends a call for which no lane waits, as a repair needs. That shares
@@ -121,16 +125,21 @@ impl CallSender {
         }
     }
 
-    /// Starts a try whenever a call to the host of this `gate` is due and has its permits. Never
-    /// returns.
+    /// Starts a try whenever a call to the host of this `gate` is due and has its permits.
+    /// Returns only if the outbox is closing.
     async fn serve(self: &Arc<Self>, gate: &Arc<Gate>) {
         let hosts = self.requests.hosts_behind(gate);
         let mut changes = self.calls.subscribe();
         loop {
             let choice = self.wait_until_due(gate, &hosts, &mut changes).await;
             let Some(permits) = self.acquire(gate).await else { continue };
+            // The token comes first, so that a shutdown either waits for this try or prevents it.
+            let unfinished = self.outbox.unfinished.token();
+            if self.outbox.closing.is_cancelled() {
+                return;
+            }
             let now = self.clock.now();
-            let Some(taken) = self.calls.take(&hosts, choice, now) else { continue };
+            let Some(taken) = self.calls.take(&hosts, choice, now, unfinished) else { continue };
             let admitted = gate.breaker().admit(now, taken.tries.tried_ts());
             if let Err(after_ms) = admitted {
                 self.calls.requeue(taken, now.plus_ms(after_ms));
@@ -221,19 +230,15 @@ impl CallSender {
             }
         };
         request.prepare_try(&self.keys.derive(call.key_material.as_bytes()));
-        // One more byte tells a body that is too large from one that is incomplete.
-        request.response_bytes_max = call.response_bytes_max + 1;
+        request.response_bytes_max = call.response_bytes_max;
         request.large_bodies = Some(Arc::clone(&self.large_bodies));
 
         attempt.begin();
         permits.flow.spend_tokens();
         let sent_in = gate.begin();
-        let mut result = self.client.send(request).await;
-        if let Ok(response) = &mut result {
-            self.requests.secrets().for_each(|secret| mask(response, secret));
-        }
+        let result = self.outbox.send(&*self.client, request, &self.requests.masker).await;
         let now = self.clock.now();
-        let mut outcome = Outcome::from_response(&result, now);
+        let mut outcome = Outcome::from_response(&result, tries.may_have_arrived, now);
         // For a call, a redirect is an ordinary response that the handler may follow. It must not
         // open the host's breaker.
         if matches!(result, Ok(HttpResponse { status: 300..=399, .. })) {
@@ -241,12 +246,16 @@ impl CallSender {
         }
         gate.report(sent_in, &outcome, now);
 
+        let summary =
+            result.as_ref().map_or_else(|_| outcome.detail.clone(), HttpResponse::summary);
         match classify(call, tries.may_have_arrived, result, outcome.detail) {
             TryResult::Final(result) => attempt.answer(result),
             TryResult::Retry(failure) if tries.count + 1 >= self.retries.max_tries => {
                 attempt.answer(Err(failure));
             }
-            TryResult::Retry(failure) => attempt.retry(failure, outcome.result, now),
+            TryResult::Retry(failure) => {
+                attempt.retry(CallFailure { reason: summary, ..failure }, outcome.result, now);
+            }
         }
     }
 }
@@ -274,17 +283,13 @@ impl UnfinishedTry<'_> {
     }
 
     /// Queues the call to be tried again after its backoff, or after the delay that the receiver
-    /// has requested if that is longer.
+    /// has requested if that is longer. The failure's reason must not quote the response.
     fn retry(mut self, failure: CallFailure, result: AttemptResult, now: Timestamp) {
         let Some(mut taken) = self.taken.take() else { return };
         let tries = &mut taken.tries;
         tries.count += 1;
         tries.may_have_arrived = failure.may_have_arrived;
-        let reason = match failure.status {
-            Some(status) => format!("the receiver responded with {status}"),
-            None => failure.reason,
-        };
-        tries.last = Some((now, reason));
+        tries.last = Some((now, failure.reason));
 
         let jitter = mix(now.0, taken.call.record.offset.0, tries.count);
         let mut wait_ms = self.sender.retries.backoff.wait_ms(tries.count, jitter);
@@ -324,30 +329,29 @@ fn classify(
     };
     let status = response.status;
     let failure = |reason| CallFailure { reason, status: Some(status), may_have_arrived };
-    if CallResponse::is_retried(status) {
+    if response.is_temporary(was_uncertain) {
         return TryResult::Retry(failure(detail));
     }
 
     // This rejection says nothing about the earlier try, so the handler must not conclude that the
     // call has had no effect.
     if CallResponse::is_rejection(status) && was_uncertain && !call.is_safe {
-        // The receiver is probably still working on that try.
-        if status == CONFLICT {
-            return TryResult::Retry(failure(detail));
-        }
         return TryResult::Final(Err(failure(format!(
             "{detail}; an earlier try may have arrived"
         ))));
     }
-    if response.body.len() > call.response_bytes_max {
-        return TryResult::Final(Err(failure(format!(
-            "the response is too large: the responses of one record may have at most {} bytes together",
-            HttpCall::RESPONSE_BYTES_MAX
-        ))));
-    }
-    if response.is_truncated {
-        let reason = format!("the receiver responded with {status}, but the body was incomplete");
-        return TryResult::Retry(failure(reason));
+    match response.cut {
+        None => {}
+        Some(BodyCut::TooLarge) => {
+            return TryResult::Final(Err(failure(format!(
+                "the response is too large: the responses of one record may have at most {} bytes together",
+                HttpCall::RESPONSE_BYTES_MAX
+            ))));
+        }
+        Some(BodyCut::Corrupt(_)) => return TryResult::Final(Err(failure(response.summary()))),
+        Some(BodyCut::TimedOut | BodyCut::Incomplete) => {
+            return TryResult::Retry(failure(response.summary()));
+        }
     }
 
     let headers = response.headers.iter();
@@ -368,7 +372,7 @@ mod tests {
     }
 
     fn next(is_safe: bool, was_uncertain: bool, result: Result<HttpResponse, HttpError>) -> Next {
-        let call = OutgoingCall { is_safe, response_bytes_max: 2, ..OutgoingCall::example() };
+        let call = OutgoingCall { is_safe, ..OutgoingCall::example() };
         match classify(&call, was_uncertain, result, String::new()) {
             TryResult::Final(Ok(_)) => Next::Response,
             TryResult::Final(Err(failure)) => Next::Failure(failure.may_have_arrived),
@@ -403,14 +407,34 @@ mod tests {
         assert_eq!(next(false, true, status(402)), Next::Failure(true));
         assert_eq!(next(false, true, status(429)), Next::Retry(true));
         assert_eq!(next(true, true, status(404)), Next::Response);
+        assert_eq!(next(true, true, status(409)), Next::Retry(true));
     }
 
     #[test]
     fn a_handler_never_gets_a_part_of_a_body() {
-        let cut = |body: &'static str| {
-            Ok(HttpResponse { body: body.into(), is_truncated: true, ..status(200).unwrap() })
-        };
-        assert_eq!(next(false, false, cut("ab")), Next::Retry(true));
-        assert_eq!(next(false, false, cut("abc")), Next::Failure(true));
+        for (cut, expected) in [
+            (BodyCut::TimedOut, Next::Retry(true)),
+            (BodyCut::Incomplete, Next::Retry(true)),
+            (BodyCut::TooLarge, Next::Failure(true)),
+            (BodyCut::Corrupt(String::new()), Next::Failure(true)),
+        ] {
+            let response = HttpResponse { cut: Some(cut), ..status(200).unwrap() };
+            assert_eq!(next(false, false, Ok(response)), expected);
+        }
+    }
+
+    #[test]
+    fn a_timeout_during_the_body_is_reported_as_a_timeout() {
+        let response = HttpResponse { cut: Some(BodyCut::TimedOut), ..status(200).unwrap() };
+        let result = classify(&OutgoingCall::example(), false, Ok(response), String::new());
+        let TryResult::Retry(CallFailure { reason, .. }) = result else { panic!("{result:?}") };
+        assert!(reason.starts_with("request timed out while reading the body"), "{reason}");
+    }
+
+    #[test]
+    fn a_rejection_with_retry_after_is_retried() {
+        let mut response = status(403).unwrap();
+        response.headers.insert(http::header::RETRY_AFTER, 1.into());
+        assert_eq!(next(false, false, Ok(response)), Next::Retry(false));
     }
 }

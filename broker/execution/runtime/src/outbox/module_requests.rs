@@ -16,6 +16,7 @@ use logmill_model::{
 };
 
 use super::gate::{Gate, gate_name};
+use super::masking::Masker;
 use super::{HttpRequest, Outbox, SetupError};
 use crate::limits::RESPONSE_QUOTED_BYTES_MAX;
 
@@ -24,6 +25,7 @@ pub struct ModuleRequests {
     access: HttpAccess,
     /// The values of the granted secrets, by the names that the module uses.
     secrets: BTreeMap<String, Secret>,
+    pub(super) masker: Arc<Masker>,
     /// The gate of each granted host, by its [name](gate_name).
     gates: BTreeMap<String, Arc<Gate>>,
     timeout: Duration,
@@ -33,7 +35,8 @@ impl ModuleRequests {
     /// Reads the granted secrets, and creates a gate for each granted host.
     ///
     /// # Errors
-    /// Fails if outbound HTTP is disabled, if a host is denied, or if a secret is unreadable.
+    /// Fails if outbound HTTP is disabled, if a host is denied, or if a secret is unreadable or
+    /// empty.
     pub fn new(
         grants: &HttpGrants,
         limits: HttpLimits,
@@ -48,15 +51,19 @@ impl ModuleRequests {
         let secrets = grants.secrets.iter().map(|(name, source)| {
             let read = client.read_secret(source);
             let secret = read.map_err(|why| SetupError::UnreadableSecret(name.clone(), why))?;
+            if secret.expose().trim_ascii().is_empty() {
+                return Err(SetupError::EmptySecret(name.clone(), source.clone()));
+            }
             Ok((name.clone(), secret))
         });
-        let secrets = secrets.collect::<Result<_, SetupError>>()?;
+        let secrets = secrets.collect::<Result<BTreeMap<_, _>, SetupError>>()?;
+        let masker = Arc::new(Masker::new(secrets.values().map(Secret::expose)));
 
         let hosts = access.hosts.iter();
         let gates =
             hosts.map(|host| (gate_name(host).to_owned(), Arc::new(outbox.hosts.gate(host))));
         let timeout = Duration::from_millis(limits.effective_timeout_ms());
-        Ok(Self { gates: gates.collect(), access, secrets, timeout })
+        Ok(Self { gates: gates.collect(), access, secrets, masker, timeout })
     }
 
     pub(super) fn gates(&self) -> impl ExactSizeIterator<Item = &Arc<Gate>> {
@@ -66,11 +73,6 @@ impl ModuleRequests {
     /// Returns the granted hosts, as `HOST:PORT`, that share this gate.
     pub(super) fn hosts_behind(&self, gate: &Gate) -> Vec<String> {
         self.access.hosts.iter().filter(|host| gate.is_for(host)).cloned().collect()
-    }
-
-    /// Returns the secrets that must be masked in each response.
-    pub(super) fn secrets(&self) -> impl Iterator<Item = &[u8]> {
-        self.secrets.values().map(Secret::expose)
     }
 
     /// Builds the request that a record of `_requests` encodes, and returns it with the gate of its
@@ -146,6 +148,8 @@ mod tests {
         fn read_secret(&self, source: &str) -> Result<Secret, BoxError> {
             match source {
                 "env:TOKEN" => Ok(Secret::new("hunter2")),
+                "file:empty" => Ok(Secret::new("")),
+                "file:blank" => Ok(Secret::new(" \t")),
                 _ => Err(format!("{source} is missing").into()),
             }
         }
@@ -157,6 +161,17 @@ mod tests {
             hosts: vec!["a.com".to_owned()],
             allow_private: false,
             secrets: vec![("token".to_owned(), secret.to_owned())],
+        }
+    }
+
+    #[test]
+    fn an_empty_secret_is_rejected() {
+        let secrets = logmill_state::secrets_key::Secrets(None);
+        let outbox = Outbox::new(Some(Arc::new(Client)), secrets, Vec::new());
+        for source in ["file:empty", "file:blank"] {
+            let created = ModuleRequests::new(&grants(source), HttpLimits::default(), &outbox);
+            let expected = format!("secret token is empty; put its value into {source}");
+            assert_eq!(created.err().unwrap().to_string(), expected);
         }
     }
 

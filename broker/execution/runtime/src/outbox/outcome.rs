@@ -4,23 +4,28 @@
 //! | Response | Record | Host |
 //! |---|---|---|
 //! | 2xx | done | up |
-//! | 429 or 503 with `retry-after` | retried after that time | busy |
+//! | 403, 429 or 503 with `retry-after` | retried after that time | busy |
 //! | other 429, no connection | retried | down |
-//! | other 4xx | dead-lettered, but retried on 408 and 425 | up |
+//! | other 4xx with `retry-after` | retried after that time | up |
+//! | 408, 425, and 409 for a repeated request | retried | up |
+//! | other 4xx | dead-lettered | up |
 //! | other 5xx, 3xx, none on an established connection | retried | inconclusive |
 //!
 //! A proxy responds with 502, 503 or 504 both in an outage and if one record crashes or stalls the
 //! service behind it, so these statuses do not show that the host is down.
+//!
+//! A receiver responds with 409 while it is still working on an earlier try with the same
+//! idempotency key. That try may yet fail, so the request is neither done nor rejected.
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use http::HeaderMap;
 use http::header::RETRY_AFTER;
+use http::{HeaderMap, StatusCode};
 use logmill_model::{Backoff, CallResponse, FailureReason, Timestamp, as_ms};
 use logmill_state::delivery::AttemptResult;
 
 use super::breaker::Health;
-use super::{HttpError, HttpResponse};
+use super::{BodyCut, HttpError, HttpResponse};
 
 /// The maximum number of characters of a response that are quoted in a dead letter or the log.
 const QUOTED_MAX: usize = 200;
@@ -39,7 +44,13 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    pub fn from_response(response: &Result<HttpResponse, HttpError>, now: Timestamp) -> Self {
+    /// Classifies the result of a try. `is_repeated` is whether the receiver may have got an earlier
+    /// try of the same request.
+    pub fn from_response(
+        response: &Result<HttpResponse, HttpError>,
+        is_repeated: bool,
+        now: Timestamp,
+    ) -> Self {
         let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
         let retry = |after_ms| failed(FailureReason::Retry, after_ms);
         let response = match response {
@@ -56,24 +67,50 @@ impl Outcome {
         };
 
         let status = response.status;
-        let (result, health) = match status {
-            200..=299 => (AttemptResult::Done { outputs: 0 }, Health::Up),
-            429 | 503 => match retry_after_ms(&response.headers, now) {
-                Some(ms) => (retry(Some(ms)), Health::Busy(ms)),
-                None if status == 429 => (retry(None), Health::Down),
-                None => (retry(None), Health::Inconclusive),
-            },
-            408 | 425 => (retry(None), Health::Up),
-            400..=499 => (failed(FailureReason::Rejected, None), Health::Up),
+        let (result, health) = match (status, retry_after_ms(&response.headers, now)) {
+            (200..=299, _) => (AttemptResult::Done { outputs: 0 }, Health::Up),
+            (403 | 429 | 503, Some(ms)) => (retry(Some(ms)), Health::Busy(ms)),
+            (429, None) => (retry(None), Health::Down),
+            (400..=499, ms) if response.is_temporary(is_repeated) => (retry(ms), Health::Up),
+            (400..=499, _) => (failed(FailureReason::Rejected, None), Health::Up),
             _ => (retry(None), Health::Inconclusive),
         };
         Self { result, detail: describe(response), health, is_rate_limited: status == 429 }
     }
 }
 
+/// Whether a response to the first try of a request is a temporary failure, so that the request is
+/// sent again and no handler gets the response.
+pub fn is_temporary(status: u16, has_retry_after: bool) -> bool {
+    CallResponse::is_retried(status) || (CallResponse::is_rejection(status) && has_retry_after)
+}
+
+impl HttpResponse {
+    /// Whether this response is a temporary failure. `is_repeated` is whether the receiver may have
+    /// got an earlier try of its request.
+    pub(super) fn is_temporary(&self, is_repeated: bool) -> bool {
+        is_temporary(self.status, self.headers.contains_key(RETRY_AFTER))
+            || (is_repeated && self.status == StatusCode::CONFLICT)
+    }
+
+    /// Describes this response without quoting it, so that any operator may see the description.
+    pub(super) fn summary(&self) -> String {
+        let status = self.status;
+        let what = format!("the body of a response with status {status}");
+        match &self.cut {
+            // Of most responses, only the start is wanted.
+            None | Some(BodyCut::TooLarge) => format!("the receiver responded with {status}"),
+            Some(BodyCut::TimedOut) => format!("request timed out while reading {what}"),
+            Some(BodyCut::Incomplete) => format!("{what} was incomplete"),
+            Some(BodyCut::Corrupt(why)) => format!("cannot decompress {what}: {why}"),
+        }
+    }
+}
+
 /// Describes a response by its status and the beginning of its body, or by its target if it is a
 /// redirect.
-fn describe(HttpResponse { status, headers, body, .. }: &HttpResponse) -> String {
+fn describe(response: &HttpResponse) -> String {
+    let HttpResponse { status, headers, body, .. } = response;
     if let 300..=399 = status {
         let to = headers.get(http::header::LOCATION).and_then(|location| location.to_str().ok());
         let to = to.unwrap_or("another URL").chars().take(QUOTED_MAX).collect::<String>();
@@ -87,7 +124,7 @@ fn describe(HttpResponse { status, headers, body, .. }: &HttpResponse) -> String
     let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
     let quoted: String = words.join(" ").chars().take(QUOTED_MAX).collect();
     let colon = if quoted.is_empty() { "" } else { ": " };
-    format!("the receiver responded with {status}{colon}{quoted}")
+    format!("{}{colon}{quoted}", response.summary())
 }
 
 /// Returns the wait that a `retry-after` header requests, in milliseconds, up to the maximum
@@ -125,7 +162,8 @@ mod tests {
         let mut headers = HeaderMap::new();
         retry_after.map(|text| headers.insert(RETRY_AFTER, text.parse().unwrap()));
         Outcome::from_response(
-            &Ok(HttpResponse { status, headers, body: "why\r\n  so".into(), is_truncated: false }),
+            &Ok(HttpResponse { status, headers, body: "why\r\n  so".into(), cut: None }),
+            false,
             NOW,
         )
     }
@@ -140,8 +178,10 @@ mod tests {
             (204, AttemptResult::Done { outputs: 0 }, Health::Up),
             (302, retry, Health::Inconclusive),
             (400, rejected, Health::Up),
+            (403, rejected, Health::Up),
             (404, rejected, Health::Up),
             (408, retry, Health::Up),
+            (409, rejected, Health::Up),
             (410, rejected, Health::Up),
             (425, retry, Health::Up),
             (429, retry, Health::Down),
@@ -155,7 +195,7 @@ mod tests {
             assert_eq!((outcome.result, outcome.health), (result, health), "{status}");
         }
         assert_eq!(outcome(410, None).detail, "the receiver responded with 410: why so");
-        let timed_out = Outcome::from_response(&Err(HttpError::TimedOut), NOW);
+        let timed_out = Outcome::from_response(&Err(HttpError::TimedOut), false, NOW);
         assert_eq!(timed_out.result, failed(FailureReason::Deadline, None));
     }
 
@@ -166,8 +206,22 @@ mod tests {
             (HttpError::Failed("connection reset".to_owned()), Health::Inconclusive),
             (HttpError::TimedOut, Health::Inconclusive),
         ] {
-            let outcome = Outcome::from_response(&Err(error), NOW);
+            let outcome = Outcome::from_response(&Err(error), false, NOW);
             assert_eq!(outcome.health, health, "{}", outcome.detail);
+        }
+    }
+
+    #[test]
+    fn a_client_error_with_retry_after_is_retried() {
+        for (status, text, after_ms, health) in [
+            (403, "7", Some(7000), Health::Busy(7000)),
+            (403, "soon", None, Health::Up),
+            (409, "7", Some(7000), Health::Up),
+            (413, "7", Some(7000), Health::Up),
+        ] {
+            let retry = AttemptResult::Failed { reason: FailureReason::Retry, at: NOW, after_ms };
+            let outcome = outcome(status, Some(text));
+            assert_eq!((outcome.result, outcome.health), (retry, health), "{status} {text}");
         }
     }
 

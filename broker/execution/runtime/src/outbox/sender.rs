@@ -1,18 +1,21 @@
 //! Sends the records of one lane as HTTP requests, acting as that lane's only worker.
 //!
 //! The sender leases as many records as it may send concurrently, and reports each result to the
-//! lane. Records that are in flight at exit are resent after a restart, without counting an
-//! attempt.
+//! lane. Records that are still in flight when the lane stops are resent after a restart, without
+//! counting an attempt.
 //!
 //! Each host has a [*gate*](super::gate) that limits the requests to it. While the host fails, the
 //! gate's circuit *breaker* is open, and only a single record at a time is sent, as a *probe*. A
 //! record that cannot be sent yet is *postponed*, which costs no attempt.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_catalog::egress::access::Rejected;
-use logmill_model::{DeploymentId, FailureReason, HttpLimits, HttpOutput, LaneId, PartitionId};
+use logmill_model::{
+    DeploymentId, FailureReason, HttpLimits, HttpOutput, LaneId, Offset, PartitionId,
+};
 use logmill_state::clock::Clock;
 use logmill_state::database::Database;
 use logmill_state::delivery::AttemptResult;
@@ -20,13 +23,13 @@ use logmill_state::internal::RepairPhase;
 use logmill_task::TaskSet;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::breaker::Waits;
 use super::calls::{CallRetries, CallSender};
 use super::flow::{Flow, Permit, ShardShare};
 use super::format::WebhookDelivery;
 use super::gate::Gate;
-use super::masking::mask;
 use super::module_requests::ModuleRequests;
 use super::outcome::{Outcome, had_no_effect};
 use super::webhook::Webhook;
@@ -95,6 +98,9 @@ pub(crate) struct SenderLane {
     /// Notified when a lane that had no records for the sender has some again.
     pub(crate) available: watch::Sender<()>,
     pub(crate) status: SharedStatus,
+    /// The end of the lane's partition when the sender started. An earlier sender may have sent any
+    /// record before it, and no attempt is counted for that.
+    pub(crate) inherited_end: Offset,
 }
 
 /// The permits that a record holds from its lease until its result is stored.
@@ -105,6 +111,8 @@ struct Slot {
     _memory: OwnedSemaphorePermit,
     /// Counts the record's size toward the memory quota of its lane.
     _quota: OwnedSemaphorePermit,
+    /// Makes a shutdown wait for the record.
+    _unfinished: TaskTrackerToken,
 }
 
 /// A guard for the time in which a lane waits for a host that is down. Dropping it clears that
@@ -195,7 +203,7 @@ impl Sender {
     }
 
     /// Leases records and spawns a task to send each, which passes its result to `report`. Returns
-    /// when the lane has stopped.
+    /// when the lane has stopped. Leases nothing once the outbox is closing.
     async fn take(
         self: &Arc<Self>,
         lane: &SenderLane,
@@ -209,7 +217,7 @@ impl Sender {
         let mut probe = TaskSet::new("HTTP request");
         let mut still_down = None;
 
-        loop {
+        while !self.outbox.closing.is_cancelled() {
             let Ok(mut numbers) = Arc::clone(&slots).acquire_owned().await else { return };
             let (mode, host_down) = self.wait_for_host(lane, still_down.take()).await;
             let is_probe = host_down.is_some();
@@ -261,10 +269,13 @@ impl Sender {
                 else {
                     return;
                 };
-                let slot = Slot { _number: number, _memory: memory, _quota: quota };
+                let _unfinished = self.outbox.unfinished.token();
+                let slot = Slot { _number: number, _memory: memory, _quota: quota, _unfinished };
 
-                let lease = leased.id;
-                let work = Arc::clone(self).handle(lane.keys, lease, record, permits.split_one());
+                let is_repeated = record.attempt > 1 || record.offset < lane.inherited_end;
+                let permit = permits.split_one();
+                let work =
+                    Arc::clone(self).handle(lane.keys, leased.id, record, is_repeated, permit);
                 let report = report.clone();
                 let tasks = if is_probe { &mut probe } else { &mut sends };
                 let db = Arc::clone(&self.db);
@@ -282,6 +293,8 @@ impl Sender {
             // The sender waits for a probe's result, or the next best record would race with it.
             probe.join_next().await;
         }
+        // Returning would cancel the requests in flight.
+        pending().await
     }
 
     /// Waits for `kib` KiB of a lane's memory `quota`, or for all of it if that is less, and for
@@ -334,12 +347,14 @@ impl Sender {
         }
     }
 
-    /// Sends a record, and returns the result for its lane.
+    /// Sends a record, and returns the result for its lane. `is_repeated` is whether the record may
+    /// have been sent before.
     async fn handle(
         self: Arc<Self>,
         keys: KeyScope,
         lease: u64,
         record: QueuedRecord,
+        is_repeated: bool,
         permit: Permit,
     ) -> SettledRecord {
         let offset = record.offset;
@@ -347,7 +362,7 @@ impl Sender {
         let delivery = WebhookDelivery { id: &id, topic: keys.lane.source.topic, queued: &record };
         let sent = match self.decided_by_repair(keys.lane, delivery) {
             Some(settled) => Ok(settled),
-            None => self.send(keys.lane, delivery, permit).await,
+            None => self.send(keys.lane, delivery, is_repeated, permit).await,
         };
 
         let mut settled = sent.unwrap_or_else(|(reason, detail)| {
@@ -410,12 +425,16 @@ impl Sender {
         record: &QueuedRecord,
         request: HttpRequest,
     ) -> Result<HttpResponse, HttpError> {
-        let Requests::Module(_, tries) = &self.requests else {
-            return self.client.send(request).await;
+        let client = &*self.client;
+        let (module, tries) = match &self.requests {
+            Requests::Webhook(hook) => {
+                return self.outbox.send(client, request, &hook.masker).await;
+            }
+            Requests::Module(module, tries) => (module, tries),
         };
         let was_uncertain = tries.may_have_arrived(record.offset);
         tries.begin(record.offset, || self.db.views.cursor(lane));
-        let result = self.client.send(request).await;
+        let result = self.outbox.send(client, request, &module.masker).await;
         if had_no_effect(&result) && !was_uncertain {
             tries.undo(record.offset);
         }
@@ -428,6 +447,7 @@ impl Sender {
         &self,
         lane: LaneId,
         delivery: WebhookDelivery<'_>,
+        is_repeated: bool,
         mut permit: Permit,
     ) -> Result<SettledRecord, Rejected> {
         let WebhookDelivery { id, queued: record, .. } = delivery;
@@ -441,7 +461,9 @@ impl Sender {
         };
 
         let Ok(_slot) = gate.slots.try_acquire() else { return postponed(NO_SLOT_MS) };
-        let _entered = gate.enter().await;
+        let Some(_entered) = self.outbox.closing.run_until_cancelled(gate.enter()).await else {
+            return postponed(NO_SLOT_MS);
+        };
         if let Err(after_ms) = permit.add_host_token(gate) {
             return postponed(after_ms);
         }
@@ -473,18 +495,9 @@ impl Sender {
         permit.spend_tokens();
         let sent_in = gate.begin();
 
-        let mut result = self.try_request(lane, record, request).await;
-        if let Ok(response) = &mut result {
-            match &self.requests {
-                Requests::Webhook(hook) => hook.secrets().for_each(|text| mask(response, text)),
-                Requests::Module(module, _) => {
-                    module.secrets().for_each(|text| mask(response, text))
-                }
-            }
-        }
-
+        let result = self.try_request(lane, record, request).await;
         let now = self.clock.now();
-        let mut outcome = Outcome::from_response(&result, now);
+        let mut outcome = Outcome::from_response(&result, is_repeated, now);
         if let AttemptResult::Failed { reason: reason @ FailureReason::Rejected, .. } =
             &mut outcome.result
             && matches!(&self.requests, Requests::Webhook(webhook) if webhook.retries_client_errors())

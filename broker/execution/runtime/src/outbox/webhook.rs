@@ -3,6 +3,7 @@
 //! By default, requests follow [Standard Webhooks](https://www.standardwebhooks.com). A webhook can
 //! instead name another [*format*](super::format).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use serde::de::IgnoredAny;
 
 use super::format::{WebhookDelivery, WebhookFormat};
 use super::gate::Gate;
+use super::masking::Masker;
 use super::{BoxError, HttpRequest, Outbox, SetupError, cloud_events, signature};
 use crate::limits::RESPONSE_QUOTED_BYTES_MAX;
 use crate::spans::trace_headers;
@@ -38,6 +40,7 @@ pub struct Webhook {
     format: Option<Box<dyn WebhookFormat>>,
     timeout: Duration,
     pub(super) gate: Gate,
+    pub(super) masker: Arc<Masker>,
 }
 
 /// Decrypts the value of a secret header of the webhook `name`, which is bound to its `url`.
@@ -100,7 +103,9 @@ impl Webhook {
             }
         };
         let timeout = Duration::from_millis(spec.http_limits().effective_timeout_ms());
-        Ok(Self { url, keys, allow_private: *allow_private, headers, format, timeout, gate })
+        let masker = Arc::new(Masker::new(secrets_of(&headers)));
+        let allow_private = *allow_private;
+        Ok(Self { url, keys, allow_private, headers, format, timeout, gate, masker })
     }
 
     /// Builds the request for a record in the webhook's own format, which may take time to sign it.
@@ -121,16 +126,6 @@ impl Webhook {
 
     pub(super) fn retries_client_errors(&self) -> bool {
         self.format.as_ref().is_some_and(|format| format.retries_client_errors())
-    }
-
-    /// Returns the secrets that must be masked in each response: the value of each secret header,
-    /// with and without its first word, such as `Bearer`.
-    pub(super) fn secrets(&self) -> impl Iterator<Item = &[u8]> {
-        let values = self.headers.values().filter(|value| value.is_sensitive());
-        values.map(HeaderValue::as_bytes).flat_map(|value| {
-            let credentials = value.splitn(2, |byte| *byte == b' ').nth(1);
-            std::iter::once(value).chain(credentials)
-        })
     }
 
     /// Builds the request for a record as Standard Webhooks defines it, signed at the time `now`.
@@ -172,6 +167,16 @@ impl Webhook {
             large_bodies: None,
         }
     }
+}
+
+/// Returns the secrets that must be masked in each response: the value of each secret header, with
+/// and without its first word, such as `Bearer`.
+fn secrets_of(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    let values = headers.values().filter(|value| value.is_sensitive());
+    values.map(HeaderValue::as_bytes).flat_map(|value| {
+        let credentials = value.splitn(2, |byte| *byte == b' ').nth(1);
+        std::iter::once(value).chain(credentials)
+    })
 }
 
 /// Returns a record's content type: its `content-type` header, or else a guess from its value.

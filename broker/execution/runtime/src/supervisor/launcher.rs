@@ -332,7 +332,8 @@ impl<'a> Launcher<'a> {
 
         let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts };
         let status = lane.status.clone();
-        let connection = SenderLane { keys, requests, available, status };
+        let inherited_end = self.supervisor.db.log.end_offset(lane.id.source);
+        let connection = SenderLane { keys, requests, available, status, inherited_end };
         let sending = Arc::clone(sender).run(connection, self.stop.child_token());
         self.spawn_helper("sender of HTTP requests", sending.instrument(lane.span.clone()));
     }

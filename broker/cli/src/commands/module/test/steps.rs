@@ -205,7 +205,12 @@ impl TryFrom<RespondLine> for TestResponse {
             let body = body.map(|body| body.0).unwrap_or_default();
             Ok(CallResponse { status, headers: headers.collect(), body })
         };
-        Ok(Self { name: respond, key: key.map(|key| key.0), result })
+        let response = Self { name: respond, key: key.map(|key| key.0), result };
+        ensure!(
+            !response.is_compressed(),
+            "the broker decompresses a response before the handler gets it; supply the plain body, without content-encoding"
+        );
+        Ok(response)
     }
 }
 
@@ -298,6 +303,7 @@ mod tests {
             (r#"{"respond":"*","status":42}"#, "got 42"),
             (r#"{"respond":"*","status":500,"error":"x"}"#, "has no `status`"),
             (r#"{"respond":"*","may_have_arrived":false}"#, "needs an `error`"),
+            (r#"{"respond":"*","headers":{"Content-Encoding":"br"},"body":"x"}"#, "the plain body"),
             (r#"{"read_state":"k"}"#, "an object with `key`"),
             (r#"{"read_state":{"name":"k"}}"#, "unknown field `name`"),
             (r#"{"read_state":{"key":"k","prefix":""}}"#, "mutually exclusive"),

@@ -3,7 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use http::HeaderValue;
+use http::header::CONTENT_ENCODING;
 use logmill_model::{CallFailure, CallResponse, CallResult};
+use logmill_runtime::outbox::HttpResponse;
+use logmill_runtime::outbox::decompression::is_compressed;
+use logmill_runtime::outbox::outcome::is_temporary;
 use parking_lot::Mutex;
 
 /// A result that a test file supplies for the HTTP calls that match its name and key.
@@ -61,7 +66,9 @@ impl TestResponses {
         let chosen = chosen?;
         chosen.is_used = true;
         Some(match &chosen.response.result {
-            Ok(CallResponse { status, .. }) if CallResponse::is_retried(*status) => {
+            Ok(CallResponse { status, headers, .. })
+                if is_temporary(*status, headers.iter().any(|(name, _)| name == "retry-after")) =>
+            {
                 Err(CallFailure {
                     reason: format!("the receiver responded with {status}"),
                     status: Some(*status),
@@ -74,11 +81,38 @@ impl TestResponses {
 }
 
 impl TestResponse {
+    /// Whether the result is a response that the broker would decompress, so that no handler gets
+    /// it as it is.
+    #[must_use]
+    pub fn is_compressed(&self) -> bool {
+        let Ok(CallResponse { status, headers, body }) = &self.result else { return false };
+        let codings = headers.iter().filter(|(name, _)| name == CONTENT_ENCODING.as_str());
+        let codings = codings.filter_map(|(_, value)| HeaderValue::from_bytes(value).ok());
+        let headers = codings.map(|value| (CONTENT_ENCODING, value)).collect();
+        is_compressed(&HttpResponse { status: *status, headers, body: body.clone(), cut: None })
+    }
+
     fn matches(&self, name: &str, key: Option<&[u8]>) -> bool {
         let has_name = match self.name.strip_suffix('*') {
             Some(prefix) => name.starts_with(prefix),
             None => name == self.name,
         };
         has_name && (self.key.is_none() || self.key.as_deref() == key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rejection_with_retry_after_stands_for_a_call_whose_tries_ran_out() {
+        for (status, is_response) in [(403, false), (202, true)] {
+            let headers = vec![("retry-after".to_owned(), "1".into())];
+            let result = Ok(CallResponse { status, headers, body: Bytes::new() });
+            let responses = TestResponses::default();
+            responses.add(1, TestResponse { name: "a".to_owned(), key: None, result });
+            assert_eq!(responses.take("a", None).unwrap().is_ok(), is_response, "{status}");
+        }
     }
 }
