@@ -68,7 +68,7 @@ mod tests {
             for raw in [response("identity", large.as_bytes()), response("gzip", &gzip(b"hunter2"))]
             {
                 // While this occupies the only blocking thread, nothing else can run on one.
-                let (release, released) = std::sync::mpsc::channel::<()>();
+                let (release, released) = std::sync::mpsc::sync_channel::<()>(1);
                 let occupied = tokio::task::spawn_blocking(move || released.recv());
                 let mut cleaning = pin!(cleaner.clean(raw, usize::from(u16::MAX), &masker));
                 assert!(cleaning.as_mut().now_or_never().is_none());
