@@ -110,6 +110,7 @@ pub use crate::topics::produce::{Produce, ProduceRequest};
 pub use crate::topics::read::PartitionChunk;
 pub use crate::topics::subscribe::{Chunk, Subscribe, Subscription};
 pub use crate::transactions::Transactions;
+pub use logmill_backup::Location as BackupLocation;
 
 // For the helpers that the unit tests share with the integration tests.
 #[cfg(test)]

@@ -78,7 +78,12 @@ impl Handler for ops::Backup {
     }
 
     fn detail(&self) -> String {
-        parameters([json!(self)])
+        let mut request = json!(self);
+        // A URL that is rejected may have credentials.
+        if self.to.as_deref().is_some_and(|to| logmill_engine::BackupLocation::parse(to).is_err()) {
+            request["to"] = json!("(invalid)");
+        }
+        parameters([request])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {

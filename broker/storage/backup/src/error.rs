@@ -20,7 +20,7 @@ pub enum Error {
         /// The error of the store.
         cause: io::Error,
     },
-    /// An object of the repository is missing, or has changed.
+    /// An object of the repository is missing, has changed, or is archived.
     #[error("{object} in {place} {what}")]
     Damaged {
         /// The repository.

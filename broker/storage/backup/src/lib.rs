@@ -38,5 +38,5 @@ pub use error::Error;
 pub use generation::Generation;
 pub use history::History;
 pub use repository::{Listing, Repository};
-pub use store::{ConnectStore, Entries, Location, Store};
+pub use store::{Archived, ConnectStore, Entries, Location, Store};
 pub use upload::{Completed, Upload, Verification};

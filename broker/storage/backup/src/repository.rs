@@ -1,6 +1,5 @@
 //! Opens a repository, and reads its generations.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -13,7 +12,7 @@ use logmill_log::{FORMAT_VERSION, require_json_format};
 use crate::generation::{
     Chunk, FileList, SERIES, chunk_object, chunks_dir, generation_object, generations_dir,
 };
-use crate::{ConnectStore, Entries, Error, Generation, Location, Store};
+use crate::{Archived, ConnectStore, Entries, Error, Generation, Location, Store};
 
 /// The object that identifies a repository, and has its format.
 const MARKER: &str = "logmill-backups.json";
@@ -88,8 +87,8 @@ impl Repository {
 
         let Entries { objects, directories } = repository.list("")?;
         // A crash can leave the marker's temporary file in a directory.
-        let has_objects = objects.keys().any(|name| !name.starts_with(".tmp"));
-        // A repository that has lost its marker gets a new one.
+        let has_objects = objects.keys().any(|name| name != MARKER && !name.starts_with(".tmp"));
+        // A repository whose marker is lost or archived gets a new one.
         if has_objects || directories.iter().any(|name| name != SERIES) {
             let place = &repository.place;
             return Err(Error::Rejected(format!(
@@ -105,7 +104,11 @@ impl Repository {
     }
 
     fn has_marker(&self) -> Result<bool, Error> {
-        let Some(marker) = self.get(MARKER)? else { return Ok(false) };
+        let marker = match self.get(MARKER) {
+            Ok(Some(marker)) => marker,
+            Ok(None) | Err(Error::Damaged { .. }) => return Ok(false),
+            Err(error) => return Err(error),
+        };
         self.require_format(&marker)?;
         Ok(true)
     }
@@ -164,21 +167,22 @@ impl Repository {
     /// Returns the newest generation of each series, which are at least one.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if there is none, or if any generation cannot be read, since that may be
-    /// the newest; [`Error::Store`].
+    /// [`Error::Rejected`] if there is none, or if one of them cannot be read; [`Error::Store`].
     pub fn newest_of_each_series(&self) -> Result<Vec<Generation>, Error> {
-        let Listing { mut generations, unreadable, .. } = self.generations()?;
-        if let Some(error) = unreadable.first() {
-            return Err(Error::Rejected(format!(
-                "{error}; choose another generation with --generation"
-            )));
+        let mut generations = Vec::new();
+        for series in self.series()? {
+            let Some(number) = self.numbers(&series)?.pop() else { continue };
+            generations.push(self.generation(&series, number).map_err(|error| match error {
+                Error::Store { .. } => error,
+                _ => {
+                    Error::Rejected(format!("{error}; choose another generation with --generation"))
+                }
+            })?);
         }
         if generations.is_empty() {
             return Err(self.not_found("has no complete backup"));
         }
-        generations
-            .sort_by_key(|generation| (generation.series.clone(), Reverse(generation.number)));
-        generations.dedup_by(|one, other| one.series == other.series);
+        generations.sort_by(|one, other| one.series.cmp(&other.series));
         Ok(generations)
     }
 
@@ -250,6 +254,19 @@ impl Repository {
         }
     }
 
+    /// Whether a chunk that is listed has been archived, so that a restore could not read it.
+    pub(crate) fn is_archived(&self, series: &str, chunk: &Chunk) -> Result<bool, Error> {
+        let object = chunk_object(series, &chunk.hash);
+        // An empty object has no first byte to read.
+        if chunk.bytes == 0 {
+            return match self.get(&object) {
+                Err(Error::Damaged { .. }) => Ok(true),
+                found => found.map(|_| false),
+            };
+        }
+        self.store.is_archived(&object).map_err(|cause| self.failed("read", cause))
+    }
+
     /// Creates the object of a generation. Fails if another writer has used its number.
     pub(crate) fn publish(&self, generation: &Generation) -> Result<(), Error> {
         let object = generation.object();
@@ -277,7 +294,12 @@ impl Repository {
     }
 
     fn get(&self, object: &str) -> Result<Option<Bytes>, Error> {
-        self.store.get(object).map_err(|cause| self.failed("read", cause))
+        self.store.get(object).map_err(|cause| {
+            if Archived::is_cause_of(&cause) {
+                return self.damaged(object, cause);
+            }
+            self.failed("read", cause)
+        })
     }
 
     fn list(&self, dir: &str) -> Result<Entries, Error> {

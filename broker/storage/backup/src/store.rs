@@ -16,8 +16,14 @@ use crate::Error;
 /// Objects with names of the form `DIRECTORY/…/NAME`. Each write is atomic, and each change is
 /// durable when it returns. All methods block, and return the errors of the storage.
 pub trait Store: Send + Sync {
-    /// Reads an object. Returns `None` if it does not exist.
+    /// Reads an object. Returns `None` if it does not exist, and fails with [`Archived`] if it is.
     fn get(&self, name: &str) -> io::Result<Option<Bytes>>;
+
+    /// Whether an object, which exists and is not empty, is [`Archived`]. That includes one that can
+    /// only be read until a temporary copy expires.
+    fn is_archived(&self, _name: &str) -> io::Result<bool> {
+        Ok(false)
+    }
 
     /// Creates or replaces an object.
     fn put(&self, name: &str, bytes: Bytes) -> io::Result<()>;
@@ -30,6 +36,22 @@ pub trait Store: Send + Sync {
 
     /// Deletes an object, if it exists.
     fn delete(&self, name: &str) -> io::Result<()>;
+}
+
+/// The error for an object that the store has moved to an archive, such as Glacier. It is still
+/// listed, but cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "is archived; have the store retrieve it, and exclude the repository from the bucket's lifecycle rules"
+)]
+pub struct Archived;
+
+impl Archived {
+    /// Whether this is the error that a [`Store`] has returned.
+    #[must_use]
+    pub fn is_cause_of(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<Self>())
+    }
 }
 
 /// The contents of a directory in a [`Store`], by their names within it.
@@ -54,12 +76,19 @@ pub enum Location {
 }
 
 impl Location {
-    /// Parses an absolute path, or a URL with the scheme `s3`, `gs`, `az` or `file`.
+    /// Parses an absolute path, or a URL with the scheme `s3`, `gs`, `az` or `file`. A URL names only a
+    /// bucket and a prefix, so whoever chooses it has no say in where the credentials are sent.
     ///
     /// # Errors
     /// [`Error::Rejected`] for anything else.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let path = match text.split_once("://") {
+            // The text is not quoted, since it may have credentials.
+            Some((scheme, rest)) if scheme != "file" && !is_bucket_and_prefix(rest) => {
+                return Err(Error::Rejected(
+                    "the URL of a repository has only a bucket and a prefix, as in s3://BUCKET/PREFIX; set the endpoint and the credentials in the environment".to_owned(),
+                ));
+            }
             Some(("s3" | "gs" | "az", _)) => {
                 return Ok(Self::Url(text.trim_end_matches('/').to_owned()));
             }
@@ -86,6 +115,14 @@ impl Location {
             ))),
         }
     }
+}
+
+/// Whether the part of a URL after its scheme has no user, port, query or fragment.
+fn is_bucket_and_prefix(text: &str) -> bool {
+    let (bucket, prefix) = text.split_once('/').unwrap_or((text, ""));
+    bucket.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+        && !prefix.contains(['?', '#'])
 }
 
 impl std::fmt::Display for Location {

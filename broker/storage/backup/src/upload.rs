@@ -23,8 +23,11 @@ const TAIL_BYTES: usize = 1024;
 const CHUNK_BYTES_MIN: usize = 32 << 10;
 /// The number of chunks that are stored concurrently.
 const CONCURRENT_CHUNKS: usize = 4;
+/// The number of chunks of which the store is asked concurrently whether they are archived.
+const CONCURRENT_CHECKS: usize = 16;
 
-/// How a backup checks the chunks that the repository already has. It always reads new ones back.
+/// How a backup checks the chunks that the repository already has. It stores those again that are
+/// archived, and always reads new ones back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verification {
     /// They must be listed with their size. Files of the log that have not changed are not read.
@@ -238,6 +241,15 @@ impl Upload {
         self.existing.get(&chunk.hash) == Some(&chunk.bytes)
     }
 
+    /// Whether all `chunks` are known not to be archived. After an error, storing them asks again.
+    fn are_readable(&self, chunks: &[Chunk]) -> bool {
+        let is_readable =
+            |chunk: &Chunk| matches!(self.repository.is_archived(&self.series, chunk), Ok(false));
+        chunks
+            .chunks(CONCURRENT_CHECKS)
+            .all(|some| !concurrently(some, is_readable).contains(&false))
+    }
+
     fn add_file(&mut self, file: StoredFile) {
         self.files.shards.last_mut().expect("a shard is begun before its files").push(file);
     }
@@ -246,9 +258,7 @@ impl Upload {
     /// [`store_pending`](Self::store_pending).
     fn add_chunk(&mut self, content: Vec<u8>) -> Result<Chunk, Error> {
         let chunk = Chunk::of(&content);
-        if self.verification == Verification::Contents || !self.is_listed(&chunk) {
-            self.pending.push((chunk.clone(), content.into()));
-        }
+        self.pending.push((chunk.clone(), content.into()));
         if self.pending.len() >= CONCURRENT_CHUNKS {
             self.store_pending()?;
         }
@@ -258,16 +268,8 @@ impl Upload {
     /// Stores the pending chunks concurrently.
     fn store_pending(&mut self) -> Result<(), Error> {
         let pending = std::mem::take(&mut self.pending);
-        let results: Vec<Result<u64, Error>> = std::thread::scope(|scope| {
-            let upload = &*self;
-            let threads: Vec<_> = pending
-                .into_iter()
-                .map(|(chunk, content)| scope.spawn(move || upload.store(&chunk, content)))
-                .collect();
-            let resume_panic = |panic| std::panic::resume_unwind(panic);
-            threads.into_iter().map(|thread| thread.join().unwrap_or_else(resume_panic)).collect()
-        });
-        for result in results {
+        for result in concurrently(&pending, |(chunk, content)| self.store(chunk, content.clone()))
+        {
             self.stored_bytes += result?;
         }
         Ok(())
@@ -276,7 +278,10 @@ impl Upload {
     /// Stores a chunk unless the repository has it intact, and reads it back. Returns the bytes
     /// that were written.
     fn store(&self, chunk: &Chunk, content: Bytes) -> Result<u64, Error> {
-        if self.is_listed(chunk) {
+        if self.is_listed(chunk) && !self.repository.is_archived(&self.series, chunk)? {
+            if self.verification == Verification::Sizes {
+                return Ok(0);
+            }
             match self.repository.chunk(&self.series, chunk) {
                 Ok(_) => return Ok(0),
                 // Storing it again also repairs the earlier generations that have it.
@@ -298,12 +303,23 @@ impl Upload {
     }
 }
 
+/// Does the `work` for each of the `items` on its own thread, and returns the results.
+fn concurrently<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+    std::thread::scope(|scope| {
+        let work = &work;
+        let threads: Vec<_> = items.iter().map(|item| scope.spawn(move || work(item))).collect();
+        let resume_panic = |panic| std::panic::resume_unwind(panic);
+        threads.into_iter().map(|thread| thread.join().unwrap_or_else(resume_panic)).collect()
+    })
+}
+
 impl BackupSink for Upload {
     fn reuse(&mut self, path: &str, version: &str) -> Option<u64> {
         let file = self.previous_file(path)?.clone();
         let is_reusable = self.verification == Verification::Sizes
             && file.version.as_deref() == Some(version)
-            && file.chunks.iter().all(|chunk| self.is_listed(chunk));
+            && file.chunks.iter().all(|chunk| self.is_listed(chunk))
+            && self.are_readable(&file.chunks);
         if !is_reusable {
             return None;
         }

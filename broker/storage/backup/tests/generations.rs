@@ -2,13 +2,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_backup::{
-    Completed, Entries, Error, Generation, History, Location, Repository, Store, Upload,
+    Archived, Completed, Entries, Error, Generation, History, Location, Repository, Store, Upload,
     Verification,
 };
 use logmill_log::backup::BackupSink as _;
@@ -26,6 +26,8 @@ struct Memory {
     changes_left: Mutex<Option<u32>>,
     /// Whether written objects get a flipped bit.
     corrupts: Mutex<bool>,
+    /// The objects that cannot be read until they are written again.
+    archived: Mutex<BTreeSet<String>>,
 }
 
 impl Memory {
@@ -44,6 +46,12 @@ impl Memory {
         self.objects.lock().values().map(Bytes::len).sum()
     }
 
+    fn archive(&self, is_selected: impl Fn(&str, usize) -> bool) {
+        let objects = self.objects.lock();
+        let selected = objects.iter().filter(|(name, bytes)| is_selected(name, bytes.len()));
+        self.archived.lock().extend(selected.map(|(name, _)| name.clone()));
+    }
+
     fn damage_largest(&self) {
         let mut objects = self.objects.lock();
         let largest = objects.values_mut().max_by_key(|bytes| bytes.len()).unwrap();
@@ -59,12 +67,20 @@ fn flipped(bytes: &[u8]) -> Bytes {
 
 impl Store for Memory {
     fn get(&self, name: &str) -> io::Result<Option<Bytes>> {
+        if self.is_archived(name)? {
+            return Err(io::Error::other(Archived));
+        }
         Ok(self.objects.lock().get(name).cloned())
+    }
+
+    fn is_archived(&self, name: &str) -> io::Result<bool> {
+        Ok(self.archived.lock().contains(name))
     }
 
     fn put(&self, name: &str, bytes: Bytes) -> io::Result<()> {
         self.change()?;
         let bytes = if *self.corrupts.lock() { flipped(&bytes) } else { bytes };
+        self.archived.lock().remove(name);
         self.objects.lock().insert(name.to_owned(), bytes);
         Ok(())
     }
@@ -324,6 +340,71 @@ fn a_damaged_chunk_is_detected_and_repaired_by_a_backup_that_reads_it() {
     repository.restore(&first, to.path(), &mut |_| {}).unwrap();
     let again = repository.restore(&first, to.path(), &mut |_| {}).unwrap_err();
     assert!(again.to_string().contains("is not empty"), "{again}");
+}
+
+#[test]
+fn archived_chunks_are_stored_again() {
+    for verification in [Verification::Sizes, Verification::Contents] {
+        let (store, repository) = repository();
+        let mut log = Log::default();
+        log.append(100_000);
+        let first = log.back_up(&repository, None).generation;
+        store.archive(|_, bytes| bytes > 50_000);
+        assert!(repository.verify(&first).unwrap_err().to_string().contains("is archived"));
+
+        let mut upload = log.upload(&repository, verification).unwrap();
+        let second = upload.finish(ClusterId([1; 16]), None).unwrap().generation;
+        assert_eq!(second.series, first.series);
+        assert_eq!(restored(&repository, &second), log.sealed());
+        assert_eq!(restored(&repository, &first), log.sealed());
+    }
+}
+
+#[test]
+fn an_unchanged_file_is_not_reused_once_it_is_archived() {
+    let (store, repository) = repository();
+    let mut log = Log::default();
+    let mut upload = log.upload(&repository, Verification::Sizes).unwrap();
+    upload.begin_file("segment", Some("1")).unwrap();
+    upload.write(&vec![7; 100_000]).unwrap();
+    upload.end_file().unwrap();
+    upload.finish(ClusterId([1; 16]), None).unwrap();
+
+    let mut reuse = || log.upload(&repository, Verification::Sizes).unwrap().reuse("segment", "1");
+    assert_eq!(reuse(), Some(100_000));
+    store.archive(|_, bytes| bytes > 50_000);
+    assert_eq!(reuse(), None);
+}
+
+#[test]
+fn the_newest_backup_is_restored_although_all_older_objects_are_archived() {
+    let (store, repository) = repository();
+    let mut log = Log::default();
+    log.append(100_000);
+    log.back_up(&repository, None);
+    log.back_up(&repository, None);
+    store.archive(|name, _| !name.ends_with("00000002.json"));
+
+    let repository = Repository::create_in(store, "memory".to_owned()).unwrap();
+    log.try_back_up(&repository, None).unwrap();
+    assert_eq!(restored(&repository, &repository.find(None).unwrap()), log.sealed());
+}
+
+#[test]
+fn a_url_names_no_endpoint_and_no_credentials() {
+    for url in [
+        "s3://id:hunter2@b/p",
+        "https://id:hunter2@b/p",
+        "s3://b/p?endpoint=hunter2",
+        "s3://b/p#hunter2",
+        "s3://hunter2:9000/p",
+        "az://c@hunter2.example/p",
+        "s3://../hunter2",
+    ] {
+        let error = Location::parse(url).unwrap_err().to_string();
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+    assert!(Location::parse("gs://my_bucket.1/münchen/a@b").is_ok());
 }
 
 #[test]
