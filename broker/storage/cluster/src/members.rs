@@ -10,6 +10,9 @@
 //! its shards. A *handoff* passes a shard to another live broker, and an *impaired* broker is one
 //! that runs but cannot serve its shards.
 //!
+//! Some stores allow only one write of an object per second. While rounds are more frequent, they
+//! write only a new revision, and otherwise just poll.
+//!
 //! A broker whose rounds keep failing cannot serve reads, and cannot arrange a handoff. Its writes
 //! may still arrive, though, and make it look alive. It therefore stops its heartbeats until a
 //! trial round succeeds, so that its peers take over as if it had crashed.
@@ -104,6 +107,20 @@ struct Heartbeat {
     /// retired broker, has owned. A new owner uses it to detect that the store has lost commits.
     newest: BTreeMap<ShardId, u64>,
     member: Member,
+}
+
+/// When this broker may write its heartbeat object again.
+struct NextWrite {
+    /// The revision of the last write, whether or not that has succeeded. Any other revision is
+    /// another object, and may be written at once.
+    revision: Option<u64>,
+    at: Instant,
+}
+
+impl NextWrite {
+    fn is_allowed(&self, revision: u64) -> bool {
+        self.revision != Some(revision) || Instant::now() >= self.at
+    }
 }
 
 /// The latest heartbeat of each peer, by broker ID.
@@ -253,6 +270,7 @@ impl Members {
         let mut written = None;
         let mut failed_rounds = 0;
         let mut last_attempt = Instant::now();
+        let mut next_write = NextWrite { revision: None, at: Instant::now() };
         if let Some(members) = members.upgrade() {
             // An earlier process may have left an object with the previous revision.
             written = members.state.lock().revision.checked_sub(1);
@@ -267,7 +285,7 @@ impl Members {
                 if failed_rounds > 0 && members.state.lock().should_step_down(members.id) {
                     members.stay_silent(last_attempt + STEP_DOWN_SILENCE).await;
                 }
-                let result = members.round(beat, &mut written).await;
+                let result = members.round(beat, &mut written, &mut next_write).await;
                 last_attempt = Instant::now();
                 result
             };
@@ -283,11 +301,23 @@ impl Members {
                     false
                 }
             };
-            let next = begin + if is_fast { FAST_POLL_INTERVAL } else { HEARTBEAT_INTERVAL };
+            if failed_rounds > 0 {
+                // Only a write can show that the store works again.
+                sleep_until(next_write.at.max(begin + HEARTBEAT_INTERVAL)).await;
+                continue;
+            }
+            let round_time = begin.elapsed();
+            let next =
+                if is_fast { next_write.at.min(begin + FAST_POLL_INTERVAL) } else { next_write.at };
             tokio::select! {
                 biased;
                 () = sleep_until(next) => {}
                 () = members.changed.notified() => {}
+            }
+            // A round that only polls must not delay the next heartbeat.
+            let revision = members.state.lock().revision;
+            if !next_write.is_allowed(revision) && Instant::now() + round_time >= next_write.at {
+                sleep_until(next_write.at).await;
             }
         }
     }
@@ -295,13 +325,25 @@ impl Members {
     /// Runs one heartbeat round: publishes this broker's state, polls its peers and decides which
     /// shards to own. `written` is the revision of this broker's previous heartbeat object, which
     /// is deleted once a newer revision replaces it.
-    async fn round(&self, beat: u64, written: &mut Option<u64>) -> Result<(), object_store::Error> {
+    async fn round(
+        &self,
+        beat: u64,
+        written: &mut Option<u64>,
+        next_write: &mut NextWrite,
+    ) -> Result<(), object_store::Error> {
         let begin = now();
         let (member, revision) = {
             let state = self.state.lock();
             (state.me.clone(), state.revision)
         };
-        let writing = with_timeout(self.write(beat, &member, revision));
+        let writing = async {
+            if !next_write.is_allowed(revision) {
+                return Ok(());
+            }
+            *next_write =
+                NextWrite { revision: Some(revision), at: Instant::now() + HEARTBEAT_INTERVAL };
+            with_timeout(self.write(beat, &member, revision)).await
+        };
         let ((), (found, drained)) = tokio::try_join!(writing, self.poll_peers())?;
 
         if let Some(old) = written.replace(revision)

@@ -3,7 +3,9 @@
 //!
 //! The owner of a shard writes its contents to the object `contents/SHARD-EPOCH.json`, and
 //! announces the new version in its heartbeat. The other brokers read the object when they see that
-//! version.
+//! version. Some stores allow only one write of an object per second, so changes that follow each other
+//! more quickly are written together. Only a change of the tokens never waits, so that a revocation is not
+//! delayed; if the store refuses that write, it is repeated.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -17,10 +19,10 @@ use logmill_model::{Epoch, ShardId, Timestamp};
 use object_store::path::Path;
 use object_store::{ObjectStoreExt as _, PutPayload};
 use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use super::{FAST_POLL_INTERVAL, Members};
-use crate::assignment::ContentsVersion;
+use crate::assignment::{ContentsVersion, HEARTBEAT_INTERVAL};
 use crate::bucket::read;
 
 /// How long the task that exchanges contents waits for a change, before it checks whether this
@@ -43,7 +45,11 @@ impl Members {
     /// Sets new contents for a shard that this broker owns in `epoch`. They apply locally at once,
     /// and are published in the background.
     pub(super) fn update_contents(&self, shard: ShardId, epoch: Epoch, contents: ShardContents) {
+        let known = Arc::clone(&self.contents.contents.borrow());
         let mut state = self.state.lock();
+        if known.get(&shard).is_none_or(|known| known.tokens != contents.tokens) {
+            state.next_contents_writes.remove(&shard);
+        }
         let number = state.versions.get(&shard).map_or(0, |version| version.number) + 1;
         state.versions.insert(shard, ContentsVersion { epoch, number });
         state.unpublished.insert(shard, contents.clone());
@@ -77,23 +83,37 @@ impl Members {
             is_failing = result.is_err();
 
             let wait = if is_failing { FAST_POLL_INTERVAL } else { IDLE_TIMEOUT };
+            let mut until = Instant::now() + wait;
+            if !is_failing {
+                let state = members.state.lock();
+                let postponed = state
+                    .unpublished
+                    .keys()
+                    .filter_map(|shard| state.next_contents_writes.get(shard));
+                until = postponed.copied().fold(until, Instant::min);
+            }
             let known = Arc::clone(&members.contents);
             drop(members);
             // Time out to check whether `members` still exists.
-            let _ = timeout(wait, known.changed.notified()).await;
+            let _ = timeout_at(until, known.changed.notified()).await;
         }
     }
 
-    /// Writes all unpublished contents to the store, and has the next heartbeat announce their
+    /// Writes the unpublished contents that are due, and has the next heartbeat announce their
     /// versions. Deletes the objects of this broker's earlier epochs.
     async fn write_contents(&self) -> Result<(), object_store::Error> {
         loop {
-            let next = {
-                let state = self.state.lock();
-                let next = state.unpublished.first_key_value();
-                next.map(|(shard, contents)| (*shard, state.versions[shard], contents.clone()))
+            let (shard, version, contents) = {
+                let mut state = self.state.lock();
+                let now = Instant::now();
+                let is_due =
+                    |shard| state.next_contents_writes.get(shard).is_none_or(|at| *at <= now);
+                let next = state.unpublished.iter().find(|(shard, _)| is_due(*shard));
+                let Some((&shard, contents)) = next else { return Ok(()) };
+                let contents = contents.clone();
+                state.next_contents_writes.insert(shard, now + HEARTBEAT_INTERVAL);
+                (shard, state.versions[&shard], contents)
             };
-            let Some((shard, version, contents)) = next else { return Ok(()) };
 
             let json = serde_json::to_vec(&contents).expect("names and numbers");
             let store = self.bucket.store();

@@ -8,10 +8,12 @@ mod connection;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use logmill_log::{BrokerAddress, Cluster as _, EssentialTasks, Observation};
-use logmill_model::ShardId;
+use logmill_model::internal::{ShardContents, TokenRecord};
+use logmill_model::{Epoch, Rights, ShardId, Timestamp};
 use logmill_task::TaskSet;
 use object_store::memory::InMemory;
 use object_store::path::Path;
@@ -61,6 +63,7 @@ type Openings = Arc<Mutex<BTreeMap<ShardId, Vec<u32>>>>;
 #[derive(Clone)]
 struct Broker {
     members: Arc<Members>,
+    connection: Arc<Connection>,
     fault: Arc<Mutex<Option<Fault>>>,
     openings: Openings,
 }
@@ -175,11 +178,12 @@ impl Simulation {
         for id in 0..broker_count {
             let fault = Arc::default();
             let store = Arc::new(Connection::new(&objects, &fault, seed * 8 + u64::from(id)));
+            let connection = Arc::clone(&store);
             let bucket =
                 Bucket::open_in(store, Path::default(), "memory:", false, Some(shard_count));
             let members = Members::new(Arc::new(bucket.await.unwrap()), id, None).await.unwrap();
             Arc::clone(&members).join(BrokerAddress::default(), &EssentialTasks::default()).await;
-            let broker = Broker { members, fault, openings: Arc::clone(&openings) };
+            let broker = Broker { members, connection, fault, openings: Arc::clone(&openings) };
             for shard in &shards {
                 tasks.spawn(broker.clone().manage(*shard));
             }
@@ -192,13 +196,16 @@ impl Simulation {
     }
 
     /// Lets time pass until `is_done`, and returns false if that takes longer than `limit`.
-    /// Meanwhile, no two brokers may serve the reads of one shard.
+    /// Meanwhile, no two brokers may serve the reads of one shard, and none may write an object twice
+    /// within a second.
     async fn run_until(&self, limit: Duration, mut is_done: impl FnMut() -> bool) -> bool {
         let deadline = Instant::now() + limit;
         while Instant::now() < deadline {
             sleep(STEP).await;
             for broker in &self.brokers {
                 broker.probe(&self.brokers);
+                let is_too_fast = broker.connection.has_exceeded_rate.load(Ordering::Relaxed);
+                assert!(!is_too_fast, "{}: an object was written twice in a second", self.name);
             }
             for shard in &self.shards {
                 let readers = self.brokers.iter().filter(|broker| broker.serves_reads(*shard));
@@ -324,4 +331,36 @@ async fn a_broker_that_keeps_failing_is_tried_less_and_less_often() {
     cluster.run_for(Duration::from_secs(900)).await;
     let tries = cluster.openings.lock().values().flatten().filter(|id| **id == 0).count();
     assert!(tries <= 5, "{tries}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_of_many_quick_changes_of_contents_reaches_the_peers() {
+    let cluster = Simulation::start(1, Fault::DataDirectory).await;
+    let [writer, reader] = [0, 1].map(|index| &cluster.brokers[index].members);
+    for _ in 0..25 {
+        writer.publish(ShardId(0), Epoch(1), ShardContents::default());
+        cluster.run_for(STEP).await;
+    }
+    let version = |members: &Members| members.state.lock().versions.get(&ShardId(0)).copied();
+    assert!(cluster.run_until(Duration::from_secs(3), || version(reader) == version(writer)).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revocation_does_not_wait_for_the_next_write_of_the_contents() {
+    let cluster = Simulation::start(1, Fault::DataDirectory).await;
+    let members = &cluster.brokers[0].members;
+    let token = TokenRecord {
+        hash: Some([1; 32]),
+        rights: Rights::all(),
+        created_ts: Timestamp(1),
+        expires_ts: None,
+        access_key: None,
+        owner: None,
+        scram: None,
+    };
+    for tokens in [[("app".parse().unwrap(), token)].into(), BTreeMap::new()] {
+        members.publish(ShardId(0), Epoch(1), ShardContents { tokens, ..ShardContents::default() });
+        sleep(STEP).await;
+        assert!(members.state.lock().unpublished.is_empty());
+    }
 }

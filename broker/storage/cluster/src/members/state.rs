@@ -23,6 +23,7 @@ use logmill_log::Impairment;
 use logmill_model::internal::ShardContents;
 use logmill_model::{Csn, ShardId};
 use object_store::ObjectMeta;
+use tokio::time::Instant;
 
 use super::{DIRECTORY, Heartbeat, PolledHeartbeat, PolledHeartbeats, TIMELY_ROUND, decode_name};
 use crate::assignment::balance::Meter;
@@ -60,6 +61,8 @@ pub(super) struct State {
     pub(super) versions: BTreeMap<ShardId, ContentsVersion>,
     /// The contents of owned shards that are not yet written to the store.
     pub(super) unpublished: BTreeMap<ShardId, ShardContents>,
+    /// The time from which the contents of each shard may be written again.
+    pub(super) next_contents_writes: BTreeMap<ShardId, Instant>,
     /// When the last successful round began.
     pub(super) last_heartbeat: Duration,
     /// When the heartbeats of the peers were last observed.

@@ -1,8 +1,9 @@
 //! One broker's connection to the simulated store.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,7 +16,7 @@ use object_store::{
     ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Fault;
 
@@ -46,6 +47,10 @@ pub(super) struct Connection {
     objects: Arc<InMemory>,
     fault: Arc<Mutex<Option<Fault>>>,
     random_state: AtomicU64,
+    /// When each object of the membership protocol was last written.
+    written: Mutex<BTreeMap<Path, Instant>>,
+    /// Whether such an object was written twice within a second, which GCS and R2 refuse.
+    pub(super) has_exceeded_rate: AtomicBool,
 }
 
 impl Connection {
@@ -55,7 +60,13 @@ impl Connection {
         seed: u64,
     ) -> Self {
         let random_state = AtomicU64::new(seed << 24);
-        Self { objects: Arc::clone(objects), fault: Arc::clone(fault), random_state }
+        Self {
+            objects: Arc::clone(objects),
+            fault: Arc::clone(fault),
+            random_state,
+            written: Mutex::default(),
+            has_exceeded_rate: AtomicBool::new(false),
+        }
     }
 
     fn random_below(&self, limit: u64) -> u64 {
@@ -110,6 +121,12 @@ impl ObjectStore for Connection {
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
+        if ["brokers/", "contents/"].iter().any(|dir| path.as_ref().starts_with(dir))
+            && let Some(last) = self.written.lock().insert(path.clone(), Instant::now())
+            && last.elapsed() < Duration::from_secs(1)
+        {
+            self.has_exceeded_rate.store(true, Ordering::Relaxed);
+        }
         let kinds: &[_] = if is_in_shard(path) {
             &[Requests::Writes, Requests::ShardWrites]
         } else {
