@@ -112,7 +112,8 @@ pub struct Config {
     /// Remove this setting after the restore. `logmill restore` needs no setting, and can choose a generation.
     pub restore_from: Option<PathBuf>,
     /// The repository for scheduled backups: the absolute path of a directory, or `s3://BUCKET/PREFIX`, the
-    /// same with `gs` or `az`. If unset, backups are made only by `logmill backup`.
+    /// same with `gs` or `az`. If unset, backups are made only by `logmill backup`. Environment variables such as
+    /// `LOGMILL_BACKUP_AWS_ENDPOINT_URL` give it another endpoint and other credentials than `store`.
     pub backup_to: Option<String>,
     /// The time between two backups to `backup_to`; at least 1s. Without `backup_to`, it is the interval that the
     /// alert on the age of backups expects.

@@ -25,6 +25,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// The broker writes the backup, so a directory is on the broker's machine, and an object store is
 /// reached with the broker's credentials. In a cluster, that is the broker that owns shard 0.
+/// Variables such as LOGMILL_BACKUP_AWS_ENDPOINT_URL and LOGMILL_BACKUP_AWS_ACCESS_KEY_ID in its
+/// environment give repositories their own endpoint and credentials.
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,

@@ -12,6 +12,9 @@ use crate::{Result, Session, broker, cluster, terminal, usage};
 /// This needs no running broker, and replaces nothing: the directory or the store must be empty. All
 /// data is checked against its hashes. If the command is interrupted, run it again.
 ///
+/// The repository is reached with variables such as AWS_ACCESS_KEY_ID. If --store needs other values,
+/// give those of the repository the prefix LOGMILL_BACKUP_, as in LOGMILL_BACKUP_AWS_ACCESS_KEY_ID.
+///
 /// A backup has no keys. Put your copy of the directory `server` into the data directory, or start
 /// the brokers with the same --secrets-key as before.
 #[derive(Debug, clap::Args)]

@@ -21,8 +21,10 @@ pub(super) const NOT_SETTINGS: [&str; 12] = [
     "LOGMILL_SOAK",
     "LOGMILL_TOKEN",
 ];
-/// The prefix of the variables of benchmarks, which are not settings either.
-const BENCH_PREFIX: &str = "LOGMILL_BENCH_";
+/// The prefixes of further variables that are not settings: those of benchmarks, and those for the
+/// object store of a backup repository.
+const NOT_SETTING_PREFIXES: [&str; 4] =
+    ["LOGMILL_BENCH_", "LOGMILL_BACKUP_AWS_", "LOGMILL_BACKUP_GOOGLE_", "LOGMILL_BACKUP_AZURE_"];
 
 /// A source of settings that reads a given list of environment variables. Figment's own provider
 /// reads the process's variables, which a test cannot set.
@@ -34,7 +36,8 @@ impl Environment {
             .into_iter()
             .filter(|(name, _)| !NOT_SETTINGS.contains(&name.as_str()))
             .filter(|(name, value)| {
-                !name.starts_with(BENCH_PREFIX) && !is_service_link(name, value)
+                !NOT_SETTING_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+                    && !is_service_link(name, value)
             })
             .filter_map(|(name, value)| {
                 let key = name.strip_prefix(PREFIX)?.to_ascii_lowercase();

@@ -77,7 +77,8 @@ fn flags_override_variables_and_variables_override_the_file() {
 
 #[test]
 fn variables_of_other_commands_are_not_settings() {
-    for name in NOT_SETTINGS.into_iter().chain(["LOGMILL_BENCH_RUNS"]) {
+    for name in NOT_SETTINGS.into_iter().chain(["LOGMILL_BENCH_RUNS", "LOGMILL_BACKUP_AWS_REGION"])
+    {
         load("data = \"d\"", &[(name, "x")], &Flags::default()).unwrap();
     }
 }

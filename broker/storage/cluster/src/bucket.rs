@@ -13,6 +13,7 @@
 //! | `shards/N/log/…` | the database of a shard's log |
 //! | `shards/N/objects/…` | its modules and state checkpoints |
 
+mod escaped_prefix;
 mod self_test;
 
 use std::collections::HashSet;
@@ -29,14 +30,17 @@ use logmill_model::limits::SHARDS_MAX;
 use logmill_model::{ClusterId, ShardId};
 use object_store::path::Path;
 use object_store::{
-    ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload, UpdateVersion,
+    ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload, UpdateVersion,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+use crate::connection::{Connection, Purpose, Upload, Uploads};
 use crate::log::{Caches, cache_on_disk};
 use crate::metered::MeteredStore;
 use crate::stalls::Stalls;
+use crate::writes::Writes;
+use escaped_prefix::{EscapedPrefix, escaped};
 
 /// The name of the object that exists while a backup is being restored, and keeps brokers from
 /// opening any shard. Its content identifies the backup.
@@ -47,9 +51,8 @@ pub(crate) const RESTORED: &str = "restored";
 /// The default interval at which a busy log writes its small commits together, if the store is not
 /// a local directory. The store bills each request.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
-/// Prefixes of the environment variables for credentials and endpoints, as read by the vendors' own
-/// tools.
-const VARIABLES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
+/// The time between two checks whether an upload of this process has ended.
+const UPLOAD_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A cluster's location in an object store, and a broker's caches of it.
 #[derive(Debug)]
@@ -63,7 +66,13 @@ pub struct Bucket {
     caches: Arc<Caches>,
     /// Tracks the store requests that are slow or fail.
     stalls: Arc<Stalls>,
+    writes: Arc<Writes>,
+    /// The unfinished uploads; `None` for a store that was passed in, and has none.
+    uploads: Option<Uploads>,
+    /// The prefix of the cluster's objects in `store`.
     prefix: Path,
+    /// The prefix in the URL, followed by its [escaped form](escaped_prefix) if it has one.
+    real_prefixes: Vec<Path>,
     /// The URL as configured, for error messages.
     url: String,
     cluster: ClusterId,
@@ -103,14 +112,15 @@ impl Bucket {
     /// If the bucket is unusable. It is then left unchanged, except for self-test objects.
     /// [`Error::ShardCount`] if an existing cluster has another count than the given one.
     pub async fn open(url: &str, shard_count: Option<u16>) -> Result<Self, Error> {
-        let (store, prefix) = connect(url)?;
-        let is_local = url.starts_with("file:");
-        Self::open_in(store, prefix, url, is_local, shard_count).await
+        let Connection { store, prefix, uploads } = connect(url)?;
+        let is_local = matches!(uploads, Uploads::Directory(_));
+        let bucket = Self::open_in(store, prefix, url, is_local, shard_count).await?;
+        Ok(Self { uploads: Some(uploads), ..bucket })
     }
 
     /// Whether there is a cluster at `url`. Writes no object.
     pub(crate) async fn exists(url: &str) -> Result<bool, Error> {
-        let (store, prefix) = connect(url)?;
+        let Connection { store, prefix, .. } = connect(url)?;
         let found = read(&*store, &prefix.join(CLUSTER_FILE)).await;
         Ok(found.map_err(|error| Error::store(url, error))?.is_some())
     }
@@ -140,14 +150,26 @@ impl Bucket {
         is_local: bool,
         asked: Option<u16>,
     ) -> Result<Self, Error> {
-        let stalls = Arc::default();
-        let store: Arc<dyn ObjectStore> =
-            Arc::new(MeteredStore::new(store, prefix.clone(), Arc::clone(&stalls)));
+        let real_prefixes = Vec::from_iter([prefix.clone()].into_iter().chain(escaped(&prefix)));
+        let (store, prefix): (Arc<dyn ObjectStore>, _) = match escaped(&prefix) {
+            Some(escaped) => {
+                (Arc::new(EscapedPrefix::new(&store, prefix, escaped)), Path::default())
+            }
+            None => (store, prefix),
+        };
+        let (stalls, writes) = (Arc::default(), Arc::default());
+        let store =
+            MeteredStore::new(store, prefix.clone(), Arc::clone(&stalls), Arc::clone(&writes));
+        let store: Arc<dyn ObjectStore> = Arc::new(store);
 
         let failed = |error| Error::store(url, error);
         let path = prefix.clone().join(CLUSTER_FILE);
         let found = match read(&*store, &path).await.map_err(failed)? {
             Some(found) => found,
+            None if real_prefixes.len() > 1 => {
+                let what = "the prefix of a new cluster cannot have characters outside ASCII, or symbols such as ~ and %; use a-z, A-Z, 0-9 and / - _ .";
+                return Err(Error::Url { url: url.to_owned(), what: what.to_owned() });
+            }
             None => match ensure_empty(&*store, &prefix, url, is_local).await {
                 Ok(()) => {
                     self_test::run(&store, &prefix, url).await?;
@@ -186,7 +208,10 @@ impl Bucket {
             cache_dir: None,
             caches,
             stalls,
+            writes,
+            uploads: None,
             prefix,
+            real_prefixes,
             url,
             cluster,
             shard_count,
@@ -255,6 +280,10 @@ impl Bucket {
         if self.is_local {
             return Ok(self);
         }
+        if let [_, escaped] = &self.real_prefixes[..] {
+            // A broker that passed the prefix to SlateDB has cached tables there, which no purge clears.
+            ignore_missing(tokio::fs::remove_dir_all(dir.join(escaped.as_ref())).await)?;
+        }
         let cached_store = cache_on_disk(self.store(), dir).await?;
         Ok(Self { cached_store, cache_dir: Some(dir.to_owned()), ..self })
     }
@@ -278,6 +307,26 @@ impl Bucket {
             Ok(())
         };
         ignore_missing(logmill_task::blocking(clear).await.map_err(std::io::Error::other)?)
+    }
+
+    /// Lists the uploads of a shard's objects that are running or were abandoned.
+    pub(crate) async fn list_uploads(&self, shard: ShardId) -> object_store::Result<Vec<Upload>> {
+        let Some(uploads) = &self.uploads else { return Ok(Vec::new()) };
+        let mut found = Vec::new();
+        for prefix in &self.real_prefixes {
+            let dir = prefix.clone().join("shards").join(shard.0.to_string());
+            found.extend(uploads.list(&dir).await?);
+        }
+        Ok(found)
+    }
+
+    /// Waits until this process has finished an upload, if it is its own, and deletes what is left.
+    pub(crate) async fn end_upload(&self, upload: &Upload) -> object_store::Result<()> {
+        while self.writes.contains(&upload.path) {
+            tokio::time::sleep(UPLOAD_POLL_INTERVAL).await;
+        }
+        let Some(uploads) = &self.uploads else { return Ok(()) };
+        uploads.abort(upload).await
     }
 
     /// The cluster ID.
@@ -359,44 +408,19 @@ pub(crate) async fn read(
     }
 }
 
-/// Creates a client for the store at `url`, with credentials from the environment. Returns it with
-/// the URL's path prefix. For a `file://` URL, creates the directory.
-pub(crate) fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
-    let bad = |what: String| Error::Url { url: url.to_owned(), what };
-    let kinds = "use s3://, gs://, az://, or file:// with an absolute directory path";
-    let parsed = reqwest::Url::parse(url).map_err(|_| bad(kinds.to_owned()))?;
-    if parsed.scheme() == "file" {
-        let dir = parsed.to_file_path().map_err(|()| bad("not a directory path".to_owned()))?;
-        std::fs::create_dir_all(&dir).map_err(|error| bad(error.to_string()))?;
-        let files = object_store::local::LocalFileSystem::new_with_prefix(&dir);
-        let files = files.map_err(|error| bad(error.to_string()))?.with_fsync(true);
-        return Ok((Arc::new(files), Path::default()));
-    }
-    if !matches!(parsed.scheme(), "s3" | "gs" | "az") {
-        return Err(bad(kinds.to_owned()));
-    }
-
-    // This fails only if a crypto provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let is_ours = |name: &str| VARIABLES.iter().any(|prefix| name.starts_with(prefix));
-    let variables = std::env::vars().filter(|(name, _)| is_ours(name));
-    let mut options: Vec<_> =
-        variables.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
-
-    // An http:// endpoint opts out of TLS.
-    let is_plain = |(name, value): &(String, String)| {
-        name.starts_with("aws_endpoint") && value.starts_with("http://")
-    };
-    if options.iter().any(is_plain) {
-        options.push(("aws_allow_http".to_owned(), "true".to_owned()));
-    }
-    let (store, prefix) =
-        object_store::parse_url_opts(&parsed, options).map_err(|error| bad(error.to_string()))?;
-    Ok((Arc::from(store), prefix))
+/// Creates a client for a cluster's store, with the variables of this process.
+fn connect(url: &str) -> Result<Connection, Error> {
+    Connection::new(url, Purpose::Cluster, std::env::vars_os())
 }
 
-/// Fails if there is any object under `prefix`, other than the leftovers of a self-test or the
-/// entries that a newly formatted disk volume has in its root.
+/// Whether an object in a listing of `dir` is the empty object `DIR/`, which the consoles of stores
+/// create for a folder. The library removes the final slash.
+pub(crate) fn is_folder_marker(object: &ObjectMeta, dir: &Path) -> bool {
+    object.size == 0 && object.location == *dir
+}
+
+/// Fails if there is any object under `prefix`, other than its folder marker, the leftovers of a
+/// self-test, or the entries that a newly formatted disk volume has in its root.
 async fn ensure_empty(
     store: &dyn ObjectStore,
     prefix: &Path,
@@ -404,8 +428,9 @@ async fn ensure_empty(
     is_local: bool,
 ) -> Result<(), Error> {
     let failed = |error| Error::store(url, error);
-    let check = |location: &Path| {
-        if self_test::is_left_over(location) {
+    let check = |object: &ObjectMeta| {
+        let location = &object.location;
+        if is_folder_marker(object, prefix) || self_test::is_left_over(location) {
             return Ok(());
         }
         let what = format!("it contains other objects, such as {location}");
@@ -416,7 +441,7 @@ async fn ensure_empty(
         // A recursive listing fails on the unreadable directories in the root of a volume.
         let top = store.list_with_delimiter(Some(prefix)).await.map_err(failed)?;
         for object in &top.objects {
-            check(&object.location)?;
+            check(object)?;
         }
         dirs = top.common_prefixes;
         dirs.retain(|dir| !dir.filename().is_some_and(is_volume_entry));
@@ -424,7 +449,7 @@ async fn ensure_empty(
     for dir in dirs {
         let mut objects = store.list(Some(&dir));
         while let Some(object) = objects.try_next().await.map_err(failed)? {
-            check(&object.location)?;
+            check(&object)?;
         }
     }
     Ok(())
@@ -472,7 +497,55 @@ fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use object_store::memory::InMemory;
+
     use super::*;
+    use crate::connection::mock::MockStore;
+
+    #[tokio::test]
+    async fn a_new_cluster_needs_a_prefix_that_is_not_escaped() {
+        for (prefix, is_valid) in
+            [("münchen", false), ("a/~b", false), ("50%", false), ("a b/c=1+2_(3).x", true)]
+        {
+            let store = Arc::new(InMemory::new());
+            let prefix = Path::parse(prefix).unwrap();
+            let opened = Bucket::in_store(Arc::clone(&store) as _, prefix, "memory:", false).await;
+            assert_eq!(opened.is_ok(), is_valid, "{opened:?}");
+            assert_eq!(store.list(None).try_next().await.unwrap().is_some(), is_valid);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_prefix_with_only_its_folder_marker_is_empty() {
+        let mock = MockStore::start(|request| {
+            let key = if request.uri.path() == "/empty" { "p/" } else { "p/other" };
+            (200, MockStore::listing(key))
+        })
+        .await;
+        for (url, is_empty) in [("s3://empty/p", true), ("s3://used/p", false)] {
+            let Connection { store, prefix, .. } =
+                Connection::new(url, Purpose::Cluster, mock.environment()).unwrap();
+            let checked = ensure_empty(&*store, &prefix, url, false).await;
+            assert_eq!(checked.is_ok(), is_empty, "{checked:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upload_of_this_process_is_not_aborted() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = Bucket::open(&format!("file://{}", dir.path().display()), None).await.unwrap();
+        let path = bucket.path("shards/0/log/compacted/1.sst");
+        let mut running = bucket.store().put_multipart(&path).await.unwrap();
+        running.put_part("rows".into()).await.unwrap();
+
+        let listed = bucket.list_uploads(ShardId(0)).await.unwrap();
+        let ending = tokio::time::timeout(Duration::from_secs(60), bucket.end_upload(&listed[0]));
+        ending.await.unwrap_err();
+        running.complete().await.unwrap();
+        drop(running);
+        bucket.end_upload(&listed[0]).await.unwrap();
+        assert_eq!(read(&*bucket.store(), &path).await.unwrap().unwrap(), "rows");
+    }
 
     #[tokio::test]
     async fn the_shard_count_is_fixed_when_the_cluster_is_created() {
@@ -494,7 +567,7 @@ mod tests {
             std::fs::create_dir(dir.path().join(name)).unwrap();
             std::fs::write(dir.path().join(name).join("12"), "x").unwrap();
             let url = format!("file://{}", dir.path().display());
-            let (store, prefix) = connect(&url).unwrap();
+            let Connection { store, prefix, .. } = connect(&url).unwrap();
             let checked = ensure_empty(&*store, &prefix, &url, true).await;
             assert_eq!(checked.is_ok(), is_empty, "{checked:?}");
         }

@@ -1,13 +1,20 @@
 //! Errors from opening or joining a cluster.
 
+use crate::connection::Provider;
+
 /// A cluster storage error. Messages include the location and a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The store URL is invalid.
     #[error("invalid store {url}: {what}")]
     Url { url: String, what: String },
+    /// The store URL has parts that would be ignored. It is not quoted, since they may be credentials.
+    #[error(
+        "the URL of a store has only a bucket and a prefix, and no password, port, ? or #; set the endpoint and the credentials in the environment"
+    )]
+    UrlWithSettings,
     /// A request to the store failed or timed out.
-    #[error("cannot use {url}: {}{}", reasons(.cause), advice(.cause))]
+    #[error("cannot use {url}: {}{}", reasons(.cause), advice(.url, .cause))]
     Store { url: String, cause: Box<object_store::Error> },
     /// The prefix contains unrelated or unsupported data.
     #[error(
@@ -83,7 +90,7 @@ impl Error {
 }
 
 /// Formats an error with its source chain, omitting duplicates.
-fn reasons(error: &object_store::Error) -> String {
+pub(crate) fn reasons(error: &object_store::Error) -> String {
     let mut text = error.to_string();
     let mut next = std::error::Error::source(error);
     while let Some(cause) = next {
@@ -98,16 +105,19 @@ fn reasons(error: &object_store::Error) -> String {
 
 /// Returns a suggestion to append to the message of a store error, or an empty string if there is
 /// none.
-fn advice(cause: &object_store::Error) -> &'static str {
+fn advice(url: &str, cause: &object_store::Error) -> String {
     use object_store::Error as E;
+    let Some(provider) = Provider::of_url(url) else { return String::new() };
     match cause {
         E::Unauthenticated { .. } | E::PermissionDenied { .. } => {
-            "; check the credentials (AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY for s3://) and their permissions"
+            let variables = provider.credential_variables();
+            format!("; check the credentials ({variables}) and their permissions")
         }
-        _ if reasons(cause).contains("NoSuchBucket") => "; create the bucket first",
+        _ if reasons(cause).contains("NoSuchBucket") => "; create the bucket first".to_owned(),
         _ if reasons(cause).contains("error sending request") => {
-            "; check the network, and AWS_ENDPOINT_URL for a self-hosted store"
+            let variable = provider.endpoint_variable();
+            format!("; check the network, and {variable} for a self-hosted store")
         }
-        _ => "",
+        _ => String::new(),
     }
 }

@@ -7,6 +7,7 @@
 //! brokers therefore need no consensus protocol.
 //!
 //! - `join.rs` and `bucket.rs` open a cluster, and `restore.rs` fills it from a backup.
+//! - `connection.rs` reaches the store, with the endpoint and the credentials from the environment.
 //! - `members.rs` exchanges heartbeats, from which `assignment.rs` decides who owns each shard.
 //! - `ownership.rs` has the lease that keeps a former owner from serving stale reads.
 //! - `health.rs` and `stalls.rs` detect a broker that runs but cannot serve its shards.
@@ -16,6 +17,7 @@
 mod assignment;
 mod backup_store;
 mod bucket;
+mod connection;
 mod error;
 mod health;
 mod join;
@@ -27,6 +29,7 @@ mod ownership;
 mod release;
 mod restore;
 mod stalls;
+mod writes;
 
 pub use backup_store::connect_backup_store;
 pub use bucket::Bucket;

@@ -1,5 +1,6 @@
 //! Counts the requests to the object store and their bytes, which determine its bill, and measures
-//! their errors and latency. Also reports the reads and writes of shards to [`Stalls`], which notices those that are slow or fail.
+//! their errors and latency. Also reports the reads and writes of shards to [`Stalls`], which notices those that are slow or fail,
+//! and all writes to [`Writes`].
 //!
 //! The retries of the store's HTTP client happen below this layer, and are not counted.
 
@@ -19,6 +20,7 @@ use object_store::{
 use tokio::time::Instant;
 
 use crate::stalls::{Class, Stalls, WatchedRequest};
+use crate::writes::{RunningWrite, Writes};
 
 const REQUESTS: &str = "logmill_store_requests_total";
 const BYTES: &str = "logmill_store_bytes_total";
@@ -37,6 +39,7 @@ pub(crate) struct MeteredStore {
     /// The path prefix under which all of the cluster's objects are.
     prefix: Path,
     stalls: Arc<Stalls>,
+    writes: Arc<Writes>,
 }
 
 /// The kind of object that a request is for, as the value of the metric label `kind`.
@@ -131,8 +134,13 @@ fn count_errors<T: 'static>(
 }
 
 impl MeteredStore {
-    pub(crate) fn new(inner: Arc<dyn ObjectStore>, prefix: Path, stalls: Arc<Stalls>) -> Self {
-        Self { inner, prefix, stalls }
+    pub(crate) fn new(
+        inner: Arc<dyn ObjectStore>,
+        prefix: Path,
+        stalls: Arc<Stalls>,
+        writes: Arc<Writes>,
+    ) -> Self {
+        Self { inner, prefix, stalls, writes }
     }
 
     /// Starts to watch a request for stalls. Returns `None` if the object at `path` does not belong
@@ -183,6 +191,7 @@ impl ObjectStore for MeteredStore {
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
+        let _running = self.writes.begin(path);
         let watched = self.watch(path, "put");
         if let Some(watched) = &watched {
             watched.allow_transfer(payload.content_length() as u64);
@@ -206,8 +215,9 @@ impl ObjectStore for MeteredStore {
     ) -> Result<Box<dyn MultipartUpload>> {
         let kind = self.kind(path);
         kind.count_request("put");
+        let running = self.writes.begin(path);
         let inner = measured("put", self.inner.put_multipart_opts(path, options)).await?;
-        Ok(Box::new(MeteredUpload { inner, kind }))
+        Ok(Box::new(MeteredUpload { inner, kind, _running: running }))
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
@@ -289,6 +299,7 @@ fn watch_body(found: GetResult, watched: WatchedRequest) -> GetResult {
 struct MeteredUpload {
     inner: Box<dyn MultipartUpload>,
     kind: Kind,
+    _running: RunningWrite,
 }
 
 #[async_trait]

@@ -10,7 +10,7 @@ use logmill_model::ShardId;
 use object_store::path::Path;
 use object_store::{ObjectStoreExt as _, PutPayload};
 
-use crate::bucket::{Bucket, read};
+use crate::bucket::{Bucket, is_folder_marker, read};
 use crate::log::io_error;
 
 /// The prefix of the names of the objects that are modules.
@@ -78,7 +78,8 @@ impl Objects for BucketObjects {
             let store = self.bucket.store();
             let found: Vec<_> =
                 store.list(Some(&dir)).try_collect().await.map_err(failed("list", &dir))?;
-            let names = found.iter().filter_map(|object| object.location.filename());
+            let found = found.iter().filter(|object| !is_folder_marker(object, &dir));
+            let names = found.filter_map(|object| object.location.filename());
             Ok(names.map(str::to_owned).collect())
         })
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use logmill_cluster::Sizes;
+use logmill_cluster::{Bucket, Sizes};
 use logmill_log::Purge;
 use logmill_model::{Offset, PartitionId, Record, RecordBatch, ShardId};
 use tokio::time::timeout;
@@ -93,6 +93,43 @@ async fn a_purge_removes_all_deleted_data_from_an_idle_log() {
     purge(&shard, Purge::new(everything())).await;
     check_purged(&store, &shard).await;
     check_purged(&store, &open(&store, 1 << 20).await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_with_an_escaped_prefix_opens_whole_and_is_purged() {
+    let store = CountedStore::new();
+    let mut first = open(&store, 1 << 20).await;
+    plant(&mut first).await;
+    // The second owner fences the first.
+    let mut second = open(&store, 1 << 20).await;
+    second.commit(partition(4), batch(&[vec![1]])).await;
+    drop((first, second));
+    store.move_to_escaped_prefix().await;
+
+    let bucket = Arc::new(store.connect_to_escaped_prefix().await);
+    let shard = Shard::open(&bucket, ShardId(0), Sizes::default()).await;
+    assert_eq!(count(&shard, partition(4)).await, 1);
+    delete(&shard);
+    purge(&shard, Purge::new(everything())).await;
+    check_purged(&store, &shard).await;
+    let paths = store.paths().await;
+    assert!(paths.iter().any(|path| path.starts_with("m%C3%BCnchen/shards/0/log/compacted/")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_purge_removes_the_abandoned_uploads_of_its_shard() {
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = Bucket::open(&format!("file://{}", dir.path().display()), Some(2)).await.unwrap();
+    let uploads = ["0/log/compacted/1.sst#1", "0/log/wal/9.sst#2", "1/log/compacted/1.sst#1"];
+    let uploads = uploads.map(|name| dir.path().join("shards").join(name));
+    for upload in &uploads {
+        std::fs::create_dir_all(upload.parent().unwrap()).unwrap();
+        std::fs::write(upload, secret("erased")).unwrap();
+    }
+
+    let shard = Shard::open(&Arc::new(bucket), ShardId(0), Sizes::default()).await;
+    purge(&shard, Purge::new(everything())).await;
+    assert_eq!(uploads.map(|upload| upload.exists()), [false, false, true]);
 }
 
 /// The next owner's clock starts at the real time, so it is also behind the first owner's last flush.

@@ -60,6 +60,27 @@ impl CountedStore {
         Bucket::in_store(objects, Path::default(), "memory:", is_local).await.unwrap()
     }
 
+    /// Connects a broker to the cluster that [`Self::move_to_escaped_prefix`] has moved.
+    pub(crate) async fn connect_to_escaped_prefix(&self) -> Bucket {
+        let prefix = Path::parse("münchen").unwrap();
+        Bucket::in_store(Arc::clone(&self.objects), prefix, "memory:", false).await.unwrap()
+    }
+
+    /// Moves all objects to where format 31 has them if the URL has the prefix `münchen`.
+    pub(crate) async fn move_to_escaped_prefix(&self) {
+        for from in self.paths().await {
+            let has_rows = ["/log/wal/", "/log/compacted/"].iter().any(|dir| from.contains(dir));
+            let prefix = if has_rows { "m%C3%BCnchen" } else { "münchen" };
+            let to = Path::parse(format!("{prefix}/{from}")).unwrap();
+            self.objects.rename(&Path::from(from), &to).await.unwrap();
+        }
+    }
+
+    pub(crate) async fn paths(&self) -> Vec<String> {
+        let paths = self.objects.list(None).map_ok(|object| object.location.to_string());
+        paths.try_collect().await.unwrap()
+    }
+
     /// Opens shard 0 on another broker.
     pub(crate) async fn open(&self, is_local: bool) -> Shard {
         Shard::open(&Arc::new(self.connect(is_local).await), ShardId(0), Sizes::default()).await

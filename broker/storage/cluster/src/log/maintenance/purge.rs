@@ -6,7 +6,8 @@
 //!
 //! **Approach.** The purge trusts no compaction. It reads each *slice*, a separately stored part of
 //! the database, and has the slice rewritten as long as it finds a row that the filter would
-//! change. It then waits until a listing of the bucket shows the old objects gone.
+//! change. It then aborts the uploads that killed brokers have left behind, and waits until a listing
+//! of the bucket shows the old objects gone.
 //!
 //! The keys of the compacted partitions may not fit in memory. The purge then makes one *round* for
 //! each range of their hashes.
@@ -104,7 +105,9 @@ pub(in crate::log) async fn purge_everything(
         }
     }
     request.report(|progress| progress.awaits_deletion = true);
-    purge.wait_for_deletion().await
+    // An upload that completes becomes an object, so the uploads come first.
+    let ended = purge.end_uploads().await;
+    purge.wait_for_deletion().await.and(ended)
 }
 
 /// Saves the state of the producers with a commit. That write also deletes the index rows of
@@ -294,6 +297,26 @@ impl SlicePurge<'_> {
             refreshed.map_err(|error| failed("read", &shared.place, &error))?;
         }
         shared.compactions.wanted.lock().remove(&slice);
+        Ok(())
+    }
+
+    /// Ends all uploads that have begun by now, since their parts may have deleted data.
+    async fn end_uploads(&self) -> Result<(), Error> {
+        let shared = self.shared();
+        let blocked = |action: &str, error: object_store::Error| {
+            Error::PurgeBlocked(format!(
+                "unfinished multipart uploads of {} may have deleted data, and the broker cannot {action} them: {error}; check that its credentials allow that",
+                shared.place
+            ))
+        };
+        let uploads = shared.bucket.list_uploads(shared.shard).await;
+        let uploads = uploads.map_err(|error| blocked("list", error))?;
+        // This fails if the shard has a later owner, to which a listed upload might belong.
+        let refreshed = shared.db.refresh_manifest().await;
+        refreshed.map_err(|error| failed("read", &shared.place, &error))?;
+        for upload in &uploads {
+            shared.bucket.end_upload(upload).await.map_err(|error| blocked("abort", error))?;
+        }
         Ok(())
     }
 
