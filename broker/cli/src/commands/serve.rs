@@ -44,10 +44,7 @@ pub(crate) struct Args {
 impl Args {
     /// Loads the broker's settings from the flags, the environment and the configuration file.
     fn settings(&self) -> Result<Settings> {
-        let text = |(name, value): (OsString, OsString)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        };
-        let environment: Vec<_> = std::env::vars_os().filter_map(text).collect();
+        let environment = own_variables(std::env::vars_os())?;
         let is_data = |(name, _): &(String, String)| name == "LOGMILL_DATA";
         if self.flags.data.is_none() && self.config.is_none() && !environment.iter().any(is_data) {
             return Err(usage("no data directory; set it with --data D"));
@@ -92,6 +89,17 @@ impl Args {
     }
 }
 
+/// Returns the variables that begin with `LOGMILL_`. Fails if one of them is not UTF-8.
+fn own_variables(all: impl Iterator<Item = (OsString, OsString)>) -> Result<Vec<(String, String)>> {
+    let all = all.map(|(name, value)| (name.to_string_lossy().into_owned(), value));
+    all.filter(|(name, _)| name.starts_with("LOGMILL_"))
+        .map(|(name, value)| match value.into_string() {
+            Ok(value) => Ok((name, value)),
+            Err(_) => Err(usage(format!("the variable {name} is not UTF-8"))),
+        })
+        .collect()
+}
+
 /// Reloads the TLS certificate and the token file after a SIGHUP, and logs the result.
 fn reload(reloader: &Reloader) {
     match reloader.reload() {
@@ -118,4 +126,20 @@ fn announce(server: &Server, listen: SocketAddr) -> Option<ConnectionFileGuard> 
     let data = connection.data.display();
     tracing::info!("commands reach this broker with --connect {data}, or LOGMILL_CONNECT={data}");
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::ffi::OsStringExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_setting_that_is_not_utf_8_is_rejected() {
+        let read = |name: &str| {
+            own_variables([(name.into(), OsString::from_vec(b"m\xfcnchen".to_vec()))].into_iter())
+        };
+        assert!(read("CITY").unwrap().is_empty());
+        assert!(read("LOGMILL_STORE").unwrap_err().to_string().contains("LOGMILL_STORE"));
+    }
 }

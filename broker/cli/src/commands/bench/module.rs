@@ -218,7 +218,10 @@ async fn measure(
                     ratio: Ratio { of_calls: rounded(records_per_s / raw.calls_per_s, 1000.0) },
                     raw: raw.clone(),
                     machine: machine.clone(),
-                    command: std::env::args().collect::<Vec<_>>().join(" "),
+                    command: Vec::from_iter(std::env::args_os())
+                        .join(std::ffi::OsStr::new(" "))
+                        .display()
+                        .to_string(),
                 };
                 output.json(&report)?;
                 rows.push(report.row());

@@ -186,7 +186,10 @@ impl Report {
             cpu_busy: cpu.map(round),
             limit: utilization.limit(),
             machine,
-            command: std::env::args().collect::<Vec<_>>().join(" "),
+            command: Vec::from_iter(std::env::args_os())
+                .join(std::ffi::OsStr::new(" "))
+                .display()
+                .to_string(),
         }
     }
 
