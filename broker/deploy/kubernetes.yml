@@ -109,7 +109,7 @@ spec:
             - name: POD_NAMESPACE
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
-          # The store's AWS_*, GOOGLE_* or AZURE_* variables.
+          # The store's variables, which docs/operations/object-stores.md lists.
           envFrom:
             - secretRef: {name: logmill-store}
           ports:
