@@ -198,7 +198,7 @@ async fn check_authorization([first, owner, standby]: [&Broker; 3]) {
     assert!(!sqs(&reader, "ListQueues", &listed).await.body.contains("s.fifo"));
 }
 
-/// These brokers share no key, so only the one that has issued a session can decrypt it.
+/// Only the broker that has started a session knows it.
 async fn check_console_session(brokers @ [_, issuer, _]: [&Broker; 3]) {
     let cookie = sign_in(issuer).await;
     // A load balancer has one host name.

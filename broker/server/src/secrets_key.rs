@@ -60,13 +60,6 @@ impl SecretsKeyFile {
         Ok(Self { key: Some(Arc::new(key)), new })
     }
 
-    /// Generates a random key that is never stored.
-    pub(crate) fn random() -> Result<Arc<SecretsKey>, Error> {
-        let mut key = [0; SecretsKey::BYTES];
-        getrandom::fill(&mut key).map_err(|cause| Error::create("session key", cause))?;
-        Ok(Arc::new(SecretsKey::new(&key)))
-    }
-
     /// Writes a newly generated key to its file, and does nothing for an existing key. Call it once
     /// the data directory is locked, and before anything is encrypted with the key.
     pub(crate) fn store(&self) -> Result<(), Error> {

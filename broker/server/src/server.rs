@@ -10,7 +10,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use logmill_engine::{Cluster, Engine, HttpClient, LogStore, Options, SecretsKey, Tracer};
+use logmill_engine::{Cluster, Engine, HttpClient, LogStore, Options, Tracer};
 use logmill_http::{Exposure, HttpServer, Started, TunnelSettings};
 use logmill_model::{ClusterId, ShardId};
 use logmill_quic::{LinkAcceptor, QuicLinks, transport};
@@ -169,8 +169,6 @@ struct Bound {
     tcp: Vec<BoundListener>,
     http_server: HttpServer,
     secrets: SecretsKeyFile,
-    /// The key that protects the console's sessions.
-    session_key: Arc<SecretsKey>,
     /// Renders SNS messages for the SQS API and for the webhooks of all shards.
     renderer: NotificationRenderer,
     proxy: Option<Proxy>,
@@ -183,11 +181,6 @@ impl Bound {
         preflight::check(settings)?;
         let proxy = settings.proxy()?;
         let secrets = SecretsKeyFile::read(settings)?;
-        // Without a secrets key, sessions last only until the process exits.
-        let session_key = match &secrets.key {
-            Some(key) => Arc::clone(key),
-            None => SecretsKeyFile::random()?,
-        };
 
         let (phase, watched) = watch::channel(Phase::Serving);
         let socket = UdpSocket::bind(settings.listen)
@@ -199,7 +192,7 @@ impl Bound {
         let http_server = HttpServer::open(settings.http, watched, &tasks, renderer.clone())
             .await
             .map_err(|cause| Error::Listen { address: settings.http, cause })?;
-        Ok(Self { socket, tcp, http_server, secrets, session_key, renderer, proxy, phase, tasks })
+        Ok(Self { socket, tcp, http_server, secrets, renderer, proxy, phase, tasks })
     }
 
     /// Applies the server's settings to the engine options.
@@ -231,7 +224,7 @@ impl Bound {
         id: ClusterId,
         cluster: Option<Arc<dyn Cluster>>,
     ) -> Result<Server, Error> {
-        let Self { socket, tcp, http_server, secrets, session_key, phase, tasks, .. } = self;
+        let Self { socket, tcp, http_server, secrets, phase, tasks, .. } = self;
         let http = http_server.address;
         let addresses = tcp.iter().map(|bound| (bound.listener.protocol, reachable(bound.address)));
         let listening = secrets.store().and_then(|()| {
@@ -255,7 +248,6 @@ impl Bound {
                 has_certificate: settings.certificate().is_some(),
             },
             console: settings.console,
-            session_key,
             tunnel: TunnelSettings {
                 is_enabled: settings.http_tunnel,
                 quic: reachable(address),

@@ -2,13 +2,15 @@
 //!
 //! | Concern | File |
 //! |---|---|
-//! | sign-in | `console/session.rs` |
+//! | sign-in and sign-out | `console/session.rs` |
+//! | the open sessions | `console/sessions.rs` |
 //! | access to the broker | `console/broker.rs` |
 //! | live updates | `console/live.rs` |
 
 mod broker;
 mod live;
 pub(super) mod session;
+mod sessions;
 
 use std::sync::Arc;
 
@@ -26,6 +28,7 @@ use logmill_model::named_enum;
 use super::{Endpoint, no_such_path};
 use crate::client::Visitor;
 use crate::{forwarding, limits};
+pub(super) use sessions::Sessions;
 
 /// The request header that restricts the console to reading. The header can only take access away,
 /// so it is safe to accept from any sender.

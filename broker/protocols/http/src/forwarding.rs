@@ -28,11 +28,11 @@ use tokio::io::{AsyncWriteExt as _, copy, split};
 
 use crate::client::Visitor;
 use crate::connections::incoming::ACCOUNT;
-use crate::console::session::session_broker;
+use crate::console::session::session_shard;
 use crate::{Endpoint, Failure, body, limits};
 
 /// Middleware that forwards a request to the broker that serves the resource in its path, or that
-/// issued its console session. Passes the request on if that is this broker.
+/// has its console session. Passes the request on if that is this broker.
 pub(super) async fn route(
     State(endpoint): State<Arc<Endpoint>>,
     Extension(visitor): Extension<Visitor>,
@@ -41,7 +41,7 @@ pub(super) async fn route(
 ) -> Response {
     let resource = resource(request.uri().path())
         .map(|resource| with_partition(resource, request.uri().query()))
-        .or_else(|| session_broker(endpoint.started(), request.headers()))
+        .or_else(|| session_shard(&endpoint.started().service, &request))
         .unwrap_or(Resource::Any);
     let response = match visitor.locate(&resource).await {
         Ok(Route::Local(_)) => return next.run(request).await,

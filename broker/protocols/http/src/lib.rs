@@ -61,7 +61,7 @@ use std::sync::{Arc, OnceLock};
 use axum::middleware::from_fn_with_state;
 use axum::{Extension, Router};
 use logmill_console::{History, SAMPLE_INTERVAL};
-use logmill_service::{ForwardedStream, Phase, SecretsKey, Service, clock, metrics};
+use logmill_service::{ForwardedStream, Phase, Service, clock, metrics};
 use logmill_sqs::NotificationRenderer;
 use logmill_task::{EssentialTasks, Task, TaskSupervisor};
 use logmill_wire::{Fault, Protocol};
@@ -108,6 +108,7 @@ pub(crate) struct Endpoint {
     /// One permit for each console page that may receive live updates. The number is limited to
     /// leave connections for other clients on the same host.
     live_pages: Arc<Semaphore>,
+    sessions: Mutex<console::Sessions>,
     tunnel_handshakes: tunnel::Handshakes,
     /// Canceled when the server closes.
     stop: CancellationToken,
@@ -163,8 +164,6 @@ pub struct Started {
     /// The access that the console allows. `None` means full access for local users and read-only
     /// access for remote ones.
     pub console: Option<ConsoleMode>,
-    /// The key that encrypts the session cookies of the console.
-    pub session_key: Arc<SecretsKey>,
     /// Who may open a tunnel for QUIC, and where it leads.
     pub tunnel: TunnelSettings,
 }
@@ -192,6 +191,7 @@ impl HttpServer {
             phase,
             history: Mutex::default(),
             live_pages: Arc::new(Semaphore::new(limits::LIVE_PAGES_MAX)),
+            sessions: Mutex::default(),
             tunnel_handshakes: tunnel::Handshakes::default(),
             stop: stop.clone(),
         });

@@ -19,6 +19,10 @@ pub(crate) const HTTP_RECORDS_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(crate) const HTTP_LINES_MAX: usize = 1 << 18;
 /// Maximum number of console pages that receive live updates at the same time.
 pub(crate) const LIVE_PAGES_MAX: usize = 100;
+/// Maximum number of console sessions that one broker keeps.
+pub(crate) const SESSIONS_MAX: usize = 4096;
+/// How long a console session lasts: one day.
+pub(crate) const SESSION_TTL_MS: u64 = 24 * 3_600_000;
 /// Maximum number of records in the response to a read.
 pub(crate) const HTTP_RESPONSE_RECORDS_MAX: usize = 10_000;
 /// Maximum number of records in the response to a read that has no `max` parameter.

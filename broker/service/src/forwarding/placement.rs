@@ -27,9 +27,6 @@ pub enum Resource {
     Controller,
     /// The request needs this particular shard.
     Shard(ShardId),
-    /// The request needs a shard of the broker with this ID. If that broker has none or is not
-    /// alive, any shard will do.
-    Broker(u32),
 }
 
 impl Service {
@@ -42,12 +39,6 @@ impl Service {
             Resource::Controller => return ShardId::CONTROLLER,
             Resource::Any => {
                 return local.first().map_or_else(|| self.any_owned_shard(), |shard| shard.id());
-            }
-            Resource::Broker(id) => {
-                let brokers = self.brokers();
-                let broker = brokers.iter().find(|broker| broker.id == *id);
-                let shard = broker.and_then(|broker| broker.shards.first().copied());
-                return shard.unwrap_or_else(|| self.shard_for(&Resource::Any));
             }
             Resource::Topic(topic) => (ResourceName::Topic(topic.clone()), None),
             Resource::Partition(topic, partition) => {

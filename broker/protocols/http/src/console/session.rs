@@ -1,9 +1,8 @@
-//! Console sessions. A session is an `HttpOnly` cookie that holds the user's token, encrypted with
-//! a key of the broker. It survives restarts, expires after a day or with the token, and is useless
-//! on brokers with another key.
+//! Signing in to the console and out of it.
 //!
-//! In a cluster, the cookie starts with the ID of the broker that issued it. A broker that cannot
-//! decrypt the cookie forwards the session's requests to that one.
+//! An `HttpOnly` cookie names the session's shard and holds its secret, as `SHARD.SECRET`. In a
+//! cluster, requests with the cookie are forwarded to the owner of that shard, which has the
+//! [`Sessions`](super::Sessions).
 
 use std::sync::Arc;
 
@@ -13,23 +12,18 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::{Extension, Form};
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use logmill_console::{Broker as Pages, Notice, Visitor as Person, sign_in_page};
-use logmill_model::{SealedSecret, Secret, Timestamp};
-use logmill_service::{Resource, SecretsKey, clock};
-use logmill_wire::{ErrorCode, Fault, Protocol};
+use logmill_model::ShardId;
+use logmill_service::{Resource, Service};
+use logmill_wire::Protocol;
 use serde::Deserialize;
 
 use super::READ_ONLY;
 use super::broker::ConsoleBroker;
+use super::sessions::Ownership;
 use crate::client::Visitor;
-use crate::{Endpoint, Failure, Started};
-
-/// The purpose that session cookies are encrypted for, so that no other encrypted secret passes as
-/// one.
-const PURPOSE: &str = "console session";
-/// The session lifetime: one day.
-const SESSION_TTL_MS: u64 = 24 * 3_600_000;
+use crate::limits::SESSION_TTL_MS;
+use crate::{Endpoint, Failure};
 
 /// Middleware that authenticates the user, or redirects to the sign-in page.
 pub(super) async fn require(
@@ -39,11 +33,10 @@ pub(super) async fn require(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let started = endpoint.started();
     let visitor = visitor.speaking(Protocol::Console);
     let headers = request.headers();
 
-    let token = session_token(&started.session_key, headers, clock::now());
+    let token = session_token(&endpoint, headers);
     let client = match &token {
         Some(token) => visitor.sign_in_as(token).await,
         None => visitor.sign_in(headers).await,
@@ -109,38 +102,44 @@ pub(super) async fn sign_in(
     headers: HeaderMap,
     Form(SignIn { to, token }): Form<SignIn>,
 ) -> Result<Response, Failure> {
-    let started = endpoint.started();
     let visitor = visitor.speaking(Protocol::Console);
-    let token = token.trim();
-    let is_valid = !token.is_empty()
-        && match visitor.sign_in_as(token).await {
-            Ok(_) => true,
-            Err(failure) if failure.status() == StatusCode::UNAUTHORIZED => false,
-            // Other errors mean that the token cannot be verified right now.
-            Err(failure) => return Err(failure),
-        };
-    if !is_valid {
+    let unknown = || {
         let text = "Unknown token. It may have expired or belong to another broker.";
-        return Ok((StatusCode::UNAUTHORIZED, sign_in_page(&to, Some(text))).into_response());
+        (StatusCode::UNAUTHORIZED, sign_in_page(&to, Some(text))).into_response()
+    };
+    let token = token.trim();
+    if token.is_empty() {
+        return Ok(unknown());
     }
+    let client = match visitor.sign_in_as(token).await {
+        Ok(client) => client,
+        Err(failure) if failure.status() == StatusCode::UNAUTHORIZED => return Ok(unknown()),
+        // Other errors mean that the token cannot be verified right now.
+        Err(failure) => return Err(failure),
+    };
 
-    let until = clock::now().plus_ms(SESSION_TTL_MS);
-    let sealed = started.session_key.seal(PURPOSE, &Secret::new(format!("{until} {token}")));
-    let sealed = sealed.map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()))?;
-    let mut session = BASE64_URL_SAFE_NO_PAD.encode(sealed.sealed);
-    if let Some(broker) = started.service.brokers().iter().find(|broker| broker.is_self) {
-        session = format!("{}.{session}", broker.id);
-    }
-
+    // The new cookie replaces the old one, so the user could not sign out of that session later.
+    end_session(&endpoint, &headers);
+    let shard = &**client.identity().home();
+    let secret = endpoint.sessions.lock().start(token, Ownership::from(shard), shard.now())?;
+    let session = format!("{}.{secret}", shard.id().0);
     let cookie = cookie(&headers, &session, SESSION_TTL_MS / 1000, visitor.is_private());
     Ok(redirect(local_path(&to), &cookie))
 }
 
 pub(super) async fn sign_out(
+    Extension(endpoint): Extension<Arc<Endpoint>>,
     Extension(visitor): Extension<Visitor>,
     headers: HeaderMap,
 ) -> Response {
+    end_session(&endpoint, &headers);
     redirect("/sign-in", &cookie(&headers, "", 0, visitor.is_private()))
+}
+
+fn end_session(endpoint: &Endpoint, headers: &HeaderMap) {
+    if let Some((_, secret)) = parse_cookie(headers) {
+        endpoint.sessions.lock().end(secret);
+    }
 }
 
 fn redirect(to: &str, cookie: &str) -> Response {
@@ -173,24 +172,31 @@ fn local_path(to: &str) -> &str {
     if is_path { to } else { "/" }
 }
 
-/// Returns the broker that issued the request's session cookie, if this broker cannot decrypt the
-/// cookie. The request must then be forwarded there.
-pub(crate) fn session_broker(started: &Started, headers: &HeaderMap) -> Option<Resource> {
+/// Returns the shard and the secret in the request's session cookie.
+fn parse_cookie(headers: &HeaderMap) -> Option<(ShardId, &str)> {
     let session = logmill_console::cookie(headers, &cookie_name(headers))?;
-    let broker = session.split_once('.')?.0.parse().ok()?;
-    let is_foreign = session_token(&started.session_key, headers, Timestamp::ZERO).is_none();
-    is_foreign.then_some(Resource::Broker(broker))
+    let (shard, secret) = session.split_once('.')?;
+    Some((ShardId(shard.parse().ok()?), secret))
 }
 
-/// Decrypts the request's session cookie, and returns the token in it. Returns `None` if there is
-/// no cookie, or if it is invalid or expired at `now`.
-fn session_token(key: &SecretsKey, headers: &HeaderMap, now: Timestamp) -> Option<String> {
-    let session = logmill_console::cookie(headers, &cookie_name(headers))?;
-    let sealed = BASE64_URL_SAFE_NO_PAD.decode(session.rsplit('.').next()?).ok()?.into();
-    let opened = key.open(PURPOSE, &SealedSecret { key_id: key.id().to_owned(), sealed }).ok()?;
-    let (until, token) = std::str::from_utf8(opened.expose()).ok()?.split_once(' ')?;
-    let until = Timestamp(until.parse().ok()?);
-    (until > now).then(|| token.to_owned())
+/// Returns the shard whose owner must serve a request with a session cookie.
+///
+/// If the shard seems to have no owner, any broker serves the request, so that the user can sign in
+/// again. Only a sign-out waits for an owner, since it must not report a success that it cannot
+/// guarantee.
+pub(crate) fn session_shard(service: &Service, request: &Request) -> Option<Resource> {
+    let (shard, _) = parse_cookie(request.headers())?;
+    let is_owned = service.brokers().iter().any(|broker| broker.shards.contains(&shard));
+    let is_sign_out = request.uri().path() == "/sign-out" && shard.0 < service.shard_count();
+    (is_owned || is_sign_out).then_some(Resource::Shard(shard))
+}
+
+/// Returns the token of the request's session, or `None` if it has none or that has ended.
+fn session_token(endpoint: &Endpoint, headers: &HeaderMap) -> Option<String> {
+    let (shard, secret) = parse_cookie(headers)?;
+    let shard = endpoint.started().service.shard(shard)?;
+    let sessions = endpoint.sessions.lock();
+    sessions.token(secret, Ownership::from(&*shard), shard.now()).map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -200,23 +206,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn session_is_valid_until_expiry_and_only_with_its_key() {
-        let key = SecretsKey::new(&[1; 32]);
-        let other = SecretsKey::new(&[2; 32]);
-        let sealed = key.seal(PURPOSE, &Secret::new("1000 t0ken")).unwrap();
-        let session = BASE64_URL_SAFE_NO_PAD.encode(&sealed.sealed);
-        assert!(!session.contains("t0ken"));
+    fn only_the_cookie_of_this_port_is_read() {
         let headers = |value: &str| {
-            let session = format!("logmill-session-7000=x; logmill-session-7461={value}");
+            let session = format!("logmill-session-7000=1.x; logmill-session-7461={value}");
             let host = (HOST, "[::1]:7461".parse().unwrap());
             HeaderMap::from_iter([host, (COOKIE, session.parse().unwrap())])
         };
-        let token = |key, value: &str, now| session_token(key, &headers(value), Timestamp(now));
-        assert_eq!(token(&key, &session, 999).as_deref(), Some("t0ken"));
-        assert_eq!(token(&key, &session, 1000), None);
-        assert_eq!(token(&other, &session, 999), None);
-        assert_eq!(token(&key, "t0ken", 999), None);
-        assert_eq!(session_token(&key, &HeaderMap::new(), Timestamp(0)), None);
+        assert_eq!(parse_cookie(&headers("2.abc")), Some((ShardId(2), "abc")));
+        for invalid in ["", "abc", "x.abc", "99999999.abc"] {
+            assert_eq!(parse_cookie(&headers(invalid)), None, "{invalid}");
+        }
+        assert_eq!(parse_cookie(&HeaderMap::new()), None);
     }
 
     #[test]
