@@ -8,6 +8,16 @@
 const main = document.querySelector("main[data-live]");
 // The EventSource that receives the new versions of `main`.
 let updates;
+// The time at which the broker last confirmed the content of `main`.
+let confirmedAt = Date.now();
+// The timers that run unless the broker confirms the content again.
+let silenceTimers = [];
+// The broker confirms the content every two seconds. After these times without that, the page says
+// that it is outdated, and replaces a connection that may be dead.
+const OUTDATED_MS = 8000;
+const RECONNECT_MS = 30_000;
+// The time for which the notice about an action stays even if the page has changed.
+const NOTICE_MS = 5000;
 
 // The uPlot instance of each chart element.
 const plots = new Map();
@@ -90,24 +100,57 @@ const morphing = {
   },
 };
 
+// Says that the content may be outdated, and why. Without a reason, removes that message.
+function showOutdated(reason) {
+  const message = document.getElementById("outdated");
+  message.hidden = !reason;
+  message.textContent = reason ? `${reason} This page shows the state at ${clock(confirmedAt / 1000, 8)} UTC.` : "";
+}
+
+const showOffline = () => showOutdated("The broker doesn't answer. Trying again…");
+
+// A frozen broker or a lost network leaves the connection open, so only the silence reveals it.
+function watchSilence(isExpectingEvents) {
+  silenceTimers.forEach(clearTimeout);
+  silenceTimers = isExpectingEvents ? [setTimeout(showOffline, OUTDATED_MS), setTimeout(follow, RECONNECT_MS)] : [];
+}
+
+function confirmContent() {
+  confirmedAt = Date.now();
+  showOutdated();
+  watchSilence(true);
+}
+
+// Hides the notice about the user's last action, which a change of the page may contradict.
+function expireNotice() {
+  const hide = () => document.getElementById("notice")?.classList.add("expired");
+  setTimeout(hide, NOTICE_MS - performance.now());
+}
+
 // Subscribes to the updates of a live page while it is visible, and unsubscribes otherwise.
 function follow() {
   updates?.close();
+  watchSilence(main && !document.hidden);
   if (!main || document.hidden) return;
   updates = new EventSource(location.href);
   let hasFollowed = false;
   updates.onopen = () => {
     hasFollowed = true;
-    delete document.body.dataset.offline;
   };
   updates.onmessage = event => {
+    const before = main.textContent;
     Idiomorph.morph(main, event.data, morphing);
+    if (main.textContent !== before) expireNotice();
     drawCharts();
+    confirmContent();
   };
+  updates.addEventListener("unchanged", confirmContent);
   updates.onerror = () => {
     // Unless closed, the browser reconnects automatically.
-    if (updates.readyState === EventSource.CLOSED) return check(hasFollowed);
-    document.body.dataset.offline = "yes";
+    if (updates.readyState !== EventSource.CLOSED) return showOffline();
+    watchSilence(false);
+    showOutdated("The updates have stopped; reload to try again.");
+    check(hasFollowed);
   };
 }
 
@@ -116,7 +159,7 @@ function follow() {
 async function check(hasFollowed) {
   const response = await fetch(location.href, { method: "HEAD" }).catch(() => undefined);
   if (!response || response.status >= 500) {
-    document.body.dataset.offline = "yes";
+    showOffline();
     setTimeout(check, 3000, true);
   } else if (hasFollowed || response.redirected) {
     location.reload();

@@ -1,6 +1,7 @@
 //! Live pages: a server-sent event stream pushes a page's content whenever it changes.
 //!
-//! The stream polls the page like a reload, with the same checks and the same cost.
+//! The stream polls the page like a reload, with the same checks and the same cost. Each poll sends
+//! an event, so that the browser can tell a page that is unchanged from a broker that has frozen.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,6 +20,8 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::Endpoint;
 
+/// The name of the event that confirms the content that was sent last.
+const UNCHANGED: &str = "unchanged";
 const EVENT_STREAM: &str = "text/event-stream";
 /// How often a live page is rendered again to look for changes.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -55,7 +58,7 @@ pub(super) async fn follow(
         _permit: permit,
     };
     let changes = stream::unfold(follower, |mut follower| async move {
-        let event = follower.change().await?;
+        let event = follower.poll().await?;
         Some((Ok::<_, Infallible>(event), follower))
     });
     Sse::new(changes).keep_alive(KeepAlive::default()).into_response()
@@ -70,27 +73,31 @@ struct Follower {
     head: Parts,
     /// The content last sent to the browser.
     last: String,
-    /// The content to send next, if any. The first content is sent immediately, because the page
-    /// may have changed since the browser loaded it.
+    /// The first content until it is sent. That happens immediately, because the page may have
+    /// changed since the browser loaded it.
     unsent: Option<String>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Follower {
-    /// Waits for changed content. Returns `None` if the page is gone, the user signed out, or the
-    /// broker is stopping.
-    async fn change(&mut self) -> Option<Event> {
-        while self.unsent.is_none() {
-            tokio::select! {
-                () = tokio::time::sleep(INTERVAL) => {}
-                () = self.endpoint.started().service.ending() => return None,
+    /// Waits for the next rendering, and returns its event. Returns `None` if the page is gone, the
+    /// session has ended, or the broker is stopping.
+    async fn poll(&mut self) -> Option<Event> {
+        let content = match self.unsent.take() {
+            Some(first) => first,
+            None => {
+                tokio::select! {
+                    () = tokio::time::sleep(INTERVAL) => {}
+                    () = self.endpoint.started().service.ending() => return None,
+                }
+                content(&self.next, &self.head).await?
             }
-            let content = content(&self.next, &self.head).await?;
-            if content != self.last {
-                self.unsent = Some(content);
-            }
+        };
+        if content == self.last {
+            // Browsers ignore an event without data.
+            return Some(Event::default().event(UNCHANGED).data(UNCHANGED));
         }
-        self.last = self.unsent.take()?;
+        self.last = content;
         Some(Event::default().data(&self.last))
     }
 }
