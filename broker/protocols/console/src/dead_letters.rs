@@ -8,6 +8,7 @@
 //! that text. The search for open dead letters is limited, so it may miss the oldest ones.
 
 mod detail;
+mod listing;
 mod search;
 
 use std::collections::{BTreeMap, HashSet};
@@ -21,12 +22,13 @@ use logmill_wire::{DeploymentDescription, DeploymentStatus, ops};
 use serde::Deserialize;
 
 use crate::broker::{Broker, BrokerExt, ErrorResponse};
+use crate::download::{self, Download};
 use crate::layout::{Frame, Page, done, render};
+use crate::paging::{Address, Pager};
 use crate::{History, deployments, form};
+pub(crate) use listing::recent_causes;
 use search::{Entry, apply_action};
 
-/// The maximum number of dead letters that a page lists.
-const ENTRIES_SHOWN: usize = 50;
 /// The maximum number of causes that a page lists.
 const GROUPS_SHOWN: usize = 100;
 
@@ -106,8 +108,7 @@ struct Show {
     frame: Frame,
     deployment: DeploymentDescription,
     groups: Vec<CauseGroup>,
-    /// The number of causes that are not shown.
-    more_groups: usize,
+    groups_pager: Pager,
     selected: Selected,
     /// The failure time of the newest selected dead letter.
     until: Timestamp,
@@ -118,6 +119,8 @@ struct Show {
     /// The number of distinct keys among the selected dead letters.
     keys: u64,
     entries: Vec<Entry>,
+    entries_pager: Pager,
+    download: Address,
     /// The number of open dead letters that are too old for the search to have found them.
     older: u64,
     /// The number of selected dead letters whose event time is behind the watermark.
@@ -135,12 +138,12 @@ async fn show(
     Extension(broker): BrokerExt,
     Path(name): Path<String>,
     Query(selected): Query<Selected>,
+    address: Address,
 ) -> Page {
     let deployment = describe(&*broker, &name).await?;
     let mut entries = search::find(&*broker, &deployment).await?;
     let mut groups = search::groups(&entries);
-    let more_groups = groups.len().saturating_sub(GROUPS_SHOWN);
-    groups.truncate(GROUPS_SHOWN);
+    let groups_pager = address.slice("causes", &mut groups, GROUPS_SHOWN)?;
 
     let older = deployment.open_dead_letters.saturating_sub(entries.len() as u64);
     let first_append_ts = entries.iter().map(|entry| entry.cause.source_append_ts).min().flatten();
@@ -154,21 +157,30 @@ async fn show(
     let count = entries.len();
     let until = entries.iter().map(|entry| entry.cause.last_failed_ts).max().unwrap_or_default();
     let oldest = format_oldest(&entries);
-    let keys = entries.iter().map(|entry| &entry.key).collect::<HashSet<_>>().len() as u64;
-    entries.truncate(ENTRIES_SHOWN);
+    let keys = entries.iter().map(|entry| entry.key_hash).collect::<HashSet<_>>().len() as u64;
+
+    let all = (older == 0).then_some(&entries[..]);
+    let is_wanted = |entry: &Entry| selected.matches(entry);
+    let listed = listing::page(&*broker, &deployment, &address, &is_wanted, all).await?;
+    if Download::requested(&address, &[Download::Json])?.is_some() {
+        let positions = listed.items.iter().map(|entry| (entry.partition, entry.offset));
+        return download::records(broker, deployment.dlq(), positions.collect());
+    }
 
     let frame = Frame::new(&*broker, "/dead-letters", format!("Dead letters of {name}"));
     render(&Show {
         frame,
         deployment,
         groups,
-        more_groups,
+        groups_pager,
         selected,
         until,
         oldest,
         count,
         keys,
-        entries,
+        entries_pager: listed.pager(&address, "Earlier dead letters", "Later dead letters"),
+        entries: listed.items,
+        download: Download::Json.of(&address),
         older,
         late,
         from,

@@ -19,13 +19,14 @@ use crate::broker::{BrokerExt, ErrorResponse};
 use crate::chart::Chart;
 use crate::confirm::{self, Confirm};
 use crate::layout::{Frame, Page, done, render};
+use crate::paging::{Address, Pager};
 use crate::watermarks::Watermarks;
 use crate::{History, form, module_log, text};
 
-/// The maximum number of lanes that a deployment's page shows. Lanes that wait for something or are
-/// halted come first, and then those with the highest lag.
+/// The maximum number of lanes that a deployment's page shows at once. Lanes that wait for something
+/// or are halted come first, and then those with the highest lag.
 const LANES_MAX: usize = 50;
-/// The maximum number of lines from the module's log that a deployment's page shows.
+/// The maximum number of lines from the module's log that a deployment's page shows at once.
 const LOG_LINES_SHOWN: usize = 50;
 
 pub(crate) fn routes() -> Router {
@@ -105,13 +106,13 @@ struct Show {
     frame: Frame,
     deployment: DeploymentDescription,
     row: Row,
-    /// The total number of lanes, of which only some may be shown.
-    lanes: usize,
+    lanes_pager: Pager,
     /// Whether retention removed records that a lane had not processed.
     has_lost: bool,
     versions: Vec<VersionDescription>,
     settings: Vec<(&'static str, String)>,
     log: Vec<ModuleLogLine>,
+    log_pager: Pager,
     chart: Chart,
     watermarks: Option<Watermarks>,
     /// The mean duration of a sample of the module's recent invocations, in milliseconds, if it has
@@ -119,23 +120,23 @@ struct Show {
     call_ms: Option<f32>,
 }
 
-async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
+async fn show(Extension(broker): BrokerExt, Path(name): Path<String>, address: Address) -> Page {
     let name: DeploymentName = name.parse()?;
     let mut deployment = broker.call(ops::ModuleDescribe { name: name.clone() }).await?;
     let versions = broker.call(ops::ModuleVersions { name: name.clone() }).await?;
     let log = module_log::read(&*broker, &name).await?;
-    let log = module_log::newest_calls_first(&log, LOG_LINES_SHOWN);
+    let mut log = module_log::newest_calls_first(&log);
+    let log_pager = address.slice("log", &mut log, LOG_LINES_SHOWN)?;
     let history = broker.history(Some(&name)).await;
     let row = Row::new(&deployment, &history);
 
     let mut listed = std::mem::take(&mut deployment.lanes);
     listed.retain(|lane| deployment.is_listed(lane));
     deployment.lanes = listed;
-    let watermarks = Watermarks::new(&deployment, broker.now());
-    let lanes = deployment.lanes.len();
+    let watermarks = Watermarks::new(&deployment, broker.now(), &address)?;
     let has_lost = deployment.lanes.iter().any(|lane| lane.state == LaneState::Lost);
     deployment.lanes.sort_by_key(|lane| (lane.waiting.is_none(), std::cmp::Reverse(lane.lag)));
-    deployment.lanes.truncate(LANES_MAX);
+    let lanes_pager = address.slice("lanes", &mut deployment.lanes, LANES_MAX)?;
 
     let idle = VecDeque::new();
     let rates = history.by_deployment.get(name.as_str()).unwrap_or(&idle);
@@ -148,11 +149,12 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
         frame,
         deployment,
         row,
-        lanes,
+        lanes_pager,
         has_lost,
         versions,
         settings,
         log,
+        log_pager,
         chart,
         watermarks,
         call_ms,

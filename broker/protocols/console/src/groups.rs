@@ -13,10 +13,10 @@ use serde::Deserialize;
 use crate::broker::BrokerExt;
 use crate::confirm::{self, Confirm};
 use crate::layout::{Frame, Page, done, render};
+use crate::paging::{Address, Pager};
 use crate::{ErrorResponse, deployments, form, text};
 
-/// The maximum number of partitions that a group's page shows. It chooses those with the highest
-/// lag.
+/// The maximum number of partitions that a group's page shows at once.
 const PARTITIONS_SHOWN: usize = 100;
 
 pub(crate) fn routes() -> Router {
@@ -52,17 +52,15 @@ async fn list(Extension(broker): BrokerExt) -> Page {
 struct Show {
     frame: Frame,
     group: GroupDescription,
-    /// The total number of the group's partitions, of which only some may be shown.
-    all: usize,
+    pager: Pager,
 }
 
-async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
+async fn show(Extension(broker): BrokerExt, Path(name): Path<String>, address: Address) -> Page {
     let group: GroupName = name.parse()?;
     let mut group = broker.call(ops::GroupDescribe { group }).await?;
-    let all = group.partitions.len();
     group.partitions.sort_by_key(|partition| std::cmp::Reverse(partition.lag));
-    group.partitions.truncate(PARTITIONS_SHOWN);
-    render(&Show { frame: Frame::new(&*broker, "/groups", name), group, all })
+    let pager = address.slice("page", &mut group.partitions, PARTITIONS_SHOWN)?;
+    render(&Show { frame: Frame::new(&*broker, "/groups", name), group, pager })
 }
 
 /// The form that resets a group's offsets in one topic.

@@ -24,7 +24,8 @@
 //!
 //! Write a file with `pub(crate) fn routes() -> Router` and its template, and merge it in
 //! [`pages`]. The shared layout is `layout.html`. The browser replaces `<main>` whenever it
-//! changes, so no page needs a script.
+//! changes, so no page needs a script. A page never cuts a list or a value off without a way to the
+//! rest: use `paging.rs` and `download.rs`.
 
 #![forbid(unsafe_code)]
 
@@ -35,6 +36,7 @@ mod cluster;
 mod confirm;
 mod dead_letters;
 mod deployments;
+mod download;
 mod events;
 mod failure;
 mod form;
@@ -43,6 +45,7 @@ mod history;
 mod layout;
 mod module_log;
 mod overview;
+mod paging;
 mod record;
 mod replays;
 mod search;

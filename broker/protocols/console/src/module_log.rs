@@ -31,11 +31,10 @@ pub(crate) async fn read(
     Ok(lines)
 }
 
-/// Returns the last `max` entries, grouped by the call of the module that logged them. The newest
+/// Returns the entries, grouped by the call of the module that logged them. The newest
 /// call comes first, and the entries of one call stay in their order.
-pub(crate) fn newest_calls_first(lines: &[ModuleLogLine], max: usize) -> Vec<ModuleLogLine> {
-    let last = &lines[lines.len().saturating_sub(max)..];
-    let calls = last.chunk_by(|a, b| {
+pub(crate) fn newest_calls_first(lines: &[ModuleLogLine]) -> Vec<ModuleLogLine> {
+    let calls = lines.chunk_by(|a, b| {
         (a.ts, &a.topic, a.partition, a.offset, a.attempt)
             == (b.ts, &b.topic, b.partition, b.offset, b.attempt)
     });
@@ -70,7 +69,7 @@ mod tests {
             text: String::new(),
         };
         let lines = [(0, 6), (1, 7), (2, 7), (3, 8), (4, 8)].map(line);
-        let shown = newest_calls_first(&lines, 4);
-        assert_eq!(shown.iter().map(|line| line.sequence).collect::<Vec<_>>(), [3, 4, 1, 2]);
+        let shown = newest_calls_first(&lines);
+        assert_eq!(shown.iter().map(|line| line.sequence).collect::<Vec<_>>(), [3, 4, 1, 2, 0]);
     }
 }

@@ -8,16 +8,19 @@ use axum::{Extension, Router};
 use logmill_model::Timestamp;
 use logmill_wire::{AuditQuery, BrokerStatus, Problem, ProblemKind, ops};
 
-use crate::broker::{Broker, BrokerExt};
+use crate::broker::{Broker, BrokerExt, optional};
 use crate::chart::Chart;
 use crate::layout::{Frame, Page, render};
-use crate::{Event, History, deployments, text};
+use crate::paging::{Address, Pager};
+use crate::{ErrorResponse, Event, History, dead_letters, deployments, text};
 
-/// The maximum number of problems that the overview shows. The rest are only counted.
+/// The maximum number of problems that the overview shows at once.
 const PROBLEMS_MAX: usize = 20;
+/// The maximum number of causes that the overview names for the dead letters of one deployment.
+const CAUSES_MAX: usize = 3;
 /// The maximum number of deployments that the overview shows. It chooses the busiest ones.
 const DEPLOYMENTS_MAX: usize = 20;
-/// The maximum number of events that the overview shows.
+/// The maximum number of events that the overview shows at once.
 const EVENTS_MAX: usize = 30;
 /// The minimum number of samples of the log's growth, ten minutes' worth, that the overview needs
 /// before it predicts when the disk will be full.
@@ -37,14 +40,14 @@ pub(crate) fn routes() -> Router {
 struct Overview {
     frame: Frame,
     problems: Vec<Problem>,
-    /// The number of problems not shown.
-    more: usize,
+    problems_pager: Pager,
     stats: [Stat; 3],
     disk: Disk,
     deployments: Vec<deployments::Row>,
     /// The total number of deployments.
     all: usize,
     events: Vec<Event>,
+    events_pager: Pager,
     now: Timestamp,
     /// The ID of the broker whose warnings are shown, or `None` if it is standalone.
     broker_id: Option<u32>,
@@ -116,7 +119,7 @@ impl Disk {
     }
 }
 
-async fn overview(Extension(broker): BrokerExt) -> Page {
+async fn overview(Extension(broker): BrokerExt, address: Address) -> Page {
     let status = match broker.call_all(ops::Status).await {
         // The token is restricted to some topics.
         Err(rejection) if rejection.status == StatusCode::FORBIDDEN => {
@@ -127,16 +130,16 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
     let now = broker.now();
     let history = broker.history(None).await;
 
-    let mut problems = dedup_problems(status.problems());
-    for problem in problems.iter_mut().filter(|problem| problem.kind == ProblemKind::DeadLetters) {
-        // A button links to a deployment's dead letters, so omit the suggested command.
-        if problem.deployment.is_some() {
-            problem.text.truncate(problem.text.find(';').unwrap_or(problem.text.len()));
+    let mut problems = silent_brokers(&*broker).await?;
+    problems.extend(dedup_problems(status.problems()));
+    problems.sort_by_key(|problem| problem.kind);
+    let urgent = problems.iter().filter(|problem| problem.kind < ProblemKind::Waiting).count();
+    let problems_pager = address.slice("problems", &mut problems, PROBLEMS_MAX)?;
+    for problem in &mut problems {
+        if problem.kind == ProblemKind::DeadLetters {
+            name_causes(&*broker, &status, problem).await;
         }
     }
-    let urgent = problems.iter().filter(|problem| problem.kind < ProblemKind::Waiting).count();
-    let more = problems.len().saturating_sub(PROBLEMS_MAX);
-    problems.truncate(PROBLEMS_MAX);
 
     let stats = stats(&history);
     let disk = Disk::new(&status, &history);
@@ -146,7 +149,7 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
     rows.truncate(DEPLOYMENTS_MAX);
     // Keep the row order stable.
     rows.sort_by(|a, b| a.name.cmp(&b.name));
-    let events = recent_events(&*broker, now).await;
+    let (events, events_pager) = recent_events(&*broker, now, &address).await?;
 
     let title = match urgent + broker.missing_shards().len() {
         0 => "No problems".to_owned(),
@@ -157,23 +160,72 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
     render(&Overview {
         frame,
         problems,
-        more,
+        problems_pager,
         stats,
         disk,
         deployments: rows,
         all,
         events,
+        events_pager,
         now,
         broker_id: broker.id(),
     })
 }
 
-/// Returns the newest warnings of the last hour and, for an administrator, the audit entries.
-async fn recent_events(broker: &dyn Broker, now: Timestamp) -> Vec<Event> {
+/// Returns a problem for each broker of the cluster that has stopped sending heartbeats. Its shards
+/// may have moved, so that nothing else shows it.
+async fn silent_brokers(broker: &dyn Broker) -> Result<Vec<Problem>, ErrorResponse> {
+    if broker.id().is_none() {
+        return Ok(Vec::new());
+    }
+    let cluster = optional(broker.call(ops::ClusterStatus).await)?;
+    let problems = cluster.into_iter().flat_map(|cluster| cluster.dead).map(|dead| {
+        let (id, silence) = (dead.id, text::duration(&dead.silent_ms));
+        let text = format!(
+            "broker {id} has sent no heartbeat for {silence}; it has crashed, is frozen, or cannot reach the store"
+        );
+        Problem { kind: ProblemKind::Failed, deployment: None, text }
+    });
+    Ok(problems.collect())
+}
+
+/// Replaces the command that shows why a deployment has dead letters with the causes themselves.
+async fn name_causes(broker: &dyn Broker, status: &BrokerStatus, problem: &mut Problem) {
+    let name = problem.deployment.as_ref();
+    let deployment = status.deployments.iter().find(|found| Some(&found.name) == name);
+    let Some(deployment) = deployment else { return };
+    problem.text.truncate(problem.text.rfind("; `").unwrap_or(problem.text.len()));
+
+    // Another user may be denied the dead letters, and a missing shard would delay the page.
+    if !broker.visitor().is_administrator || !broker.missing_shards().is_empty() {
+        return;
+    }
+    let mut causes = dead_letters::recent_causes(broker, deployment)
+        .await
+        .unwrap_or_else(|error| vec![format!("the causes cannot be read: {}", error.text)]);
+    if causes.len() > CAUSES_MAX {
+        causes.truncate(CAUSES_MAX);
+        causes.push("and other causes".to_owned());
+    }
+    for cause in causes {
+        problem.text.push('\n');
+        problem.text.push_str(&cause);
+    }
+}
+
+/// Returns a page of the last hour's warnings and, for an administrator, audit entries.
+async fn recent_events(
+    broker: &dyn Broker,
+    now: Timestamp,
+    address: &Address,
+) -> Result<(Vec<Event>, Pager), ErrorResponse> {
+    // One more event shows whether there is another page.
+    let skipped = address.page_index("events")?.saturating_mul(EVENTS_MAX);
+    let max = skipped.saturating_add(EVENTS_MAX + 1).min(AuditQuery::MAX as usize) as u32;
     let mut events = broker.warnings();
     if broker.visitor().is_administrator {
         let from = Some(now.minus_ms(HOUR_MS));
-        let query = AuditQuery { from, max: EVENTS_MAX as u32, ..AuditQuery::default() };
+        let query = AuditQuery { from, max, ..AuditQuery::default() };
         match broker.call_all(ops::AuditLs(query)).await {
             Ok(entries) => events.extend(entries.into_iter().rev().map(Event::from)),
             Err(rejection) => {
@@ -184,8 +236,8 @@ async fn recent_events(broker: &dyn Broker, now: Timestamp) -> Vec<Event> {
 
     events.sort_by_key(|event| std::cmp::Reverse(event.at));
     events.retain(|event| event.at.ms_until(now) < HOUR_MS);
-    events.truncate(EVENTS_MAX);
-    events
+    let pager = address.slice("events", &mut events, EVENTS_MAX)?;
+    Ok((events, pager.without_end()))
 }
 
 /// Collapses adjacent problems of the same kind and deployment, such as one for each lane, into the

@@ -11,13 +11,13 @@ use logmill_model::{DeadLetter, DeploymentName, Offset, ReadRecord, StartPositio
 use logmill_wire::{ModuleLogLine, Trace, TracedAttempt, TracedVerdict, ops};
 
 use crate::broker::{Broker, BrokerExt, ErrorResponse};
+use crate::download::{Download, RecordDownloads};
 use crate::layout::{Frame, Page, render};
+use crate::paging::Address;
 use crate::{module_log, value};
 
 /// The maximum number of deployments whose module logs are searched for messages about a record.
 const LOGS_MAX: usize = 5;
-/// The maximum number of messages from the module's log that are shown for each deployment.
-const LOG_LINES_MAX: usize = 50;
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/topics/{topic}/{partition}/{offset}", get(show))
@@ -64,7 +64,8 @@ struct Show {
     topic: TopicName,
     partition: u32,
     stored: ReadRecord,
-    value: String,
+    value: value::Paged,
+    downloads: RecordDownloads,
     key: String,
     /// The path of the timeline of the record's key, or `None` if it has no key.
     timeline: Option<String>,
@@ -87,10 +88,14 @@ struct Log {
 async fn show(
     Extension(broker): BrokerExt,
     Path((topic, partition, offset)): Path<(String, u32, u64)>,
+    address: Address,
 ) -> Page {
     let topic: TopicName = topic.parse()?;
     let offset = Offset(offset);
     let stored = read_one(&*broker, &topic, partition, offset).await?;
+    if let Some(download) = Download::requested(&address, Download::ALL)? {
+        return download.record(&topic, partition, stored);
+    }
     let trace = broker.call(ops::Trace { topic: topic.clone(), partition, offset }).await?;
 
     let consumers = trace.attempts.chunk_by(|a, b| a.deployment == b.deployment);
@@ -102,17 +107,18 @@ async fn show(
     let record = &stored.record;
     let headers = record.headers.iter().map(|header| {
         let readable = readable_value(header);
-        // A preview would cut off most of a decoded value.
-        let shown = if readable == header.value { value::preview } else { value::text };
-        (value::preview(Some(header.name.as_bytes())), shown(Some(&readable[..])))
+        let decoded =
+            if readable == header.value { None } else { value::single_page(Some(&readable)) };
+        (value::whole(header.name.as_bytes()), decoded.unwrap_or_else(|| value::whole(&readable)))
     });
 
     let frame = Frame::new(&*broker, "/topics", format!("{topic}/{partition}@{offset}"));
     render(&Show {
         frame,
         partition,
-        value: value::text(record.value.as_deref()),
-        key: value::key(record.key.as_deref()),
+        value: value::Paged::new(record.value.as_deref(), &address)?,
+        downloads: RecordDownloads::from(record),
+        key: value::whole_key(record.key.as_deref()),
         timeline: crate::timeline::path(record.key.as_deref()),
         headers: headers.collect(),
         detail: DeadLetter::from_record(record).map(|cause| cause.latest().detail),
@@ -151,7 +157,6 @@ async fn failure_logs(
             (line.topic.as_deref(), line.partition, line.offset)
                 == (Some(topic.as_str()), Some(partition), Some(offset))
         });
-        let lines = lines.split_off(lines.len().saturating_sub(LOG_LINES_MAX));
         logs.push(Log { name, lines });
     }
     Ok(logs)

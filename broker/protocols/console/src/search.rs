@@ -10,9 +10,17 @@ use logmill_model::{Search, SearchPage, StartPosition, Timestamp, TopicName};
 use serde::Deserialize;
 
 use crate::broker::{BrokerExt, ErrorResponse};
+use crate::download::{self, Download};
 use crate::layout::{Frame, Page, render};
+use crate::paging::{Address, Labels, Pager};
 use crate::topics::Row;
 use crate::{failure, form, text};
+
+const LINKS: Labels = Labels {
+    first: "Newest matches",
+    previous: "Search newer records",
+    next: "Search older records",
+};
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/topics/{topic}/search", get(show))
@@ -141,8 +149,10 @@ struct Results {
     failure: Option<Failure>,
     /// The number of corrupt offsets that were skipped, as text. `None` if there were none.
     corrupt: Option<String>,
-    /// The URL query of the next page, or `None` on the last one.
-    next: Option<String>,
+    /// Whether this is the last page.
+    is_complete: bool,
+    pager: Pager,
+    download: Address,
     command: String,
 }
 
@@ -156,14 +166,11 @@ struct Failure {
 }
 
 impl Results {
-    fn new(topic: &TopicName, fields: &Fields, search: &Search, page: SearchPage) -> Self {
-        let next = page.next.map(|cursor| {
-            let mut pairs = vec![("where", fields.expression.clone()), ("key", fields.key.clone())];
-            pairs.retain(|(_, value)| !value.is_empty());
-            pairs.extend(bounds(search));
-            pairs.push(("cursor", cursor.to_string()));
-            text::query(&pairs)
-        });
+    fn new(topic: &TopicName, address: &Address, search: &Search, page: SearchPage) -> Self {
+        let bounds = bounds(search).into_iter();
+        let address = bounds.fold(address.clone(), |all, (name, value)| all.with(name, value));
+        let pager =
+            address.continued("cursor", page.next.as_ref().map(ToString::to_string), &LINKS);
         let records = text::counted(&page.failures, "record");
         let failure = page.first_failure.map(|first| Failure {
             records,
@@ -181,7 +188,9 @@ impl Results {
             is_unordered: page.is_unordered,
             failure,
             corrupt: (page.corrupt > 0).then(|| text::counted(&page.corrupt, "corrupt offset")),
-            next,
+            is_complete: page.next.is_none(),
+            pager,
+            download: Download::Json.of(&address),
             command: command(topic, search),
         }
     }
@@ -191,16 +200,21 @@ async fn show(
     Extension(broker): BrokerExt,
     Path(topic): Path<String>,
     Query(fields): Query<Fields>,
+    address: Address,
 ) -> Page {
     let topic: TopicName = topic.parse()?;
     let searched = match fields.parse(broker.now()) {
         Ok(search) => {
             let page = broker.search(&topic, &search).await;
-            page.map(|page| Results::new(&topic, &fields, &search, page))
+            page.map(|page| Results::new(&topic, &address, &search, page))
         }
         Err(error) => Err(error),
     };
+    let is_download = Download::requested(&address, &[Download::Json])?.is_some();
     let (results, rejection) = match searched {
+        Ok(results) if is_download => {
+            return download::records(broker, topic, Row::positions(&results.rows));
+        }
         Ok(results) => (Some(results), None),
         // Show the form again, so that the input can be corrected.
         Err(error) if error.status == StatusCode::BAD_REQUEST => {

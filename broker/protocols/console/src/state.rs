@@ -11,6 +11,7 @@ mod selection;
 
 use askama::Template;
 use axum::extract::{Path, Query};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Redirect};
 use axum::routing::get;
 use axum::{Extension, Router};
@@ -19,7 +20,9 @@ use logmill_wire::{DeploymentDescription, StateLane, StateValue, StreamLaneDescr
 use serde::Deserialize;
 
 use crate::broker::{Broker, BrokerExt, ErrorResponse, optional};
+use crate::download::{self, Download};
 use crate::layout::{Frame, Page, render};
+use crate::paging::{Address, Labels, Pager};
 use crate::{form, text, timeline, value};
 use selection::Selection;
 
@@ -76,8 +79,8 @@ struct Show {
     has_entries: bool,
     /// The number and size of the values on this page, as text.
     summary: String,
-    /// The URL query of the next page, or `None` on the last one.
-    next: Option<String>,
+    has_next: bool,
+    pager: Pager,
     command: String,
 }
 
@@ -126,9 +129,9 @@ struct Entry {
     size: String,
     due: Option<String>,
     value: String,
-    /// The URL query of the page that shows the whole value, or `None` if the value is not
-    /// shortened here.
-    complete: Option<String>,
+    is_complete: bool,
+    /// The URL query of the page that shows only this value, and all of it.
+    query: String,
 }
 
 impl Entry {
@@ -145,7 +148,8 @@ impl Entry {
             size: text::bytes(&(found.value.len() as u64)),
             due: found.due.map(|due| clocks.describe(due, &found.lane)),
             value: shown,
-            complete: (!is_complete).then(|| selection.query_of_value(found)),
+            is_complete,
+            query: selection.query_of_value(found),
         }
     }
 }
@@ -181,7 +185,7 @@ impl Clocks<'_> {
 
 /// Formats the name of an entry as the text of a heading, which must not be empty.
 fn label(name: &[u8]) -> String {
-    if name.is_empty() { "(empty)".to_owned() } else { value::summary(name) }
+    if name.is_empty() { "(empty)".to_owned() } else { value::whole(name) }
 }
 
 /// Formats the total size of the values, without their keys and names.
@@ -207,10 +211,18 @@ async fn show(
     Extension(broker): BrokerExt,
     Path(name): Path<String>,
     Query(selection): Query<Selection>,
+    address: Address,
 ) -> Page {
     let name: DeploymentName = name.parse()?;
     let request = selection.request(&name)?;
     let page = broker.call(ops::StateRead(Box::new(request.clone()))).await?;
+    if Download::requested(&address, &[Download::Value])?.is_some() {
+        let [found] = &page.values[..] else {
+            let text = "this address does not select exactly one value; it may have been deleted";
+            return Err(ErrorResponse::new(StatusCode::NOT_FOUND, text));
+        };
+        return download::file(&format!("{name}-state.value"), found.value.clone().into());
+    }
     let deployment = describe(&*broker, &name).await?;
     let lanes = deployment.as_ref().map(|found| found.stream_lanes.as_slice()).unwrap_or_default();
     let clocks = Clocks { now: broker.now(), lanes };
@@ -235,13 +247,14 @@ async fn show(
         is_linked: deployment.is_some(),
         may_be_stream: deployment.as_ref().is_none_or(|found| found.settings.stream().is_some()),
         total: total_bytes.map(|bytes| text::bytes(&bytes)),
-        key: request.key.as_deref().map(|key| value::key(Some(key))),
+        key: request.key.as_deref().map(|key| value::whole_key(Some(key))),
         timeline: timeline::path(request.key.as_deref()),
         keys,
         entries,
         has_entries: page.values.iter().any(|found| found.name.is_some()),
         summary: format!("{summary}, {}{scope}", size(&page.values)),
-        next: page.next.as_deref().map(|after| selection::query_after(&request, after)),
+        has_next: page.next.is_some(),
+        pager: address.continued("after", page.next, &Labels::PAGES),
         command: selection::command(&request),
         selection,
     })

@@ -662,7 +662,7 @@ async fn overview_starts_with_problems() {
     let (console, _) = console(false);
     let (_, page) = get(&console, "/").await;
     let at = |text: &str| page.find(text).unwrap_or_else(|| panic!("{text} is missing: {page}"));
-    assert!(page.contains("<h1>4 problems need attention</h1>"), "{page}");
+    assert!(page.contains("<h1>5 problems need attention</h1>"), "{page}");
     assert!(at("writes are rejected") < at("/deployments/triage/resume"));
     assert!(at("/deployments/triage/resume") < at("Produced"));
     assert!(page.contains("100/s") && page.contains("1,204"), "{page}");

@@ -14,13 +14,14 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use logmill_model::{RecordSource, StartPosition, Timestamp, TopicName, format_key};
 use logmill_wire::{
-    DeadLetterStatus, TimelineChange, TimelineEvent, TimelineKind, TimelinePage, TimelineQuery,
-    TimelineValue, TracedVerdict, ops,
+    DeadLetterStatus, TimelineChange, TimelineEvent, TimelineKind, TimelineQuery, TimelineValue,
+    TracedVerdict, ops,
 };
 use serde::Deserialize;
 
 use crate::broker::{BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, render};
+use crate::paging::{Address, Labels, Pager};
 use crate::{failure, form, text, value};
 
 /// The number of events after which a page ends. The broker adds all other events of the page's
@@ -28,6 +29,8 @@ use crate::{failure, form, text, value};
 const EVENTS_MAX: u32 = 40;
 /// The number of events that stay visible when those with the same time are folded into one line.
 const UNFOLDED_MAX: usize = 4;
+const LINKS: Labels =
+    Labels { first: "Newest events", previous: "Search later", next: "Search earlier" };
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/timeline", get(show))
@@ -67,9 +70,9 @@ struct Found {
     until: String,
     /// Sentences about what the page lacks within its range, such as corrupt records.
     gaps: Vec<String>,
-    /// The path of the page with earlier events, or `None` if the search has reached the start of
-    /// the range.
-    earlier: Option<String>,
+    /// Whether the search has stopped before the start of the range.
+    is_partial: bool,
+    pager: Pager,
     command: String,
 }
 
@@ -107,7 +110,11 @@ struct Link {
     text: String,
 }
 
-async fn show(Extension(broker): BrokerExt, Query(selection): Query<Selection>) -> Page {
+async fn show(
+    Extension(broker): BrokerExt,
+    Query(selection): Query<Selection>,
+    address: Address,
+) -> Page {
     if selection.key.is_empty() {
         let frame = Frame::new(&*broker, "/timeline", "Timeline");
         return render(&Show { frame, selection, found: None });
@@ -124,11 +131,15 @@ async fn show(Extension(broker): BrokerExt, Query(selection): Query<Selection>) 
 
     let now = broker.now();
     let moments = page.events.chunk_by(|a, b| a.ts == b.ts);
+    // The start is made absolute, so that the range does not move between pages.
+    let address = address.with("from", StartPosition::Time(page.from));
+    let earlier = page.next.map(|ts| StartPosition::Time(ts).to_string());
     let found = Found {
         moments: moments.map(|events| Moment::new(events, now)).collect(),
         since: text::time(&page.next.unwrap_or(page.from)),
         until: text::time(&page.to),
-        earlier: selection.earlier(&page),
+        is_partial: page.next.is_some(),
+        pager: address.continued("to", earlier, &LINKS),
         command: command(&selection.key, &query),
         gaps: page.gaps,
     };
@@ -147,14 +158,6 @@ impl Selection {
             to: form::position(&self.to)?,
             max: Some(EVENTS_MAX),
         })
-    }
-
-    /// Returns the path of the page with the events before those of `page`, or `None` if there is
-    /// no such page.
-    fn earlier(&self, page: &TimelinePage) -> Option<String> {
-        let [from, to] = [page.from, page.next?].map(|ts| text::encoded(StartPosition::Time(ts)));
-        let [key, topics] = [&self.key, &self.topics].map(text::encoded);
-        Some(format!("/timeline?key={key}&topics={topics}&from={from}&to={to}"))
     }
 }
 

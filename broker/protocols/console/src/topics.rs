@@ -12,7 +12,9 @@ use logmill_wire::{DeploymentDescription, TopicDescription, ops};
 use serde::Deserialize;
 
 use crate::broker::{BrokerExt, optional};
+use crate::download::{self, Download};
 use crate::layout::{Frame, Page, done, render};
+use crate::paging::Address;
 use crate::{form, text};
 use list::{RecordList, RecordQuery};
 pub(crate) use list::{Row, earlier_of_key};
@@ -53,6 +55,7 @@ async fn show(
     Extension(broker): BrokerExt,
     Path(topic): Path<String>,
     Query(wanted): Query<RecordQuery>,
+    address: Address,
 ) -> Page {
     let topic: TopicName = topic.parse()?;
     if !wanted.key.is_empty() {
@@ -61,7 +64,17 @@ async fn show(
     }
 
     let topic = broker.call(ops::TopicDescribe { topic }).await?;
-    let list = wanted.find(&*broker, &topic).await?;
+    let download = Download::requested(&address, &[Download::Json])?;
+    if let Some(download) = download
+        && !wanted.corrected.is_empty()
+    {
+        let (partition, stored) = wanted.first_corrected(&*broker, &topic).await?;
+        return download.record(&topic.name, partition, stored);
+    }
+    let list = wanted.find(&*broker, &topic, &address).await?;
+    if download.is_some() {
+        return download::records(broker, topic.name, Row::positions(&list.rows));
+    }
     // Omit the readers if the user is not authorized to list them.
     let mut readers = optional(broker.call_all(ops::ModuleLs).await)?.unwrap_or_default();
     readers.retain(|reader| reader.sources.contains(&topic.name));

@@ -1,6 +1,8 @@
 //! Formats the keys and values of records for display: as previews, as pretty-printed JSON, in
 //! hexadecimal, and as diffs.
 
+mod paged;
+
 use std::time::Duration;
 
 use logmill_model::format_key;
@@ -8,7 +10,10 @@ use serde::de::IgnoredAny;
 use similar::{ChangeTag, TextDiff};
 
 use crate::failure;
+pub(crate) use paged::{Paged, single_page};
 
+/// The text that stands for a missing value.
+const TOMBSTONE: &str = "(no value: a tombstone)";
 /// The maximum bytes of a text value that a page shows, or lets the user edit.
 const SHOWN_BYTES_MAX: usize = 64 * 1024;
 /// The maximum bytes of a binary value that a page shows.
@@ -19,7 +24,7 @@ const DIFFERENCE_TIME: Duration = Duration::from_millis(50);
 /// Formats a whole value for display, up to a limit. JSON is pretty-printed, control characters are
 /// escaped, and binary data is shown in hexadecimal. `None` is a tombstone.
 pub(crate) fn text(value: Option<&[u8]>) -> String {
-    let Some(value) = value else { return "(no value: a tombstone)".to_owned() };
+    let Some(value) = value else { return TOMBSTONE.to_owned() };
     let Ok(text) = std::str::from_utf8(value) else {
         return binary(value, BINARY_BYTES_MAX);
     };
@@ -27,18 +32,36 @@ pub(crate) fn text(value: Option<&[u8]>) -> String {
     let indented = indented(text);
     let text = indented.as_deref().unwrap_or(text);
     if text.len() <= SHOWN_BYTES_MAX {
-        return failure::printable(text);
+        return visible(text);
     }
-    let shown = failure::printable(&text[..text.floor_char_boundary(SHOWN_BYTES_MAX)]);
+    let shown = visible(&text[..text.floor_char_boundary(SHOWN_BYTES_MAX)]);
     format!("{shown}…\n({} bytes; `logmill consume -o json` prints all)", value.len())
 }
 
 /// Formats a binary value as its size, and its first `bytes_max` bytes in hexadecimal.
 fn binary(value: &[u8], bytes_max: usize) -> String {
+    let lines = hexadecimal_lines(&value[..value.len().min(bytes_max)]);
+    format!("{} bytes, binary:\n{lines}", value.len())
+}
+
+fn hexadecimal_lines(bytes: &[u8]) -> String {
     let line =
         |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");
-    let lines: Vec<_> = value[..value.len().min(bytes_max)].chunks(32).map(line).collect();
-    format!("{} bytes, binary:\n{}", value.len(), lines.join("\n"))
+    bytes.chunks(32).map(line).collect::<Vec<_>>().join("\n")
+}
+
+/// Escapes the characters of a value that a page would not show. Unlike in the text of a failure,
+/// that includes a carriage return before a line feed.
+fn visible(text: &str) -> String {
+    failure::printable(&text.replace('\r', "\\r"))
+}
+
+/// Formats all of a name or header, in the notation of a [`preview`].
+pub(crate) fn whole(value: &[u8]) -> String {
+    match std::str::from_utf8(value) {
+        Ok(text) => visible(text),
+        Err(_) => format!("0x{}", hexadecimal_lines(value).replace([' ', '\n'], "")),
+    }
 }
 
 /// Returns a value as text, or `None` if it is binary. Small binary integers are valid UTF-8, so
@@ -58,9 +81,9 @@ pub(crate) fn excerpt(value: &[u8], bytes_max: usize) -> (String, bool) {
     let indented = indented(text).filter(|indented| indented.len() <= SHOWN_BYTES_MAX);
     let text = indented.as_deref().unwrap_or(text);
     if text.len() <= bytes_max {
-        return (text.to_owned(), true);
+        return (visible(text), true);
     }
-    (format!("{}…", &text[..text.floor_char_boundary(bytes_max)]), false)
+    (format!("{}…", visible(&text[..text.floor_char_boundary(bytes_max)])), false)
 }
 
 /// Formats the start of a value for a table row. Unlike [`preview`], it treats text with control
@@ -102,8 +125,8 @@ fn is_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
-/// Formats the first 160 characters of a value for a table row, with control characters escaped.
-/// Binary data is shown in hexadecimal, and a missing value as a dash.
+/// Formats the first 160 characters of a value for a table row, with control characters and line
+/// breaks escaped. Binary data is shown in hexadecimal, and a missing value as a dash.
 pub(crate) fn preview(value: Option<&[u8]>) -> String {
     const CHARS: usize = 160;
     let Some(value) = value else { return "–".to_owned() };
@@ -120,7 +143,7 @@ pub(crate) fn preview(value: Option<&[u8]>) -> String {
     if start.len() < value.len() {
         start.push('…');
     }
-    failure::printable(&start)
+    visible(&start).replace('\n', "\\n")
 }
 
 /// Formats a record key as one line of visible characters, in the notation that the console's forms
@@ -129,21 +152,28 @@ pub(crate) fn key(key: Option<&[u8]>) -> String {
     preview(key.map(format_key).as_deref().map(str::as_bytes))
 }
 
-/// Pretty-prints JSON. Returns `None` for other text.
+/// Formats a record key like [`key`], but never shortens it.
+pub(crate) fn whole_key(key: Option<&[u8]>) -> String {
+    key.map_or_else(|| preview(None), |key| format_key(key).into_owned())
+}
+
+/// Pretty-prints JSON, up to the display limit. Returns `None` for other text.
 fn indented(text: &str) -> Option<String> {
-    if is_json(text) { Some(reformat(text, JsonStyle::Indented)) } else { None }
+    is_json(text).then(|| reformat(text, JsonStyle::Indented { bytes_max: SHOWN_BYTES_MAX }))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum JsonStyle {
-    Indented,
+    /// Pretty-printing, which stops once the output exceeds `bytes_max`.
+    Indented {
+        bytes_max: usize,
+    },
     Compact,
 }
 
-/// Pretty-prints or compacts JSON, preserving key order, numbers and strings. Pretty-printing stops
-/// once the output exceeds the display limit.
+/// Pretty-prints or compacts JSON, preserving key order, numbers and strings.
 fn reformat(json: &str, style: JsonStyle) -> String {
-    let is_indented = style == JsonStyle::Indented;
+    let is_indented = style != JsonStyle::Compact;
     let mut out = String::with_capacity(json.len().min(SHOWN_BYTES_MAX));
     let mut depth = 0_usize;
     let mut in_string = false;
@@ -164,7 +194,7 @@ fn reformat(json: &str, style: JsonStyle) -> String {
             is_escaped = !is_escaped && char == '\\';
             continue;
         }
-        if is_indented && out.len() > SHOWN_BYTES_MAX {
+        if matches!(style, JsonStyle::Indented { bytes_max } if out.len() > bytes_max) {
             break;
         }
         match char {

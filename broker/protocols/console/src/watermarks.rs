@@ -7,9 +7,10 @@ use askama::Template;
 use logmill_model::Timestamp;
 use logmill_wire::{DeploymentDescription, StreamLaneDescription};
 
-use crate::text;
+use crate::paging::{Address, Pager};
+use crate::{ErrorResponse, text};
 
-/// The maximum number of lanes that are shown. Stalled lanes come first, and then those with the
+/// The maximum number of lanes on one page. Stalled lanes come first, and then those with the
 /// lowest watermark.
 const LANES_MAX: usize = 50;
 /// The difference from the broker's clock below which a processing time counts as current, in
@@ -25,8 +26,7 @@ pub(crate) struct Watermarks {
     /// How far the watermark stays behind the event times, as text. Empty without a grace period.
     grace: String,
     rows: Vec<Row>,
-    /// The number of lanes that are not shown.
-    more: usize,
+    pager: Pager,
 }
 
 /// One lane's clocks, and its next timer on each of them.
@@ -47,12 +47,16 @@ struct Cell {
 
 impl Watermarks {
     /// Builds the section, or returns `None` unless the deployment is a stream module.
-    pub(crate) fn new(deployment: &DeploymentDescription, now: Timestamp) -> Option<Self> {
-        let stream = deployment.settings.stream()?;
+    pub(crate) fn new(
+        deployment: &DeploymentDescription,
+        now: Timestamp,
+        address: &Address,
+    ) -> Result<Option<Self>, ErrorResponse> {
+        let Some(stream) = deployment.settings.stream() else { return Ok(None) };
         let has_event_time = !stream.event_time.is_none();
         let mut lanes = deployment.stream_lanes.clone();
         lanes.sort_by_key(|lane| (!lane.is_stalled, lane.watermark));
-        let more = lanes.len().saturating_sub(LANES_MAX);
+        let pager = address.slice("clocks", &mut lanes, LANES_MAX)?;
         let row = |lane: StreamLaneDescription| {
             // Without event time, event-time timers follow the processing time.
             let event_clock = if has_event_time { lane.watermark } else { lane.processing_time };
@@ -64,10 +68,10 @@ impl Watermarks {
                 lane,
             }
         };
-        let rows = lanes.into_iter().take(LANES_MAX).map(row).collect();
+        let rows = lanes.into_iter().map(row).collect();
         let grace =
             if stream.grace_ms > 0 { text::duration(&stream.grace_ms) } else { String::new() };
-        Some(Self { has_event_time, grace, rows, more })
+        Ok(Some(Self { has_event_time, grace, rows, pager }))
     }
 }
 

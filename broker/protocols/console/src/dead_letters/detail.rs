@@ -21,15 +21,17 @@ use serde::Deserialize;
 use super::describe;
 use super::search::{Entry, apply_action};
 use crate::broker::{Broker, BrokerExt, ErrorResponse, optional};
+use crate::download::{Download, RecordDownloads};
 use crate::layout::{Frame, Page, done, render};
+use crate::paging::Address;
 use crate::record::read_one;
 use crate::topics::earlier_of_key;
 use crate::{text, value};
 
 /// The maximum number of a key's earlier records whose attempts are looked up to find a good one.
 const TRACED_MAX: usize = 5;
-/// The maximum number of later dead letters that are searched for the edited one that replaces a
-/// purged one.
+/// The maximum number of later dead letters that are searched for the one that has taken the place
+/// of a closed one.
 const REPLACEMENTS_SEARCHED: usize = 1000;
 
 pub(super) fn routes() -> Router {
@@ -46,12 +48,15 @@ struct Show {
     partition: u32,
     offset: Offset,
     cause: DeadLetter,
+    /// The key, shortened for a heading.
     key: String,
+    whole_key: String,
     /// The path of the timeline of the failed record's key, or `None` if it has no key.
     timeline: Option<String>,
     /// The readable name of the timer that failed, or `None` if the dead letter is not a timer.
     timer: Option<String>,
-    value: String,
+    value: value::Paged,
+    downloads: RecordDownloads,
     /// The value as the edit form shows it, or `None` if it is binary or too large to edit.
     editable: Option<String>,
     /// Descriptions of the HTTP calls that the failed record has made.
@@ -64,9 +69,10 @@ struct Show {
     is_late: bool,
     /// The latest attempt since the dead letter was redriven, if there is one.
     outcome: Option<TracedAttempt>,
-    /// The offset of the edited dead letter that replaces this one, if any.
+    /// The offset of the dead letter that has taken this one's place: its edited copy if it is purged,
+    /// or the result of another failure if it is redriven.
     replaced_by: Option<Offset>,
-    /// The last good record of the key, if one was found.
+    /// The last good record of the key, if one was found and neither value is too long to compare.
     good: Option<Good>,
 }
 
@@ -79,12 +85,15 @@ struct Good {
 async fn show(
     Extension(broker): BrokerExt,
     Path((name, partition, offset)): Path<(String, u32, u64)>,
+    address: Address,
 ) -> Page {
     let deployment = describe(&*broker, &name).await?;
     let offset = Offset(offset);
     let (read, cause) = read(&*broker, &deployment, partition, offset).await?;
+    if let Some(download) = Download::requested(&address, Download::ALL)? {
+        return download.record(&deployment.dlq(), partition, read);
+    }
     let ReadRecord { record, append_ts, .. } = read;
-    let value = value::text(record.value.as_deref());
 
     let topic = describe_source(&*broker, &cause.source).await?;
     // The position of a record in a deleted topic means nothing in a later one of the same name.
@@ -95,9 +104,10 @@ async fn show(
         }
         _ => None,
     };
-    let good = good.map(|(offset, good)| Good {
-        offset,
-        lines: value::difference(&value::text(good.value.as_deref()), &value),
+    let good = good.and_then(|(offset, good)| {
+        let before = value::single_page(good.value.as_deref())?;
+        let after = value::single_page(record.value.as_deref())?;
+        Some(Good { offset, lines: value::difference(&before, &after) })
     });
 
     let key = value::key(record.key.as_deref());
@@ -121,7 +131,18 @@ async fn show(
         _ => None,
     };
     let replaced_by = match status {
-        DeadLetterStatus::Purged => replacement(&*broker, &deployment, partition, offset).await?,
+        DeadLetterStatus::Purged => {
+            let is_copy = |later: &DeadLetter| later.edited_from == Some(offset);
+            replacement(&*broker, &deployment, partition, offset, is_copy).await?
+        }
+        // The attempts of HTTP requests and of old records cannot be looked up.
+        DeadLetterStatus::Redriven if outcome.is_none() => {
+            let is_repeat = |later: &DeadLetter| {
+                (&later.deployment, &later.source) == (&cause.deployment, &cause.source)
+                    && later.history.len() > cause.history.len()
+            };
+            replacement(&*broker, &deployment, partition, offset, is_repeat).await?
+        }
         _ => None,
     };
     render(&Show {
@@ -133,7 +154,9 @@ async fn show(
         key,
         timeline,
         timer,
-        value,
+        whole_key: value::whole_key(record.key.as_deref()),
+        value: value::Paged::new(record.value.as_deref(), &address)?,
+        downloads: RecordDownloads::from(&record),
         editable,
         calls: DeadLetter::calls(&record),
         earlier,
@@ -185,18 +208,20 @@ async fn outcome(
     Ok(attempts.rfind(|attempt| attempt.deployment == deployment.name && attempt.ts > after))
 }
 
-/// Finds the offset of the edited dead letter that replaces the one at `offset`, among the next
-/// [`REPLACEMENTS_SEARCHED`] ones.
+/// Finds the offset of the first dead letter after `offset` for which `is_replacement` is true,
+/// among the next [`REPLACEMENTS_SEARCHED`] ones.
 async fn replacement(
     broker: &dyn Broker,
     deployment: &DeploymentDescription,
     partition: u32,
     offset: Offset,
+    is_replacement: impl Fn(&DeadLetter) -> bool,
 ) -> Result<Option<Offset>, ErrorResponse> {
     let from = StartPosition::Offset(offset.next());
     let read = broker.read(&deployment.dlq(), partition, from, REPLACEMENTS_SEARCHED).await?;
-    let edited_from = |stored: &ReadRecord| DeadLetter::from_record(&stored.record)?.edited_from;
-    let found = read.records.iter().find(|stored| edited_from(stored) == Some(offset));
+    let found = read.records.iter().find(|stored| {
+        DeadLetter::from_record(&stored.record).is_some_and(|later| is_replacement(&later))
+    });
     Ok(found.map(|stored| stored.offset))
 }
 

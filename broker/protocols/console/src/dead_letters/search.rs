@@ -8,6 +8,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
 
 use logmill_model::limits::DEAD_LETTERS_MAX;
@@ -35,6 +36,8 @@ pub(super) struct Entry {
     /// The cause of the last failure.
     pub(super) cause: DeadLetter,
     pub(super) key: String,
+    /// A hash of the whole key, which tells keys apart that are shortened to the same text.
+    pub(super) key_hash: u64,
     pub(super) value: String,
     /// Whether the failed record's event time is behind the watermark, so that it would be late if
     /// it were redriven now. Always false unless the search has found this dead letter.
@@ -67,7 +70,7 @@ pub(super) async fn find(
 }
 
 /// Returns the open dead letters in a range of offsets.
-async fn search(
+pub(super) async fn search(
     broker: &dyn Broker,
     deployment: &DeploymentDescription,
     partition: u32,
@@ -115,6 +118,7 @@ impl Entry {
             offset,
             cause: DeadLetter::from_record(record)?.latest(),
             key: value::key(record.key.as_deref()),
+            key_hash: BuildHasherDefault::<DefaultHasher>::new().hash_one(&record.key),
             value: value::preview(record.value.as_deref()),
             is_late: false,
         })

@@ -80,7 +80,7 @@ fn key_pair(key: &[u8]) -> (&'static str, String) {
     ("key", format_key(key).into_owned())
 }
 
-/// Returns the conditions of a request that have the same name in a URL query and as a CLI flag.
+/// Returns the conditions of a request as CLI flags.
 fn conditions(request: &StateRequest) -> Pairs {
     let prefix = request.prefix.as_deref().map(format_key);
     let mut pairs = Pairs::new();
@@ -89,15 +89,6 @@ fn conditions(request: &StateRequest) -> Pairs {
     pairs.extend(request.topic.as_ref().map(|topic| ("topic", topic.to_string())));
     pairs.extend(request.partition.map(|partition| ("partition", partition.to_string())));
     pairs
-}
-
-/// Returns the URL query of the page that continues a request at the token `after`.
-pub(super) fn query_after(request: &StateRequest, after: &str) -> String {
-    let mut pairs = conditions(request);
-    pairs.extend(request.key.as_deref().map(key_pair));
-    pairs.extend(request.unkeyed.then(|| ("unkeyed", "true".to_owned())));
-    pairs.push(("after", after.to_owned()));
-    text::query(&pairs)
 }
 
 /// Builds the CLI command that prints the same values.
@@ -125,13 +116,12 @@ mod tests {
     }
 
     #[test]
-    fn a_binary_key_can_be_linked_and_paged() {
+    fn a_binary_key_can_be_linked() {
         let query = "key=b%22%5Cxff%5Cx00%22";
         assert_eq!(Selection::default().query_of_key(&[0xff, 0]), query);
         let key = Some(r#"b"\xff\x00""#.to_owned());
         let request = request(&Selection { key, ..Selection::default() });
         assert_eq!(request.key.as_deref(), Some([0xff_u8, 0].as_slice()));
-        assert_eq!(query_after(&request, "x"), format!("{query}&after=x"));
         assert_eq!(command(&request), r#"logmill module state m get 'b"\xff\x00"'"#);
     }
 

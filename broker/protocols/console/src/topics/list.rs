@@ -4,8 +4,6 @@
 //! The log can only be read forward. So the newest records are found by *scanning* short ranges of
 //! offsets, from the end of a partition toward its start.
 
-use std::cmp::Reverse;
-
 use axum::http::StatusCode;
 use bytes::Bytes;
 use logmill_model::{
@@ -16,12 +14,15 @@ use logmill_wire::{PartitionDescription, TopicDescription};
 use serde::Deserialize;
 
 use crate::broker::{Broker, ErrorResponse};
+use crate::download::Download;
+use crate::paging::partitions::{self, Anchor, Direction, PartitionReader};
+use crate::paging::{Address, Labels, Pager};
 use crate::{form, value};
 
 /// The maximum number of records on one page.
 const RECORDS_SHOWN: usize = 50;
-/// The maximum number of partitions that are read if the user has chosen none.
-const PARTITIONS_READ: usize = 16;
+/// The maximum number of partitions on one page of the corrected view.
+const CORRECTED_PARTITIONS_SHOWN: usize = 16;
 /// The number of offsets after which a backward scan stops.
 const SEARCHED_MAX: u64 = 20_000;
 /// The maximum number of offsets in one range of a backward scan.
@@ -44,8 +45,6 @@ pub(super) struct RecordQuery {
     pub(super) from: String,
     /// A key to search for. If it is set, the page redirects to the search page.
     pub(super) key: String,
-    /// The offset before which the newest records are listed, to page backward.
-    before: String,
     /// Any non-empty text selects the corrected view.
     pub(super) corrected: String,
     /// The record after which the corrected view continues, to page forward: its offset, or its ID
@@ -57,14 +56,11 @@ pub(super) struct RecordList {
     /// The heading of the list.
     pub(super) title: String,
     pub(super) rows: Vec<Row>,
-    /// The links to further pages of records.
-    pub(super) more: Vec<Link>,
-}
-
-/// A link to another page of the topic's records.
-pub(super) struct Link {
-    pub(super) query: String,
-    pub(super) text: String,
+    pub(super) pager: Pager,
+    /// The partitions of the corrected view that have more records, with the address of those.
+    pub(super) more: Vec<(u32, Address)>,
+    /// The address that downloads all rows, unless each has its own.
+    pub(super) download: Option<Address>,
 }
 
 /// A record in a list, with its key and value shortened for display.
@@ -74,6 +70,8 @@ pub(crate) struct Row {
     pub(crate) append_ts: Timestamp,
     pub(crate) key: String,
     pub(crate) value: String,
+    /// The address that downloads a record of the corrected view, which has no page of its own.
+    pub(crate) download: Option<Address>,
 }
 
 impl From<&SearchMatch> for Row {
@@ -84,6 +82,7 @@ impl From<&SearchMatch> for Row {
             append_ts: found.append_ts,
             key: value::key(found.key.as_deref()),
             value: value::preview(found.value.as_deref()),
+            download: None,
         }
     }
 }
@@ -94,20 +93,55 @@ impl Row {
         Correction::is_added_id(self.offset)
     }
 
+    /// Returns the partition and the offset of each row.
+    pub(crate) fn positions(rows: &[Self]) -> Vec<(u32, Offset)> {
+        rows.iter().map(|row| (row.partition, row.offset)).collect()
+    }
+
     fn new(partition: u32, ReadRecord { offset, append_ts, record }: &ReadRecord) -> Self {
         let key = value::key(record.key.as_deref());
         let value = value::preview(record.value.as_deref());
-        Self { partition, offset: *offset, append_ts: *append_ts, key, value }
+        Self { partition, offset: *offset, append_ts: *append_ts, key, value, download: None }
     }
 }
 
 impl RecordQuery {
-    /// Reads the records that this query selects.
+    /// Reads the records that this query selects: oldest first if it has a position, and otherwise
+    /// newest first.
     pub(super) async fn find(
         &self,
         broker: &dyn Broker,
         topic: &TopicDescription,
+        address: &Address,
     ) -> Result<RecordList, ErrorResponse> {
+        let selected = self.partitions(topic)?;
+        if !self.corrected.is_empty() {
+            return self.find_corrected(broker, &topic.name, selected, address).await;
+        }
+
+        let reader = RecordReader { broker, topic: &topic.name };
+        let from = form::position(&self.from)?;
+        let (anchor, title) = match (Anchor::linked(address, &selected)?, from) {
+            (Some(anchor), Some(_)) => (anchor, "Records, oldest first".to_owned()),
+            (Some(anchor), None) => (anchor, "Records, newest first".to_owned()),
+            (None, Some(from)) => (reader.anchor(&selected, from).await?, format!("From {from}")),
+            (None, None) => (Anchor::newest(&selected), "Newest records".to_owned()),
+        };
+        let listing = partitions::list(&reader, &selected, anchor, RECORDS_SHOWN).await?;
+        let pager = listing.pager(address, "Earlier records", "Later records");
+        let mut rows = listing.items;
+        if from.is_some() {
+            rows.reverse();
+        }
+        let download = Some(Download::Json.of(address));
+        Ok(RecordList { title, rows, pager, more: Vec::new(), download })
+    }
+
+    /// Returns the chosen partition, or all. Each ends where its readers stop.
+    fn partitions(
+        &self,
+        topic: &TopicDescription,
+    ) -> Result<Vec<PartitionDescription>, ErrorResponse> {
         let chosen = form::parse::<u32>("partition", &self.partition)?;
         let mut partitions = topic.partitions.clone();
         partitions.retain(|description| chosen.is_none_or(|one| one == description.partition));
@@ -116,137 +150,141 @@ impl RecordQuery {
         {
             return Err(ErrorResponse::bad(format!("partition {chosen} does not exist")));
         }
-
-        let before = form::parse::<u64>("offset", &self.before)?.map(Offset);
-        if !self.corrected.is_empty() {
-            let from = form::position(&self.from)?.unwrap_or(StartPosition::Earliest);
-            let after = form::parse::<u64>("offset", &self.after)?.map(Offset);
-            return find_corrected(broker, &topic.name, &partitions, from, after).await;
+        for partition in &mut partitions {
+            partition.end = partition.stable_end.unwrap_or(partition.end);
         }
-        match form::position(&self.from)? {
-            Some(from) => from_position(broker, &topic.name, &partitions, from).await,
-            None => find_newest(broker, &topic.name, &partitions, before).await,
-        }
+        Ok(partitions)
     }
-}
 
-/// Lists the first records from a position, merged from several partitions by their append time.
-async fn from_position(
-    broker: &dyn Broker,
-    topic: &TopicName,
-    partitions: &[PartitionDescription],
-    from: StartPosition,
-) -> Result<RecordList, ErrorResponse> {
-    let mut rows = Vec::new();
-    let mut reads = Vec::new();
-    for description in partitions.iter().take(PARTITIONS_READ) {
-        let partition = description.partition;
-        let read = match broker.read(topic, partition, from, RECORDS_SHOWN).await {
-            // Other partitions may have this offset.
-            Err(rejection)
-                if rejection.status == StatusCode::RANGE_NOT_SATISFIABLE
-                    && partitions.len() > 1 =>
-            {
-                continue;
+    /// Returns the start of the corrected view, and the record after which it continues.
+    fn corrected_position(
+        &self,
+        partitions: &[PartitionDescription],
+    ) -> Result<(StartPosition, Option<Offset>), ErrorResponse> {
+        let from = form::position(&self.from)?.unwrap_or(StartPosition::Earliest);
+        let after = form::parse::<u64>("offset", &self.after)?.map(Offset);
+        if after.is_some() && partitions.len() > 1 {
+            return Err(ErrorResponse::bad("an offset requires a partition"));
+        }
+        Ok((from, after))
+    }
+
+    /// Lists the first records of the corrected view of each partition. They are not merged, since
+    /// the view's order is not that of offsets or times: a record that a repair has moved keeps its
+    /// offset.
+    async fn find_corrected(
+        &self,
+        broker: &dyn Broker,
+        topic: &TopicName,
+        mut partitions: Vec<PartitionDescription>,
+        address: &Address,
+    ) -> Result<RecordList, ErrorResponse> {
+        let (from, after) = self.corrected_position(&partitions)?;
+        let is_single = partitions.len() == 1;
+        let mut pager = address.slice("page", &mut partitions, CORRECTED_PARTITIONS_SHOWN)?;
+        let rows_each = RECORDS_SHOWN.div_ceil(partitions.len().max(1));
+
+        let (mut rows, mut more) = (Vec::new(), Vec::new());
+        for &PartitionDescription { partition, .. } in &partitions {
+            let page = broker.read_corrected(topic, partition, from, after, rows_each).await?;
+            let mut rest = address.with("page", "").with("partition", partition);
+            for stored in &page.records {
+                let download = Some(Download::Json.of(&rest));
+                rows.push(Row { download, ..Row::new(partition, stored) });
+                rest = rest.with("after", stored.offset);
             }
-            read => read?,
+
+            let last = page.records.last().filter(|_| page.has_more);
+            if is_single {
+                let next = last.map(|last| last.offset.to_string());
+                pager = address.continued("after", next, &Labels::PAGES);
+            } else if last.is_some() {
+                more.push((partition, rest));
+            }
+        }
+        let title = format!("Corrected view from {from}");
+        Ok(RecordList { title, rows, pager, more, download: None })
+    }
+
+    /// Reads the first record of the corrected view that this query selects, with its partition.
+    pub(super) async fn first_corrected(
+        &self,
+        broker: &dyn Broker,
+        topic: &TopicDescription,
+    ) -> Result<(u32, ReadRecord), ErrorResponse> {
+        let partitions = self.partitions(topic)?;
+        let (from, after) = self.corrected_position(&partitions)?;
+        let [PartitionDescription { partition, .. }] = partitions[..] else {
+            return Err(ErrorResponse::bad(
+                "a download of the corrected view requires a partition",
+            ));
         };
-        rows.extend(read.records.iter().map(|stored| Row::new(partition, stored)));
-        reads.push((partition, read.next, read.end));
+        let page = broker.read_corrected(&topic.name, partition, from, after, 1).await?;
+        let stored = page.records.into_iter().next().ok_or_else(|| {
+            ErrorResponse::new(StatusCode::NOT_FOUND, "the corrected view has no record there")
+        })?;
+        Ok((partition, stored))
     }
-
-    rows.sort_by_key(|row| (row.append_ts, row.partition, row.offset));
-    let left_out = rows.split_off(rows.len().min(RECORDS_SHOWN));
-    let mut next_pages = Vec::new();
-    for (partition, read_end, end) in reads {
-        let first_left_out = left_out.iter().find(|row| row.partition == partition);
-        let next = first_left_out.map_or(read_end, |row| row.offset);
-        if next < end {
-            next_pages.push((partition, format!("from={next}")));
-        }
-    }
-    let more = links(next_pages, partitions.len(), "Next records");
-    Ok(RecordList { title: format!("From {from}"), rows, more })
 }
 
-/// Lists the first records of the corrected view of each partition. They are not sorted, since the
-/// view's order is not that of offsets or times: a record that a repair has moved keeps its offset.
-async fn find_corrected(
-    broker: &dyn Broker,
-    topic: &TopicName,
-    partitions: &[PartitionDescription],
-    from: StartPosition,
-    after: Option<Offset>,
-) -> Result<RecordList, ErrorResponse> {
-    // An offset is meaningful only within one partition.
-    let after = if partitions.len() == 1 { after } else { None };
-    let shown = &partitions[..partitions.len().min(PARTITIONS_READ)];
-    let rows_each = RECORDS_SHOWN.div_ceil(shown.len().max(1));
-
-    let mut rows = Vec::new();
-    let mut next = Vec::new();
-    for &PartitionDescription { partition, .. } in shown {
-        let page = broker.read_corrected(topic, partition, from, after, rows_each).await?;
-        rows.extend(page.records.iter().map(|stored| Row::new(partition, stored)));
-        if let Some(last) = page.records.last()
-            && page.has_more
-        {
-            next.push((partition, format!("corrected=yes&from={from}&after={}", last.offset)));
-        }
-    }
-    let more = links(next, partitions.len(), "Next records");
-    Ok(RecordList { title: format!("Corrected view from {from}"), rows, more })
+/// Reads the records of a topic as rows.
+struct RecordReader<'a> {
+    broker: &'a dyn Broker,
+    topic: &'a TopicName,
 }
 
-/// Lists the newest records, merged from several partitions by their append time. For a single
-/// partition, `before` limits them to lower offsets.
-async fn find_newest(
-    broker: &dyn Broker,
-    topic: &TopicName,
-    partitions: &[PartitionDescription],
-    before: Option<Offset>,
-) -> Result<RecordList, ErrorResponse> {
-    // An offset is meaningful only within one partition.
-    let before = if partitions.len() == 1 { before } else { None };
-
-    let mut rows = Vec::new();
-    let mut reads = Vec::new();
-    for description in partitions.iter().take(PARTITIONS_READ) {
-        let end = before.unwrap_or(description.end).min(description.end);
-        let row = |stored: &ReadRecord| Some(Row::new(description.partition, stored));
-        let (found, from) = newest(broker, topic, description, end, LISTED_BYTES_MAX, row).await?;
-        rows.extend(found);
-        reads.push((description, from));
-    }
-
-    rows.sort_by_key(|row| Reverse((row.append_ts, row.partition, row.offset)));
-    let left_out = rows.split_off(rows.len().min(RECORDS_SHOWN));
-    let mut earlier_pages = Vec::new();
-    for (description, scan_start) in reads {
-        let first_left_out = left_out.iter().find(|row| row.partition == description.partition);
-        let before = first_left_out.map_or(scan_start, |row| row.offset.next());
-        if before > description.start {
-            earlier_pages.push((description.partition, format!("before={before}")));
+impl RecordReader<'_> {
+    /// Returns the anchor of the page that starts at a position.
+    async fn anchor(
+        &self,
+        partitions: &[PartitionDescription],
+        from: StartPosition,
+    ) -> Result<Anchor, ErrorResponse> {
+        let mut cut = Vec::new();
+        for partition in partitions {
+            cut.push(match from {
+                StartPosition::Earliest => partition.start,
+                // It is no error that only some of the partitions have this offset.
+                StartPosition::Offset(offset) if partitions.len() > 1 => offset,
+                _ => {
+                    let read = self.broker.read(self.topic, partition.partition, from, 1).await?;
+                    read.records.first().map_or(read.next, |first| first.offset)
+                }
+            });
         }
+        Ok(Anchor { direction: Direction::Later, cut })
     }
-    let more = links(earlier_pages, partitions.len(), "Earlier records");
-
-    let title = match before {
-        Some(before) => format!("Before {before}"),
-        None => "Newest records".to_owned(),
-    };
-    Ok(RecordList { title, rows, more })
 }
 
-/// Builds one pagination link for each partition in `queries`, because only a partition has an
-/// order. The text of a link is `label`, followed by its partition if the page covers several.
-fn links(queries: Vec<(u32, String)>, partitions: usize, label: &str) -> Vec<Link> {
-    let link = |(partition, query)| {
-        let place =
-            if partitions == 1 { String::new() } else { format!(" in partition {partition}") };
-        Link { query: format!("partition={partition}&{query}"), text: format!("{label}{place}") }
-    };
-    queries.into_iter().map(link).collect()
+impl PartitionReader for RecordReader<'_> {
+    type Item = Row;
+
+    fn place(row: &Row) -> (Timestamp, Offset) {
+        (row.append_ts, row.offset)
+    }
+
+    async fn read(
+        &self,
+        description: &PartitionDescription,
+        direction: Direction,
+        position: Offset,
+        wanted: usize,
+    ) -> Result<(Vec<Row>, Offset), ErrorResponse> {
+        let Self { broker, topic } = *self;
+        let partition = description.partition;
+        match direction {
+            Direction::Earlier => {
+                let row = |stored: &ReadRecord| Some(Row::new(partition, stored));
+                newest(broker, topic, description, position, wanted, LISTED_BYTES_MAX, row).await
+            }
+            Direction::Later => {
+                let from = StartPosition::Offset(position);
+                let read = broker.read(topic, partition, from, wanted).await?;
+                let rows = read.records.iter().map(|stored| Row::new(partition, stored));
+                Ok((rows.collect(), read.next))
+            }
+        }
+    }
 }
 
 /// Returns the offsets of the newest records with this key before the offset `before`, newest
@@ -262,11 +300,12 @@ pub(crate) async fn earlier_of_key(
         if stored.record.key.as_ref() == key { Some(stored.offset) } else { None }
     };
     let (offsets, _) =
-        newest(broker, topic, description, before, SEARCHED_BYTES_MAX, with_key).await?;
+        newest(broker, topic, description, before, RECORDS_SHOWN, SEARCHED_BYTES_MAX, with_key)
+            .await?;
     Ok(offsets)
 }
 
-/// Scans a partition backward from the offset `before`, and collects up to [`RECORDS_SHOWN`]
+/// Scans a partition backward from the offset `before`, and collects up to `wanted`
 /// results of `take`, newest first. Stops after about `bytes_max` bytes. Also returns the offset
 /// before which a further scan can continue.
 async fn newest<T>(
@@ -274,14 +313,17 @@ async fn newest<T>(
     topic: &TopicName,
     description: &PartitionDescription,
     before: Offset,
+    wanted: usize,
     bytes_max: u64,
     take: impl Fn(&ReadRecord) -> Option<T>,
 ) -> Result<(Vec<T>, Offset), ErrorResponse> {
     let mut rows = Vec::new();
     let mut end = before;
     let mut seen = ScanProgress::new(description);
-    while rows.len() < RECORDS_SHOWN && end > description.start && !seen.is_enough(bytes_max) {
-        let from = Offset(end.0.saturating_sub(seen.next())).max(description.start);
+    while rows.len() < wanted && end > description.start && !seen.is_enough(bytes_max) {
+        // Reading more than is wanted pays off only once many offsets have yielded nothing.
+        let count = seen.next().min(seen.offsets.max((wanted - rows.len()) as u64));
+        let from = Direction::Earlier.range(description, end, count).start;
         let mut found = Vec::new();
         let visit = |stored: &ReadRecord| {
             seen.add(&stored.record);
@@ -293,8 +335,8 @@ async fn newest<T>(
         end = from;
     }
 
-    rows.truncate(RECORDS_SHOWN);
-    if rows.len() == RECORDS_SHOWN
+    rows.truncate(wanted);
+    if rows.len() == wanted
         && let Some((last_offset, _)) = rows.last()
     {
         end = *last_offset;
