@@ -1,5 +1,8 @@
 //! The console: browser tests, authentication and read-only mode.
 
+mod completeness;
+mod sessions;
+
 use std::path::Path;
 use std::process::Command;
 
@@ -96,6 +99,7 @@ async fn each_page_and_each_button_works_in_a_browser() {
     let mut browse = Command::new(node);
     browse.arg(repository().join("tests/e2e/console/browse.js")).arg(link(&broker).await);
     browse.env("NODE_PATH", modules).env("CHROMIUM", chromium);
+    browse.env("BROKER_PID", broker.id().to_string());
     if let Some(directory) = std::env::var_os("LOGMILL_SCREENSHOTS") {
         browse.env("SCREENSHOTS", directory);
     }

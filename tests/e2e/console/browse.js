@@ -1,7 +1,7 @@
 // Tests the console in a browser: visits every page and clicks each button once.
 //
-// Usage: node browse.js LINK. NODE_PATH has playwright-core and axe-core, CHROMIUM is the browser. With SCREENSHOTS, pictures go to that
-// directory. Prints each problem on a line; exits with 1 if there are any.
+// Usage: node browse.js LINK. NODE_PATH has playwright-core and axe-core, CHROMIUM is the browser, and BROKER_PID the broker's process.
+// With SCREENSHOTS, pictures go to that directory. Prints each problem on a line; exits with 1 if there are any.
 "use strict";
 const { chromium } = require("playwright-core");
 const axe = require("axe-core").source;
@@ -173,6 +173,41 @@ async function stretch(page) {
   }
 }
 
+// Uses a browser session of its own, whose clock it moves forward.
+async function staysTruthful(browser, link) {
+  const context = await browser.newContext({ baseURL: new URL(link).origin });
+  await context.clock.install();
+  const page = await context.newPage();
+  await page.goto(link);
+  await page.getByRole("button", { name: /^Sign out/ }).waitFor();
+
+  where = "spaces";
+  await page.request.post("/topics/visits", { form: { key: "a  b", value: "c  d" } });
+  await page.goto("/topics/visits");
+  const row = await page.locator("tr", { hasText: "a b" }).innerText();
+  if (!row.includes("a  b") || !row.includes("c  d")) problem(`the row is ${JSON.stringify(row)}`);
+
+  await click(page, "/deployments/stage-1", "Pause", "stage-1 is paused");
+  where = "a notice that is outdated";
+  await page.request.post("/deployments/stage-1/resume", { form: { to: "" } });
+  await page.getByRole("button", { name: "Pause", exact: true }).waitFor();
+  await context.clock.fastForward(5000);
+  await page.getByText("stage-1 is paused").waitFor({ state: "hidden" });
+
+  where = "a frozen broker";
+  const warning = page.getByRole("alert").filter({ hasText: "The broker doesn't answer" });
+  process.kill(Number(process.env.BROKER_PID), "SIGSTOP");
+  try {
+    await context.clock.fastForward(10_000);
+    await warning.waitFor();
+    if (process.env.SCREENSHOTS) await page.screenshot({ path: `${process.env.SCREENSHOTS}/frozen.png` });
+  } finally {
+    process.kill(Number(process.env.BROKER_PID), "SIGCONT");
+  }
+  await warning.waitFor({ state: "hidden" });
+  await context.close();
+}
+
 async function act(page) {
   await click(page, "/deployments/triage", "Pause", "triage is paused");
   await click(page, "/", "Resume", "triage was resumed");
@@ -252,6 +287,7 @@ async function main() {
     await hoverChart(page);
     await readTrace(page);
     await stretch(page);
+    await staysTruthful(browser, link);
     await act(page);
   } catch (error) {
     problem(String(error).slice(0, 1000));
