@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use logmill_model::{DeploymentName, LimitsChange};
-use logmill_wire::{Mode, ops};
+use logmill_wire::{Change, Mode, ops};
 
 use super::deployment;
 use super::deployment::{describe, logs};
@@ -75,6 +75,9 @@ pub(crate) enum Commands {
         /// The version [default: the one before the active one]
         #[arg(long, value_name = "VERSION")]
         to: Option<u32>,
+        /// Do not resume a paused deployment
+        #[arg(long)]
+        keep_paused: bool,
         #[command(flatten)]
         confirm: ConfirmFlag,
     },
@@ -131,10 +134,12 @@ impl Commands {
             Self::Reset(args) => args.run(session).await,
             Self::Versions { name } => versions::list(session, name).await,
             Self::Diff { name, from, to } => versions::diff(session, name, from, to).await,
-            Self::Rollback { name, to, confirm } => {
+            Self::Rollback { name, to, keep_paused, confirm } => {
                 let admin = session.admin().await?;
-                let rollback = ops::ModuleRollback { name, to, mode: Mode::default() };
-                let deployed = confirm.deploy(&admin, rollback).await?;
+                let rollback = Box::new(ops::ModuleRollback { name, to, mode: Mode::default() });
+                let change =
+                    if keep_paused { Change::ModuleSwitch } else { Change::ModuleRollback };
+                let deployed = confirm.deploy(&admin, change(rollback)).await?;
                 session.output.show_lines(&deployed, deploy::summary(&deployed, "activated"))
             }
             Self::Limits {

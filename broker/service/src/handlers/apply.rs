@@ -300,7 +300,9 @@ impl Context {
             Change::TopicWebhook(operation) => like(&**operation),
             Change::TopicDelete(operation) => like(&**operation),
             Change::ModuleDeploy(operation) => like(&**operation),
-            Change::ModuleRollback(operation) => like(&**operation),
+            Change::ModuleRollback(operation) | Change::ModuleSwitch(operation) => {
+                like(&**operation)
+            }
             Change::ModuleLimits(operation) => like(&**operation),
             Change::ModulePause(operation) => like(&**operation),
             Change::ModuleResume(operation) => like(&**operation),

@@ -145,7 +145,9 @@ impl Command {
             Self::Change(Change::TopicAlter(change)) => Some(&change.mode),
             Self::Change(Change::TopicWebhook(change)) => Some(&change.mode),
             Self::Change(Change::ModuleDeploy(change)) => Some(&change.0.mode),
-            Self::Change(Change::ModuleRollback(change)) => Some(&change.mode),
+            Self::Change(Change::ModuleRollback(change) | Change::ModuleSwitch(change)) => {
+                Some(&change.mode)
+            }
             Self::Change(Change::ModuleLimits(change)) => Some(&change.mode),
             Self::Change(Change::WebhookAlter(change)) => Some(&change.0.mode),
             Self::DeployWithTopics(change, _) => Some(&change.0.mode),
@@ -211,7 +213,10 @@ impl Planner<'_> {
             Change::TopicDefine(spec) => self.define_topic(spec),
             Change::TopicDelete(request) => self.delete_topic(request),
             Change::ModuleDeploy(deploy) => self.deploy(&deploy.0, &DeclaredTopics::new()),
-            Change::ModuleRollback(request) => self.roll_back(&request.name, request.to),
+            Change::ModuleRollback(request) => {
+                self.roll_back(&request.name, request.to, Some(DesiredState::Running))
+            }
+            Change::ModuleSwitch(request) => self.roll_back(&request.name, request.to, None),
             Change::ModuleLimits(request) => self.set_limits(request),
             Change::ModulePause(request) => self.set_state(
                 &request.name,

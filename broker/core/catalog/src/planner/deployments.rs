@@ -387,15 +387,17 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Activates the stored version `to`, or the one before the active version if `to` is `None`. A
-    /// paused deployment runs again. Output and dead-letter topics that were deleted meanwhile are
-    /// created.
+    /// Activates the stored version `to`, or the one before the active version if `to` is `None`.
+    /// The deployment gets the `state`, or keeps its own if that is `None`. Output and dead-letter
+    /// topics that were deleted meanwhile are created.
     pub(super) fn roll_back(
         &mut self,
         name: &DeploymentName,
         to: Option<u32>,
+        state: Option<DesiredState>,
     ) -> Result<(), Error> {
         let (record, active) = self.managed(name)?;
+        let state = state.unwrap_or_else(|| record.state.clone());
         let number = record.active_version;
         let earlier =
             || self.catalog.version_numbers(name).into_iter().rfind(|other| *other < number);
@@ -434,7 +436,7 @@ impl Planner<'_> {
         self.assess_rollback(name, to, &active.settings, settings);
         self.activate(
             name,
-            DeploymentRecord { active_version: to, state: DesiredState::Running, ..record },
+            DeploymentRecord { active_version: to, state, ..record },
             StartPosition::Latest,
         )?;
         self.report_version(name, Some(number), created)

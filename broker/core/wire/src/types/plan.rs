@@ -45,6 +45,8 @@ changes! {
     TokenAlter, TokenRevoke;
     /// Creates a topic, or changes an existing one to match this specification.
     TopicDefine(Box<TopicSpec>),
+    /// Activates a version as [`ops::ModuleRollback`] does, but a paused deployment stays paused.
+    ModuleSwitch(Box<ops::ModuleRollback>),
     /// Creates an outgoing webhook, or replaces its settings. An existing one keeps its secret and
     /// its position, and stays paused if it is.
     WebhookDefine(Box<CreateWebhook>),
