@@ -215,6 +215,7 @@ impl Parts {
             R::ReplayStart(op) => Box::pin(self.start_replay(op.0)).await?.into(),
             R::ReplayConfirm(op) => self.confirm_repair(op).await?.into(),
 
+            R::ReplaySince(op) => self.version_start(op).await?.into(),
             R::ReplayShow(op) => self.show_replay(op).await?.into(),
             R::ReplaySet(op) => self.set_replay(op).await?.into(),
             // The shard of partition 0 has the delayed records of a topic.

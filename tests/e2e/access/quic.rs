@@ -100,6 +100,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         worker("module.pause", none()).audited(),
         worker("module.resume", none()).audited(),
         worker("replay.stages", json!({"from": "earliest"})).shows("acme.worker"),
+        worker("replay.since", json!({"version": 1})),
         worker("replay.start", json!({"from": "earliest", "mode": "shadow"})).audited(),
         bad_request(worker("module.advance", json!({"to": 1, "mode": "force"}))).audited(),
         worker("module.reset", json!({"to": "latest", "mode": "dry_run"})),

@@ -336,6 +336,13 @@ operations! {
         /// The position at which the repair of that deployment starts.
         pub from: logmill_model::StartPosition,
     } -> Vec<crate::PipelineStage>, Read;
+    /// Finds the start from which a replay covers every record that a version has handled.
+    "replay.since" ReplaySince {
+        /// The deployment name.
+        pub name: DeploymentName,
+        /// The version's number.
+        pub version: u32,
+    } -> crate::VersionStart, Read;
     /// Lists the replays.
     "replay.ls" ReplayLs -> Vec<ReplayDescription>, Read;
     /// Describes a replay.
@@ -687,6 +694,8 @@ responses! {
     Replays(Vec<ReplayDescription>),
     /// The deployments that a repair affects, in the order in which they must be repaired.
     Stages(Vec<crate::PipelineStage>),
+    /// The start from which a replay covers the records of a version.
+    Since(crate::VersionStart),
     /// A page of module state, with the position of the next one.
     #[serde(rename = "state_page")]
     StatePage(crate::StatePage),

@@ -56,12 +56,13 @@ pub use queue::{
 };
 pub use record_json::{BytesJson, RecordJson, record_from_json};
 pub use replay::{
-    DifferenceKind, Downstream, KeptExamples, OutputPair, OutputsChange, PipelineStage, ReaderKind,
-    RepairChoices, RepairCounts, RepairImpact, RepairRemainder, RepairSummary, ReplayBaseline,
-    ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference, ReplayId, ReplayMode,
-    ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRemoval, ReplayRequest, ReplayState,
-    ReplayTimer, ReplayVerdict, ReplayVerdicts, SkipReason, SkippedRecords, StageInput,
-    StageObstacle, StateDifference, StillFailing,
+    DifferenceKind, Downstream, KeptExamples, OutputPair, OutputsChange, PipelineProgress,
+    PipelineStage, ReaderKind, RepairChoices, RepairCounts, RepairImpact, RepairRemainder,
+    RepairSummary, ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference,
+    ReplayId, ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRemoval,
+    ReplayRequest, ReplayState, ReplayTimer, ReplayVerdict, ReplayVerdicts, SkipReason,
+    SkippedRecords, StageInput, StageObstacle, StageReport, StageResult, StageStatus,
+    StateDifference, StillFailing, VersionStart,
 };
 pub use reset::{MovedLane, ResetRequest};
 pub use schedule::{

@@ -14,6 +14,12 @@ pub const SEARCH_BYTES_MAX: u64 = 64 << 20;
 pub const TRACE_BYTES_MAX: usize = 64 << 20;
 /// The size of each read of the log in a trace, in bytes.
 pub const TRACE_READ_BYTES: usize = 1 << 20;
+/// The maximum size of the decisions that are searched for the first records of a version, in bytes.
+pub(crate) const VERSION_START_BYTES_MAX: usize = 16 << 20;
+/// The size of each read in that search, in bytes. Other tasks run between the reads.
+pub(crate) const VERSION_START_READ_BYTES: usize = 32 << 10;
+/// The maximum number of commits and attempts that the search examines after the version's first one.
+pub(crate) const VERSION_START_STEPS_MAX: usize = 100_000;
 /// The maximum number of requests that one trace sends to other shards.
 pub(crate) const TRACE_REQUESTS_MAX: usize = 256;
 /// The maximum number of records from one commit that a trace considers when it looks for a

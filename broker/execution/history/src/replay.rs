@@ -74,6 +74,7 @@ mod runner;
 mod shared_scan;
 mod stateless;
 mod version;
+mod version_start;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

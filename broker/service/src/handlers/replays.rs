@@ -122,6 +122,18 @@ impl Handler for ops::ReplayStages {
     }
 }
 
+impl Handler for ops::ReplaySince {
+    const COST: Cost = Cost::Slow;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        Ok(cx.engine().replays().version_start(&self.name, self.version).await?)
+    }
+}
+
 /// Sets the `reason` of a running replay to why it is waiting, or to `None` if it is not.
 fn add_wait_reason(cx: &Context, replay: &mut ReplayDescription) {
     if replay.state.is_working() {

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use logmill_model::ShardId;
 use logmill_wire::{
     Control, ErrorCode, Fault, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
-    ops,
+    VersionStart, ops,
 };
 
 use super::Parts;
@@ -106,6 +106,11 @@ impl Parts {
             }
         }
         Ok(merged)
+    }
+
+    /// Finds the start from which a replay covers the records of a version in all shards.
+    pub(super) async fn version_start(&self, since: ops::ReplaySince) -> Result<VersionStart> {
+        self.all(since).await?.into_iter().reduce(VersionStart::merge).ok_or_else(mismatch)
     }
 
     pub(super) async fn show_replay(&self, show: ops::ReplayShow) -> Result<ReplayDescription> {

@@ -242,6 +242,12 @@ async fn stages_that_cannot_get_corrections_leave_the_repair_incomplete() {
     deploy(&fixture, "third", "--on out --out mid --yes").await;
     assert_not_repaired(&fixture, REPAIR, "second", "it is part of a cycle").await;
 
+    let fixture = with_bug().await;
+    deploy(&fixture, "second", "--out in --yes").await;
+    let result = fixture.run(REPAIR).await;
+    assert!(row(&result, "first").starts_with("first incomplete"), "{result}");
+    assert_eq!(result.stdout.rsplit_once("STAGE").unwrap().1.matches("\nfirst ").count(), 1);
+
     let fixture = Fixture::start(&[("in", 1), ("mid", 1)]).await;
     fixture.run("topic create rates --compact").await.ok();
     deploy(&fixture, "first", "--on in --out rates").await;

@@ -291,6 +291,11 @@ impl Repairer<'_> {
             Some(_) if topics.is_empty() => format!("repaired {name}"),
             Some(_) => format!("repaired {name}; the corrections are in {topics}"),
         })?;
+        // The preview has this warning too, but a prompt or a long list may have come after it.
+        let warning = replay.repair.as_ref().and_then(RepairSummary::range_warning);
+        if let Some(warning) = warning.filter(|_| replay.choices.is_some()) {
+            output.text(format_args!("but {warning}"))?;
+        }
         output.flush()
     }
 

@@ -19,9 +19,11 @@
 mod output;
 mod pairing;
 mod pipeline;
+mod progress;
 mod repair;
 mod samples;
 mod text;
+mod version_start;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -41,11 +43,13 @@ use crate::{Decision, DeployRequest, TracedVerdict};
 pub use output::ReplayOutput;
 pub use pairing::OutputPair;
 pub use pipeline::{PipelineStage, StageInput, StageObstacle};
+pub use progress::{PipelineProgress, StageReport, StageResult, StageStatus};
 pub use repair::{
     Downstream, ReaderKind, RepairChoices, RepairCounts, RepairImpact, RepairRemainder,
     RepairSummary, SkipReason, SkippedRecords, StateDifference, StillFailing,
 };
 pub use samples::{DifferenceKind, KeptExamples};
+pub use version_start::VersionStart;
 
 /// The ID of a replay. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -254,6 +258,20 @@ pub struct ReplayDescription {
     pub created_ts: Timestamp,
     /// How long the replay has run, in milliseconds.
     pub elapsed_ms: u64,
+    /// The time at which the replay's range begins: that of its oldest record, or an earlier one.
+    pub since: Option<Timestamp>,
+    /// The [`accept`](ReplayRequest::accept) of the request that started the replay.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub accept: BTreeSet<RepairImpact>,
+    /// The [`admit_late`](ReplayRequest::admit_late) of that request.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub admit_late: bool,
+    /// The [`refetch`](ReplayRequest::refetch) of that request.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub refetch: bool,
+    /// The [`is_later_stage`](ReplayRequest::is_later_stage) of that request.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_later_stage: bool,
     /// The range and progress of each partition.
     pub partitions: Vec<ReplayPartition>,
     /// The parts of the requested period that retention had removed when the replay was started.
@@ -324,6 +342,7 @@ impl ReplayDescription {
 
         self.created_ts = self.created_ts.min(part.created_ts);
         self.elapsed_ms = self.elapsed_ms.max(part.elapsed_ms);
+        self.since = self.since.into_iter().chain(part.since).min();
         self.missing_shards.retain(|shard| part.missing_shards.contains(shard));
         self.counts.add(&part.counts);
         self.moved_by = self.moved_by.or(part.moved_by);

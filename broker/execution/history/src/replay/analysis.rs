@@ -28,7 +28,7 @@ mod failures;
 mod late;
 mod settings;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::iter::once;
 use std::ops::Range;
 use std::sync::Arc;
@@ -86,6 +86,8 @@ pub(super) struct Analysis {
     /// Whether any lane has made a commit within its span with another version than the replayed
     /// one.
     has_other_versions: bool,
+    /// The versions other than the replayed one that have made attempts within a span.
+    pub(super) replaced_versions: BTreeSet<u32>,
     /// The first commit that the analysis has read, of any lane.
     first_commit: Option<Csn>,
     /// The last commit that was analyzed.
@@ -266,6 +268,7 @@ impl Analysis {
             inputs,
             is_first_round: true,
             has_other_versions: false,
+            replaced_versions: BTreeSet::new(),
             first_commit: None,
             end: Csn::ZERO,
             redrives: 0,
@@ -366,6 +369,9 @@ impl Analysis {
         lane.place.attempts += attempts;
         self.has_other_versions |=
             lane.span.is_some() && commit.decisions.version != job.record.version.number;
+        if has_attempt_in_span && commit.decisions.version != job.record.version.number {
+            self.replaced_versions.insert(commit.decisions.version);
+        }
 
         if has_attempt_in_span
             && job.is_repair()

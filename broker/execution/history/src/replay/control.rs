@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 
 use logmill_catalog::Principal;
-use logmill_catalog::settings::routers;
+use logmill_catalog::settings::{routers, unknown_version};
 use logmill_model::{
     DeploymentId, DeploymentName, PlacementRequest, ResourceKind, Right, ShardId, StartPosition,
     TopicName, TopicPolicy, World,
@@ -19,13 +19,13 @@ use logmill_state::views::replays::Replay;
 use logmill_wire::ops::TopicCreate;
 use logmill_wire::{
     PipelineStage, RepairChoices, RepairImpact, RepairSummary, ReplayCounts, ReplayDescription,
-    ReplayId, ReplayMode, ReplayPartition, ReplayRequest, ReplayState,
+    ReplayId, ReplayMode, ReplayPartition, ReplayRequest, ReplayState, VersionStart,
 };
 use tokio::sync::MutexGuard;
 
 use super::request::Resolver;
 use super::stateless::is_stateless;
-use super::{Replays, Result, is_active, parts, pipeline, rejected, shadow_topic};
+use super::{Replays, Result, is_active, parts, pipeline, rejected, shadow_topic, version_start};
 use crate::limits::REPLAYS_RUNNING_MAX;
 use crate::{CatalogError, Error};
 
@@ -93,6 +93,22 @@ impl Replays {
         from: StartPosition,
     ) -> Result<Vec<PipelineStage>> {
         pipeline::stages(&self.db, principal, name, from)
+    }
+
+    /// Returns the start from which a replay covers every record that a version of the deployment
+    /// `name` has handled in this shard.
+    ///
+    /// # Errors
+    ///
+    /// [`CatalogError::UnknownDeployment`], or [`Error::ReplayRejected`] if the deployment never had
+    /// this version.
+    pub async fn version_start(&self, name: &DeploymentName, version: u32) -> Result<VersionStart> {
+        let catalog = self.db.views.catalog();
+        catalog.existing(name)?;
+        if version == 0 || catalog.version_numbers(name).last() < Some(&version) {
+            return Err(rejected(unknown_version(name, version)));
+        }
+        version_start::find(&self.db, name, version).await
     }
 
     /// Returns the ID of a deployment's latest committed repair.
@@ -331,6 +347,16 @@ impl Replays {
             reason: record.reason.clone(),
             created_ts: record.created_ts,
             elapsed_ms: record.created_ts.ms_until(until),
+            since: Some(record.order.since),
+            accept: record
+                .outputs
+                .may_be_missed
+                .then_some(RepairImpact::MissedOutputs)
+                .into_iter()
+                .collect(),
+            admit_late: record.options.admit_late,
+            refetch: record.options.refetch,
+            is_later_stage: record.options.is_later_stage,
             partitions,
             removed: record.removed.clone(),
             topics,

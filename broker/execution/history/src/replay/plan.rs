@@ -392,20 +392,29 @@ fn move_before(inputs: &mut Vec<ReplayInput>, repaired: ReplayRange, retained_fr
     }
 }
 
-/// Creates the error for history that is missing before `time`. It suggests a start that works: one
-/// that no earlier repair moves back before `time`.
+/// Creates the error for history that is missing before `time`. It suggests a [`workable_start`].
 pub(super) async fn suggest_start(
     db: &Database,
     deployment: DeploymentId,
     why: String,
-    mut time: Timestamp,
+    time: Timestamp,
 ) -> Error {
+    Error::history_gone(why, workable_start(db, deployment, time).await)
+}
+
+/// Returns a start that works if history is missing before `time`: one that no earlier repair moves
+/// back before that time.
+pub(super) async fn workable_start(
+    db: &Database,
+    deployment: DeploymentId,
+    mut time: Timestamp,
+) -> Timestamp {
     // Retention continues while the user reads the message. Only a long history can spare a margin for that.
     const LONG_HISTORY_MS: u64 = 3_600_000;
     if time.ms_until(db.clock.now()) > LONG_HISTORY_MS {
         time = time.plus_ms(REPLAY_START_MARGIN_MS);
     }
-    Error::history_gone(why, first_start_from(db, deployment, time).await)
+    first_start_from(db, deployment, time).await
 }
 
 /// Returns the earliest start that no repair of the deployment would move back before `time`.

@@ -55,7 +55,7 @@ use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
     RepairPhase, RepairRecord, ReplayInput, ReplayRange, ReplayRecord, ReplaysRecord, SwapStep,
 };
-use logmill_wire::{RepairChoices, RepairCounts, RepairSummary, ReplayState};
+use logmill_wire::{RepairChoices, RepairCounts, RepairSummary, ReplayState, VersionStart};
 use parking_lot::Mutex;
 
 use super::amendments::RepairEntry;
@@ -71,7 +71,7 @@ use super::pages::Pages;
 use super::pending_commit::PendingCommit;
 use super::plan::has_state;
 use super::version::Version;
-use super::{Result, rejected};
+use super::{Result, rejected, version_start};
 use crate::limits::{
     REPAIR_CALLS_WAIT, REPAIR_CONFIRM_WAIT, REPAIR_LAST_ROUND_RECORDS, REPAIR_ROUNDS_MAX,
     REPAIR_STALL_MAX,
@@ -113,6 +113,8 @@ struct Repair<'a> {
     /// The start from which a repair would also admit the late records that belong before this
     /// repair's start. `None` if there are none, or if the retained history is too short.
     start_for_late: Option<Timestamp>,
+    /// The start of a possibly faulty version that has also handled records before the range.
+    before_range: Option<VersionStart>,
 }
 
 /// The offsets in `_repairs` at which the sections of a repair's pages begin.
@@ -325,6 +327,10 @@ impl<'a> Repair<'a> {
             } else {
                 inputs::check_no_addition_precedes_version(job, &repair.analysis)?;
             }
+        } else {
+            let replaced = repair.analysis.replaced_versions.clone();
+            repair.before_range =
+                job.block_on(version_start::before_range(&job.db, &job.record, replaced))?;
         }
 
         repair.make_first_round()?;
@@ -376,6 +382,7 @@ impl<'a> Repair<'a> {
             swap: Pages::new(db),
             summary: RepairSummary::default(),
             start_for_late: None,
+            before_range: None,
         };
         repair.analyze_new_commits()?;
         repair.start_for_late = inputs::start_for_late(job, &repair.analysis)?;
@@ -447,8 +454,11 @@ impl<'a> Repair<'a> {
     /// Rebuilds the summary from the lanes' results, and decides about the effects that span lanes:
     /// last values, HTTP requests and claims. The final round also adds their steps to the swap.
     fn summarize_round(&mut self, round: Round) -> Result<()> {
-        self.summary =
-            RepairSummary { start_for_late: self.start_for_late, ..RepairSummary::default() };
+        self.summary = RepairSummary {
+            start_for_late: self.start_for_late,
+            before_range: self.before_range,
+            ..RepairSummary::default()
+        };
         for lane in &mut self.lanes {
             self.summary.add(std::mem::take(&mut lane.summary));
         }

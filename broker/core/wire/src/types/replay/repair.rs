@@ -25,7 +25,7 @@ use logmill_model::{Offset, Timestamp, TopicName};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-use crate::StateValue;
+use crate::{StateValue, VersionStart};
 
 /// A report of what a repair would change, or has changed, and what it leaves as it is.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -62,6 +62,10 @@ pub struct RepairSummary {
     /// removed some.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_for_corrections: Option<Timestamp>,
+    /// The start of a possibly faulty version that has also handled records before the range. The
+    /// repair leaves the results of those as they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before_range: Option<VersionStart>,
     /// The number of safe calls, by host, that have no recorded response, and that the repair may
     /// send only with `refetch`. It is an estimate, since each response may lead to further calls.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -398,6 +402,8 @@ impl RepairSummary {
         self.start_for_late = self.start_for_late.into_iter().chain(other.start_for_late).min();
         self.start_for_corrections =
             self.start_for_corrections.into_iter().chain(other.start_for_corrections).min();
+        self.before_range =
+            self.before_range.into_iter().chain(other.before_range).reduce(VersionStart::merge);
         for (host, calls) in other.unanswered_calls {
             *self.unanswered_calls.entry(host).or_default() += calls;
         }

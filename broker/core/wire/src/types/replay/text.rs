@@ -13,7 +13,7 @@ use logmill_model::{StartPosition, Timestamp, TopicName};
 
 use super::{
     Downstream, ReaderKind, RepairChoices, RepairImpact, RepairSummary, ReplayDescription,
-    ReplayState, SkippedRecords, StillFailing,
+    ReplayState, SkippedRecords, StillFailing, VersionStart,
 };
 
 impl ReplayDescription {
@@ -144,6 +144,7 @@ impl ReplayDescription {
         for reason in repair.incomplete_reasons(self.name.as_str()) {
             lines.push(format!("incomplete: {reason}"));
         }
+        lines.extend(repair.range_warning().map(|warning| format!("warning: {warning}")));
         lines
     }
 
@@ -196,6 +197,21 @@ impl RepairSummary {
     pub fn later_stages(&self) -> BTreeSet<&str> {
         let stages = self.readers.iter().filter(|reader| self.is_repaired_next(reader));
         stages.filter_map(|stage| stage.name.as_deref()).collect()
+    }
+
+    /// Warns that a version has also handled records [before the range](Self::before_range), and
+    /// names the start that covers them.
+    pub fn range_warning(&self) -> Option<String> {
+        let VersionStart { version, from, is_cut } = self.before_range?;
+        let from = StartPosition::Time(from);
+        let remedy = if is_cut {
+            format!("the remaining history allows no earlier start than `--from {from}`")
+        } else {
+            format!("repair with `--from {from}`")
+        };
+        Some(format!(
+            "version {version} also handled records before the range, and their results stay wrong if it had the fault; {remedy}"
+        ))
     }
 
     /// Describes the [safe calls](Self::unanswered_calls) that the repair may send only with the
