@@ -21,6 +21,7 @@ mod e2e {
     mod compression;
     mod confirmations;
     mod console;
+    mod console_actions;
     mod control;
     mod corrupt;
     mod crash;

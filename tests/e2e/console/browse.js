@@ -208,6 +208,17 @@ async function staysTruthful(browser, link) {
   await context.close();
 }
 
+// An unfolded confirmation keeps its number while the rest of the page follows a new failure.
+async function purgeWhatWasShown(page) {
+  where = "purge while records fail";
+  await page.goto("/dead-letters/ledger");
+  await page.getByText("Purge…").click();
+  await page.evaluate(() => fetch("/topics/payments", { method: "POST", body: new URLSearchParams({ key: "", value: "1 reject" }) }));
+  await page.getByRole("button", { name: "Redrive 2" }).waitFor();
+  await page.getByRole("button", { name: "Purge 1" }).click();
+  await page.getByRole("status").filter({ hasText: "1 dead letter purged" }).waitFor();
+}
+
 async function act(page) {
   await click(page, "/deployments/triage", "Pause", "triage is paused");
   await click(page, "/", "Resume", "triage was resumed");
@@ -287,6 +298,7 @@ async function main() {
     await hoverChart(page);
     await readTrace(page);
     await stretch(page);
+    await purgeWhatWasShown(page);
     await staysTruthful(browser, link);
     await act(page);
   } catch (error) {

@@ -80,14 +80,14 @@ function drawCharts() {
 }
 
 // Whether a live update may replace `node` with `next`. It leaves a form alone once the user has
-// typed in it.
+// typed in it, submitted it or unfolded it, so that it does what the user has read.
 function shouldMorph(node, next) {
   // A chart takes only the new data, and keeps its canvas and cursor.
   if (plots.has(node)) {
     Object.assign(node.dataset, next.dataset);
     return false;
   }
-  return !(node instanceof HTMLFormElement && node.dataset.touched);
+  return !(node instanceof HTMLFormElement && (node.dataset.touched || node.closest("details[open]")));
 }
 
 const morphing = {
@@ -170,6 +170,13 @@ document.addEventListener("visibilitychange", follow);
 document.addEventListener("input", event => {
   if (event.target.form) event.target.form.dataset.touched = "yes";
 });
+document.addEventListener("submit", event => {
+  event.target.dataset.touched = "yes";
+});
+// A form that is folded again catches up with the updates that it has missed.
+document.addEventListener("toggle", ({ target }) => {
+  if (!target.open && target.querySelector("form")) follow();
+}, true);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => plots.forEach(plot => plot.redraw(false)));
 drawCharts();
 follow();

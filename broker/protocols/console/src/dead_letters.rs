@@ -7,6 +7,7 @@
 //! A *cause* is a dead letter's reason together with its error text, without the variable parts of
 //! that text. The search for open dead letters is limited, so it may miss the oldest ones.
 
+mod consent;
 mod detail;
 mod listing;
 mod search;
@@ -25,8 +26,10 @@ use crate::broker::{Broker, BrokerExt, ErrorResponse};
 use crate::download::{self, Download};
 use crate::layout::{Frame, Page, done, render};
 use crate::paging::{Address, Pager};
+use crate::replays::RepairForm;
 use crate::{History, deployments, form};
 pub(crate) use listing::recent_causes;
+use consent::{Consent, Risks};
 use search::{Entry, apply_action};
 
 /// The maximum number of causes that a page lists.
@@ -70,6 +73,11 @@ struct Selected {
     /// `0:17,2:4`. Actions ignore earlier ones, which the limited search finds only once newer ones
     /// are redriven or purged.
     oldest: String,
+    /// Like `oldest`, for the newest dead letter. Actions ignore later ones, even those that have
+    /// failed before `until`, such as an edited copy.
+    newest: String,
+    #[serde(flatten)]
+    consent: Consent,
 }
 
 impl Selected {
@@ -80,26 +88,27 @@ impl Selected {
     }
 }
 
-/// Formats the lowest offset of these dead letters in each partition, as in `0:17,2:4`.
-fn format_oldest(entries: &[Entry]) -> String {
-    let mut oldest: BTreeMap<u32, u64> = BTreeMap::new();
+/// Formats the lowest or highest offset of these dead letters in each partition, as in `0:17,2:4`.
+/// `choose` returns the one of two offsets to keep.
+fn format_bounds(entries: &[Entry], choose: fn(Offset, Offset) -> Offset) -> String {
+    let mut bounds: BTreeMap<u32, Offset> = BTreeMap::new();
     for entry in entries {
-        let lowest = oldest.entry(entry.partition).or_insert(u64::MAX);
-        *lowest = entry.offset.0.min(*lowest);
+        let bound = bounds.entry(entry.partition).or_insert(entry.offset);
+        *bound = choose(entry.offset, *bound);
     }
-    let pairs = oldest.iter().map(|(partition, offset)| format!("{partition}:{offset}"));
+    let pairs = bounds.iter().map(|(partition, offset)| format!("{partition}:{offset}"));
     pairs.collect::<Vec<_>>().join(",")
 }
 
-/// Parses the result of [`format_oldest`] into the lowest offset of each partition.
-fn parse_oldest(field: &str) -> Result<BTreeMap<u32, Offset>, ErrorResponse> {
-    let mut oldest = BTreeMap::new();
+/// Parses the result of [`format_bounds`] into the offset of each partition.
+fn parse_bounds(field: &str) -> Result<BTreeMap<u32, Offset>, ErrorResponse> {
+    let mut bounds = BTreeMap::new();
     for pair in field.split_terminator(',') {
         let (partition, offset) = pair.split_once(':').unwrap_or((pair, ""));
         let partition: u32 = form::required("partition", partition)?;
-        oldest.insert(partition, Offset(form::required("offset", offset)?));
+        bounds.insert(partition, Offset(form::required("offset", offset)?));
     }
-    Ok(oldest)
+    Ok(bounds)
 }
 
 #[derive(Template)]
@@ -114,6 +123,9 @@ struct Show {
     until: Timestamp,
     /// For each partition, the offset of the oldest selected dead letter, as in `0:17,2:4`.
     oldest: String,
+    /// Like `oldest`, for the newest selected dead letter.
+    newest: String,
+    risks: Risks,
     /// The number of selected dead letters.
     count: usize,
     /// The number of distinct keys among the selected dead letters.
@@ -125,8 +137,27 @@ struct Show {
     older: u64,
     /// The number of selected dead letters whose event time is behind the watermark.
     late: usize,
-    /// The position from which a replay includes all open dead letters.
-    from: String,
+    /// The form for a repair of the open dead letters, if the deployment is a module that has any.
+    repair: Option<RepairForm>,
+}
+
+/// Creates the form for a repair that starts where the oldest version with open dead letters began.
+/// That version may have written wrong results before it first failed. If the search has missed
+/// `older` dead letters, their version is unknown.
+async fn repair_form(
+    broker: &dyn Broker,
+    deployment: &DeploymentDescription,
+    entries: &[Entry],
+    older: u64,
+) -> Option<RepairForm> {
+    if deployment.world != World::Consumer {
+        return None;
+    }
+    let version = entries.iter().map(|entry| entry.first_version).min()?;
+    let version = (older == 0).then_some(version);
+    let first_failure = entries.iter().filter_map(|entry| entry.cause.source_append_ts).min();
+    let form = RepairForm::since_version(broker, deployment, version, first_failure).await;
+    Some(form.with_dry_run(!broker.visitor().is_read_only))
 }
 
 async fn describe(broker: &dyn Broker, name: &str) -> Result<DeploymentDescription, ErrorResponse> {
@@ -146,17 +177,15 @@ async fn show(
     let groups_pager = address.slice("causes", &mut groups, GROUPS_SHOWN)?;
 
     let older = deployment.open_dead_letters.saturating_sub(entries.len() as u64);
-    let first_append_ts = entries.iter().map(|entry| entry.cause.source_append_ts).min().flatten();
-    let from = match first_append_ts {
-        Some(first) if older == 0 => format!("@{}", first.to_rfc3339()),
-        _ => "earliest".to_owned(),
-    };
+    let repair = repair_form(&*broker, &deployment, &entries, older).await;
 
     entries.retain(|entry| selected.matches(entry));
     let late = entries.iter().filter(|entry| entry.is_late).count();
     let count = entries.len();
     let until = entries.iter().map(|entry| entry.cause.last_failed_ts).max().unwrap_or_default();
-    let oldest = format_oldest(&entries);
+    let oldest = format_bounds(&entries, Offset::min);
+    let newest = format_bounds(&entries, Offset::max);
+    let risks = Risks::of(&selected.reason, entries.iter().map(|entry| &entry.cause));
     let keys = entries.iter().map(|entry| entry.key_hash).collect::<HashSet<_>>().len() as u64;
 
     let all = (older == 0).then_some(&entries[..]);
@@ -176,6 +205,8 @@ async fn show(
         selected,
         until,
         oldest,
+        newest,
+        risks,
         count,
         keys,
         entries_pager: listed.pager(&address, "Earlier dead letters", "Later dead letters"),
@@ -183,7 +214,7 @@ async fn show(
         download: Download::Json.of(&address),
         older,
         late,
-        from,
+        repair,
     })
 }
 
@@ -201,14 +232,24 @@ async fn change(
             "the request does not specify which dead letters were displayed; reload the page",
         )
     })?;
-    let oldest = parse_oldest(&selected.oldest)?;
+    let oldest = parse_bounds(&selected.oldest)?;
+    let newest = parse_bounds(&selected.newest)?;
 
     let is_seen = |entry: &&Entry| {
         selected.matches(entry)
             && entry.cause.last_failed_ts <= until
             && oldest.get(&entry.partition).is_some_and(|lowest| entry.offset >= *lowest)
+            && newest.get(&entry.partition).is_none_or(|highest| entry.offset <= *highest)
     };
     let entries: Vec<_> = found.iter().filter(is_seen).collect();
-    let text = apply_action(&*broker, &deployment.name, &action, &entries).await?;
+    let text = apply_action(
+        &*broker,
+        &deployment.name,
+        &action,
+        &entries,
+        &selected.reason,
+        &selected.consent,
+    )
+    .await?;
     done(&format!("/dead-letters/{name}"), &text)
 }

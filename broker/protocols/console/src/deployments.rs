@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use askama::Template;
 use axum::extract::Path;
+use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use logmill_model::{
@@ -15,7 +16,7 @@ use logmill_wire::{
 };
 use serde::Deserialize;
 
-use crate::broker::{BrokerExt, ErrorResponse};
+use crate::broker::{Broker, BrokerExt, ErrorResponse};
 use crate::chart::Chart;
 use crate::confirm::{self, Confirm};
 use crate::layout::{Frame, Page, done, render};
@@ -242,16 +243,23 @@ struct Change {
     to: String,
     /// Whether resuming skips the records that retention has removed before they were processed.
     skip_lost: bool,
+    /// Whether the button that skips those records has said that it also resumes the deployment.
+    resume: bool,
     /// The impacts of a rollback that the user has confirmed, as JSON.
     accepted: Option<String>,
-    /// The new memory limit of the module, in MiB.
+    /// The new memory limit of the module, in MiB unless it has a unit.
     memory: String,
     /// The new time limit of one invocation of the module, in milliseconds.
     deadline: String,
 }
 
-/// Pauses, resumes or rolls back a deployment, or changes its limits. A rollback with impacts first
-/// shows a confirmation page.
+async fn is_paused(broker: &dyn Broker, name: &DeploymentName) -> Result<bool, ErrorResponse> {
+    let deployment = broker.call(ops::ModuleDescribe { name: name.clone() }).await?;
+    Ok(deployment.state == DeploymentStatus::Paused)
+}
+
+/// Pauses or resumes a deployment, switches its version, or changes its limits. A switch with
+/// impacts first shows a confirmation page.
 async fn change(
     Extension(broker): BrokerExt,
     Path((name, action)): Path<(String, String)>,
@@ -265,14 +273,20 @@ async fn change(
             broker.call(ops::ModulePause { name }).await?;
             format!("{target} is paused.")
         }
+        "resume" if skip_lost && !change.resume && is_paused(&*broker, &name).await? => {
+            let text = format!(
+                "{name} was paused meanwhile, and skipping would resume it; reload its page"
+            );
+            return Err(ErrorResponse::new(StatusCode::CONFLICT, text));
+        }
         "resume" => {
             broker.call(ops::ModuleResume { name, skip_lost, owner: None }).await?;
             format!("{target} was resumed.")
         }
         "rollback" => {
             let to: u32 = form::required("version", &change.to)?;
-            let changes =
-                vec![ops::ModuleRollback { name, to: Some(to), mode: Mode::default() }.into()];
+            let switch = ops::ModuleRollback { name, to: Some(to), mode: Mode::default() };
+            let changes = vec![logmill_wire::Change::ModuleSwitch(Box::new(switch))];
             let mode = confirm::mode(change.accepted.as_deref())?;
             match broker.call(ops::CatalogApply { changes, mode, shards: None }).await {
                 Err(ErrorResponse { impacts, .. }) if !impacts.is_empty() => {
@@ -285,12 +299,16 @@ async fn change(
                         back: format!("/deployments/{target}"),
                     });
                 }
-                result => result.map(|_| format!("{target} now runs version {to}."))?,
+                result => result?,
+            };
+            match is_paused(&*broker, &target).await {
+                Ok(false) => format!("{target} now runs version {to}."),
+                Ok(true) => format!("{target} has switched to version {to}, and stays paused."),
+                Err(_) => format!("{target} has switched to version {to}."),
             }
         }
         "limits" => {
-            let memory = form::parse::<u64>("memory", &change.memory)?;
-            let memory_bytes = memory.map(|mib| mib.saturating_mul(1 << 20));
+            let memory_bytes = form::memory(&change.memory)?;
             let deadline_ms = form::parse("time limit", &change.deadline)?;
             let limits = ops::ModuleLimits {
                 name,

@@ -6,7 +6,7 @@ use askama::Template;
 use axum::extract::Path;
 use axum::routing::get;
 use axum::{Extension, Form, Router};
-use logmill_model::{GroupName, StartPosition, TopicName};
+use logmill_model::{GroupName, StartPosition, Timestamp, TopicName};
 use logmill_wire::{GroupDescription, GroupReset, ops};
 use serde::Deserialize;
 
@@ -73,6 +73,16 @@ struct Reset {
     accepted: Option<String>,
 }
 
+/// Converts a position that moves with time into the one that it means `now`. A reset then skips no
+/// records that arrive while the user reads its confirmation.
+fn fixed(position: StartPosition, now: Timestamp) -> StartPosition {
+    match position {
+        StartPosition::Latest => StartPosition::Time(now),
+        StartPosition::Ago(ms) => StartPosition::Time(now.minus_ms(ms)),
+        StartPosition::Earliest | StartPosition::Offset(_) | StartPosition::Time(_) => position,
+    }
+}
+
 /// Resets a group's offsets, or shows a confirmation page if that has impacts which the user has
 /// not accepted yet.
 async fn reset(
@@ -81,7 +91,9 @@ async fn reset(
     Form(reset): Form<Reset>,
 ) -> Page {
     let group: GroupName = name.parse()?;
-    let to: StartPosition = form::required("position", &reset.to)?;
+    let to =
+        form::position(&reset.to)?.ok_or_else(|| ErrorResponse::bad("position is required"))?;
+    let confirmed_to = fixed(to, broker.now());
     let topic: TopicName = reset.topic.parse()?;
     let mode = confirm::mode(reset.accepted.as_deref())?;
     let path = format!("/groups/{}", text::encoded(&name));
@@ -91,10 +103,10 @@ async fn reset(
         Err(ErrorResponse { impacts, .. }) if !impacts.is_empty() => {
             return render(&Confirm {
                 frame: Frame::new(&*broker, "/groups", "Confirm reset"),
-                question: format!("Reset {name} to {to}?"),
+                question: format!("Reset {name} to {confirmed_to}?"),
                 impacts,
                 action: path.clone(),
-                fields: vec![("topic", reset.topic), ("to", reset.to)],
+                fields: vec![("topic", reset.topic), ("to", confirmed_to.to_string())],
                 back: path,
             });
         }

@@ -14,6 +14,7 @@ use axum::response::{Html, IntoResponse, Response};
 use percent_encoding::percent_decode_str;
 
 use crate::broker::{Broker, BrokerExt, ErrorResponse, Visitor};
+use crate::entered::Entered;
 use crate::text::encoded;
 
 /// The path and the name of each section in the navigation bar.
@@ -139,9 +140,11 @@ struct ErrorPage {
     /// The path of the referring page, for the link that leads back. `None` if the browser sent no
     /// referrer.
     back: Option<String>,
+    /// The form that the user has submitted, for another try.
+    entered: Entered,
 }
 
-/// Middleware that renders error responses as a page with a back link.
+/// Middleware that renders error responses as a page with the rejected form and a back link.
 pub(crate) async fn show_errors(
     Extension(broker): BrokerExt,
     request: Request,
@@ -152,6 +155,10 @@ pub(crate) async fn show_errors(
     let path = referrer.and_then(|url| url.splitn(4, '/').nth(3));
     let back = path.map(|path| format!("/{path}"));
 
+    let (entered, request) = match Entered::copy(request).await {
+        Ok(copied) => copied,
+        Err(error) => return error.into_response(),
+    };
     let response = next.run(request).await;
     let status = response.status();
     if !status.is_client_error() && !status.is_server_error() {
@@ -160,7 +167,7 @@ pub(crate) async fn show_errors(
 
     let text = to_bytes(response.into_body(), ERROR_BYTES_MAX).await.unwrap_or_default();
     let text = String::from_utf8_lossy(&text).into_owned();
-    let page = ErrorPage { frame: Frame::new(&*broker, "", "Request failed"), text, back };
+    let page = ErrorPage { frame: Frame::new(&*broker, "", "Request failed"), text, back, entered };
     (status, Html(page.render().unwrap_or_default())).into_response()
 }
 

@@ -26,6 +26,9 @@
 //! [`pages`]. The shared layout is `layout.html`. The browser replaces `<main>` whenever it
 //! changes, so no page needs a script. A page never cuts a list or a value off without a way to the
 //! rest: use `paging.rs` and `download.rs`.
+//!
+//! A form that makes a change starts with `form::once`, and submits whatever limits the change to
+//! what its page has shown. Give each new visible field a label in `entered.rs`.
 
 #![forbid(unsafe_code)]
 
@@ -37,6 +40,7 @@ mod confirm;
 mod dead_letters;
 mod deployments;
 mod download;
+mod entered;
 mod events;
 mod failure;
 mod form;
@@ -63,6 +67,7 @@ use axum::middleware::from_fn;
 pub use assets::assets;
 pub use broker::{Broker, ErrorResponse, Visitor};
 pub use events::{Event, Events};
+pub use form::{has_form_id, is_same_page};
 pub use history::{History, SAMPLE_INTERVAL};
 pub use layout::{Notice, cookie, sign_in_page};
 

@@ -5,42 +5,45 @@
 //! a replay whose result is applied, once the user has confirmed it and accepted its *impacts*, or
 //! risks.
 
+mod stages;
+mod start;
+
 use askama::Template;
 use axum::extract::{Path, Query};
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{DeploymentName, StartPosition, World, format_entry_name};
+use logmill_model::{DeploymentName, World, format_entry_name};
 use logmill_wire::{
-    RepairChoices, ReplayBaseline, ReplayDescription, ReplayDifference, ReplayId, ReplayMode,
-    ReplayOutcome, ReplayRequest, ReplayState, StateDifference, StateValue, VersionDescription,
-    ops,
+    DeploymentDescription, RepairChoices, ReplayBaseline, ReplayDescription, ReplayDifference,
+    ReplayId, ReplayMode, ReplayOutcome, ReplayState, StateDifference, StateValue,
+    VersionDescription, ops,
 };
 use serde::Deserialize;
 
 use crate::broker::{BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, done, render};
 use crate::{form, text, value};
+use stages::StageRow;
+pub(crate) use start::RepairForm;
 
 /// The number of differences on one page.
 const DIFFERENCES_SHOWN: usize = 20;
 
 pub(crate) fn routes() -> Router {
     Router::new()
-        .route("/replays", get(list).post(start))
+        .route("/replays", get(list).post(start::start))
         .route("/replays/{id}", get(show))
         .route("/replays/{id}/confirm", post(confirm))
         .route("/replays/{id}/{state}", post(change))
 }
 
-/// The form for a new replay. A link can preselect the deployment and version.
+/// The URL query with which a link fills in the forms for a new replay.
 #[derive(Deserialize, Default)]
 #[serde(default)]
-struct ReplayForm {
+struct Preselected {
     name: String,
     from: String,
     version: String,
-    compare: String,
-    mode: String,
 }
 
 #[derive(Template)]
@@ -53,6 +56,10 @@ struct List {
     chosen: Option<(DeploymentName, Vec<VersionDescription>)>,
     /// The version that the form preselects. If it is `None`, that is the active one.
     version: Option<u32>,
+    /// The start that the form for a replay proposes.
+    from: String,
+    /// The form for a repair of the selected deployment, unless the user is read-only.
+    repair: Option<RepairForm>,
 }
 
 impl List {
@@ -66,12 +73,12 @@ impl List {
     }
 }
 
-async fn list(Extension(broker): BrokerExt, Query(new): Query<ReplayForm>) -> Page {
+async fn list(Extension(broker): BrokerExt, Query(new): Query<Preselected>) -> Page {
     let mut replays = broker.call_all(ops::ReplayLs).await?;
     replays.reverse();
     let mut deployments = broker.call_all(ops::ModuleLs).await?;
     deployments.retain(|deployment| deployment.world == World::Consumer);
-    let consumers: Vec<_> = deployments.into_iter().map(|deployment| deployment.name).collect();
+    let consumers: Vec<_> = deployments.iter().map(|deployment| deployment.name.clone()).collect();
     let name = match (form::parse::<DeploymentName>("deployment", &new.name)?, &consumers[..]) {
         (None, [only]) => Some(only.clone()),
         (name, _) => name,
@@ -84,31 +91,27 @@ async fn list(Extension(broker): BrokerExt, Query(new): Query<ReplayForm>) -> Pa
         None => None,
     };
     let version = form::parse("version", &new.version)?;
+    let from = form::filled(&new.from);
+    let mut repair = None;
+    if let Some((name, versions)) = &chosen
+        && let Some(deployment) = deployments.iter().find(|deployment| deployment.name == *name)
+        && !broker.visitor().is_read_only
+    {
+        let replaced = versions.iter().find(|version| !version.active).map(|other| other.version);
+        repair = Some(match from {
+            Some(from) => RepairForm::new(deployment, from.to_owned()),
+            None => RepairForm::since_version(&*broker, deployment, replaced, None).await,
+        });
+    }
+    let from = from.unwrap_or("-1d").to_owned();
     let frame = Frame::new(&*broker, "/replays", "Replays");
-    render(&List { frame, replays, consumers, chosen, version })
+    render(&List { frame, replays, consumers, chosen, version, from, repair })
 }
 
 /// Returns how much of a replay is done, in percent. A replay without records is complete.
 fn progress(replay: &ReplayDescription) -> u64 {
     let (handled, all) = replay.progress();
     (100 * handled).checked_div(all).unwrap_or(100)
-}
-
-async fn start(Extension(broker): BrokerExt, Form(new): Form<ReplayForm>) -> Page {
-    let from = form::position(&new.from)?.unwrap_or(StartPosition::Earliest);
-    if let StartPosition::Offset(_) = from {
-        let text = "offsets are per partition; start at a time, or replay one partition with `logmill replay --topic`";
-        return Err(ErrorResponse::bad(text));
-    }
-    let mode: ReplayMode = form::parse("mode", &new.mode)?.unwrap_or_default();
-    let request = ReplayRequest {
-        version: form::parse("version", &new.version)?,
-        compare: form::parse::<ReplayBaseline>("comparison", &new.compare)?.unwrap_or_default(),
-        mode,
-        ..ReplayRequest::new(form::required("deployment", &new.name)?, from)
-    };
-    let replay = broker.call(ops::ReplayStart(request)).await?.replay;
-    done(&format!("/replays/{replay}"), &format!("Replay {replay} has started."))
 }
 
 /// The URL query that selects which of a replay's differences to show.
@@ -138,12 +141,32 @@ struct Show {
     differences: Vec<Difference>,
     /// The number of differences of the selected kind that follow those on this page.
     more: usize,
-    /// The deployment's active version, or `None` if the deployment cannot be described, as after
-    /// its deletion.
-    active: Option<u32>,
+    /// The replayed deployment, or `None` if it cannot be described, as after its deletion.
+    deployment: Option<DeploymentDescription>,
+    /// The stages of the pipeline of a finished repair.
+    stages: Vec<StageRow>,
 }
 
 impl Show {
+    /// Returns the forms that repeat a repair with another range or other options. There are none
+    /// while it works, or while some of its parts wait to be applied.
+    fn again(&self) -> Vec<RepairForm> {
+        let repair = &self.description;
+        let is_preview = repair.state == ReplayState::Ready && repair.choices.is_none();
+        let can_repeat =
+            repair.mode == ReplayMode::Repair && (is_preview || repair.state.has_ended());
+        match &self.deployment {
+            Some(deployment) if can_repeat && self.frame.can_change() => {
+                RepairForm::again(deployment, repair)
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn are_stages_correct(&self) -> bool {
+        self.stages.iter().all(StageRow::is_correct)
+    }
+
     /// Returns the CSS class that colors the tag of the replay's state.
     fn state_class(&self) -> &'static str {
         match self.description.state {
@@ -175,12 +198,13 @@ async fn show(
 
     let state = description.repair.iter().flat_map(|repair| &repair.state_examples);
     let state = state.map(StateRow::from).collect();
-    let deployment = broker.call(ops::ModuleDescribe { name: description.name.clone() }).await;
-    let active = deployment.ok().map(|deployment| deployment.active_version);
+    let deployment = broker.call(ops::ModuleDescribe { name: description.name.clone() }).await.ok();
+    let is_repaired = description.mode == ReplayMode::Repair && description.state.has_finished();
+    let stages = if is_repaired { stages::rows(&*broker, &description).await? } else { Vec::new() };
 
     let frame =
         Frame::new(&*broker, "/replays", format!("Replay {replay} of {}", description.name));
-    render(&Show { frame, description, wanted, state, differences, more, active })
+    render(&Show { frame, description, wanted, state, differences, more, deployment, stages })
 }
 
 /// Pauses, resumes or cancels a replay.
@@ -204,7 +228,7 @@ async fn confirm(
 ) -> Page {
     let replay: ReplayId = form::required("replay", &id)?;
     let mut choices = RepairChoices::default();
-    for (name, impact) in &fields {
+    for (name, impact) in fields.iter().filter(|(name, _)| name != form::ONCE) {
         if name != "accept" {
             return Err(ErrorResponse::bad(format!("unknown field {name:?}")));
         }

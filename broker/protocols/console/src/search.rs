@@ -48,7 +48,7 @@ impl Fields {
         let search = Search {
             expression,
             key: form::key(&self.key)?,
-            partition: form::parse("partition", &self.partition)?,
+            partition: form::partition(&self.partition)?,
             from: time(&self.from, now)?,
             to: time(&self.to, now)?,
             cursor: form::parse("cursor", &self.cursor)?,

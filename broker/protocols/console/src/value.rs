@@ -103,7 +103,8 @@ fn hexadecimal_preview(value: &[u8]) -> String {
 pub(crate) fn editable(value: Option<&[u8]>) -> Option<String> {
     let value = std::str::from_utf8(value.unwrap_or_default()).ok()?;
     let text = indented(value).unwrap_or_else(|| value.to_owned());
-    if text.len() <= SHOWN_BYTES_MAX { Some(text) } else { None }
+    // A browser would change these characters, even if the user does not.
+    if text.len() <= SHOWN_BYTES_MAX && !text.contains(['\r', '\0']) { Some(text) } else { None }
 }
 
 /// Returns the value to store for the `text` that the user has submitted in place of the `old`

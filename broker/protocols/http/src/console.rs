@@ -6,9 +6,11 @@
 //! | the open sessions | `console/sessions.rs` |
 //! | access to the broker | `console/broker.rs` |
 //! | live updates | `console/live.rs` |
+//! | repeated submissions of a form | `console/once.rs` |
 
 mod broker;
 mod live;
+mod once;
 pub(super) mod session;
 mod sessions;
 
@@ -53,6 +55,7 @@ named_enum! {
 /// Returns the console's routes.
 pub(super) fn routes(endpoint: &Arc<Endpoint>) -> Router {
     let pages = logmill_console::pages()
+        .route_layer(from_fn_with_state(once::Submissions::new(), once::perform_once))
         .route_layer(from_fn_with_state(Arc::clone(endpoint), session::require))
         .route_layer(from_fn_with_state(Arc::clone(endpoint), live::follow));
     let sign_in = Router::new()

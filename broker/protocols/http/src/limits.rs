@@ -15,6 +15,9 @@ pub(crate) const HTTP_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum size of a request body that holds records as JSON, unless the topic accepts large
 /// records. Such a request is written in a single commit.
 pub(crate) const HTTP_RECORDS_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum number of submitted console forms that are remembered, so that none is performed twice.
+pub(crate) const SUBMITTED_FORMS_MAX: std::num::NonZeroUsize =
+    std::num::NonZeroUsize::new(1024).expect("it is not zero");
 /// Maximum number of records in an NDJSON request.
 pub(crate) const HTTP_LINES_MAX: usize = 1 << 18;
 /// Maximum number of console pages that receive live updates at the same time.

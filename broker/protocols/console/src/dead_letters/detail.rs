@@ -18,6 +18,7 @@ use logmill_wire::{
 };
 use serde::Deserialize;
 
+use super::consent::{Consent, Risks};
 use super::describe;
 use super::search::{Entry, apply_action};
 use crate::broker::{Broker, BrokerExt, ErrorResponse, optional};
@@ -74,6 +75,12 @@ struct Show {
     replaced_by: Option<Offset>,
     /// The last good record of the key, if one was found and neither value is too long to compare.
     good: Option<Good>,
+}
+
+impl Show {
+    fn risks(&self) -> Risks {
+        Risks::of_one(&self.cause, &self.calls)
+    }
 }
 
 /// The last good record of a key: its offset, and the diff from its value to the failed one.
@@ -280,8 +287,9 @@ async fn last_good(
 /// The form of an action on a dead letter. Only `edit` submits a new value.
 #[derive(Deserialize)]
 struct Change {
-    #[serde(default)]
-    value: String,
+    value: Option<String>,
+    #[serde(flatten)]
+    consent: Consent,
 }
 
 /// Redrives, purges or edits a dead letter. An edit appends a new dead letter, and redrives that.
@@ -294,7 +302,8 @@ async fn change(
     let mut offset = Offset(offset);
     if action == "edit" {
         let (old, _) = read(&*broker, &deployment, partition, offset).await?;
-        let value = value::edited(&change.value, old.record.value.as_deref()).into();
+        let text = change.value.ok_or_else(|| ErrorResponse::bad("value is required"))?;
+        let value = value::edited(&text, old.record.value.as_deref()).into();
         let edit = DeadLetterEdit { name: deployment.name.clone(), partition, offset };
         offset = broker.edit(edit, value).await?;
     }
@@ -302,9 +311,20 @@ async fn change(
     let (dead_letter, _) = read(&*broker, &deployment, partition, offset).await?;
     let entry = Entry::from_record(partition, offset, &dead_letter.record);
     let entry = entry.ok_or_else(|| ErrorResponse::bad("this record is not a dead letter"))?;
+    let is_edit = action == "edit";
     // Editing implies a redrive.
-    let action = if action == "edit" { "redrive" } else { &action };
-    let text = apply_action(&*broker, &deployment.name, action, &[&entry]).await?;
+    let action = if is_edit { "redrive" } else { &action };
+    let reason = &entry.cause.reason;
+    let text =
+        match apply_action(&*broker, &deployment.name, action, &[&entry], reason, &change.consent)
+            .await
+        {
+            // The form cannot be submitted again, since the edit has replaced its dead letter.
+            Err(error) if is_edit => {
+                format!("The value is saved, but not redriven: {}", error.text)
+            }
+            result => result?,
+        };
 
     // The outcome of a redrive appears on its page.
     let to = match action {

@@ -16,9 +16,10 @@ use logmill_model::{
     CauseGroup, CauseGroups, DeadLetter, DeploymentName, Offset, ReadRecord, Record,
 };
 use logmill_wire::{
-    DeadLetterStatus, DeadLettersMarked, DeploymentDescription, Mode, PartitionDescription, ops,
+    DeadLetterStatus, DeadLettersMarked, DeploymentDescription, PartitionDescription, ops,
 };
 
+use super::consent::Consent;
 use crate::broker::{Broker, ErrorResponse};
 use crate::{text, value};
 
@@ -35,6 +36,8 @@ pub(super) struct Entry {
     pub(super) offset: Offset,
     /// The cause of the last failure.
     pub(super) cause: DeadLetter,
+    /// The version that first failed on the record.
+    pub(super) first_version: u32,
     pub(super) key: String,
     /// A hash of the whole key, which tells keys apart that are shortened to the same text.
     pub(super) key_hash: u64,
@@ -113,10 +116,12 @@ pub(super) fn groups(entries: &[Entry]) -> Vec<CauseGroup> {
 
 impl Entry {
     pub(super) fn from_record(partition: u32, offset: Offset, record: &Record) -> Option<Self> {
+        let cause = DeadLetter::from_record(record)?;
         Some(Self {
             partition,
             offset,
-            cause: DeadLetter::from_record(record)?.latest(),
+            first_version: cause.version,
+            cause: cause.latest(),
             key: value::key(record.key.as_deref()),
             key_hash: BuildHasherDefault::<DefaultHasher>::new().hash_one(&record.key),
             value: value::preview(record.value.as_deref()),
@@ -126,12 +131,15 @@ impl Entry {
 }
 
 /// Applies an `action`, either `redrive` or `purge`, to dead letters of the deployment `name`.
-/// Returns a message that describes the result.
+/// `reason` is the one by which the user has selected them, if any. Returns a message that describes
+/// the result.
 pub(super) async fn apply_action(
     broker: &dyn Broker,
     name: &DeploymentName,
     action: &str,
     entries: &[&Entry],
+    reason: &str,
+    consent: &Consent,
 ) -> Result<String, ErrorResponse> {
     let mut by_partition: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
     for entry in entries {
@@ -146,19 +154,7 @@ pub(super) async fn apply_action(
             let name = name.clone();
             let offsets = entries.iter().map(|entry| entry.offset).collect();
             let marked = match action {
-                "redrive" => {
-                    let redrive = ops::DlqRedrive {
-                        name,
-                        partition,
-                        offsets,
-                        mode: Mode::default(),
-                        force: false,
-                        reason: None,
-                        accept: Default::default(),
-                        changed_calls: None,
-                    };
-                    broker.call(redrive).await
-                }
+                "redrive" => broker.call(consent.redrive(name, partition, offsets, reason)?).await,
                 "purge" => broker.call(ops::DlqPurge { name, partition, offsets }).await,
                 _ => {
                     let text = format!("unknown dead-letter action {action:?}");

@@ -142,7 +142,7 @@ impl RecordQuery {
         &self,
         topic: &TopicDescription,
     ) -> Result<Vec<PartitionDescription>, ErrorResponse> {
-        let chosen = form::parse::<u32>("partition", &self.partition)?;
+        let chosen = form::partition(&self.partition)?;
         let mut partitions = topic.partitions.clone();
         partitions.retain(|description| chosen.is_none_or(|one| one == description.partition));
         if let Some(chosen) = chosen

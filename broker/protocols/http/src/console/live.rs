@@ -93,7 +93,7 @@ impl Follower {
                 content(&self.next, &self.head).await?
             }
         };
-        if content == self.last {
+        if logmill_console::is_same_page(&content, &self.last) {
             // Browsers ignore an event without data.
             return Some(Event::default().event(UNCHANGED).data(UNCHANGED));
         }

@@ -1,0 +1,81 @@
+//! The risks of a redrive that the user must accept: a repair or a changed module can leave dead
+//! letters whose redrive may repeat an effect.
+
+use std::collections::BTreeSet;
+
+use askama::Template;
+use logmill_model::{ChangedCalls, DeadLetter, DeploymentName, FailureReason, Offset};
+use logmill_wire::{Mode, RepairImpact, ops};
+use serde::Deserialize;
+
+use crate::{ErrorResponse, form};
+
+/// The risks that some dead letters have. Renders itself as the fields of a [`Consent`].
+#[derive(Template)]
+#[template(path = "redrive_risks.html")]
+pub(super) struct Risks {
+    is_conflicting: bool,
+    has_duplicates: bool,
+    /// Whether the user can choose what happens to the recorded HTTP calls.
+    has_calls: bool,
+}
+
+impl Risks {
+    /// Finds the risks of dead letters that the user has selected by this `reason`, which is empty
+    /// if they have selected all.
+    pub(super) fn of<'a>(reason: &str, mut selected: impl Iterator<Item = &'a DeadLetter>) -> Self {
+        Self {
+            is_conflicting: reason == FailureReason::Conflicting.as_str(),
+            has_duplicates: selected.any(DeadLetter::is_probable_duplicate),
+            has_calls: reason == FailureReason::CallChanged.as_str(),
+        }
+    }
+
+    /// Finds the risks of one dead letter, whose record has made these HTTP calls.
+    pub(super) fn of_one(cause: &DeadLetter, calls: &[String]) -> Self {
+        let risks = Self::of(&cause.reason, [cause].into_iter());
+        let has_pinned = calls.iter().any(|call| call.contains(DeadLetter::PINNED_LABEL));
+        Self { has_calls: risks.has_calls || has_pinned, ..risks }
+    }
+}
+
+/// The fields of a redrive's form with which the user accepts [`Risks`].
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Consent {
+    conflicting: String,
+    duplicates: String,
+    /// `keep` or `forget`, or empty for an ordinary redrive.
+    calls: String,
+}
+
+impl Consent {
+    /// Builds the request that redrives dead letters which the user has selected by this `reason`.
+    pub(super) fn redrive(
+        &self,
+        name: DeploymentName,
+        partition: u32,
+        offsets: Vec<Offset>,
+        reason: &str,
+    ) -> Result<ops::DlqRedrive, ErrorResponse> {
+        let changed_calls = form::parse::<ChangedCalls>("choice of calls", &self.calls)?;
+        let mut accept = BTreeSet::new();
+        for field in [&self.conflicting, &self.duplicates] {
+            accept.extend(form::parse::<RepairImpact>("impact", field)?);
+        }
+        if changed_calls == Some(ChangedCalls::Forget) {
+            accept.insert(RepairImpact::RepeatedCalls);
+        }
+        Ok(ops::DlqRedrive {
+            name,
+            partition,
+            offsets,
+            mode: Mode::default(),
+            force: false,
+            // Only the reasons that this release knows can need consent.
+            reason: reason.parse().ok(),
+            accept,
+            changed_calls,
+        })
+    }
+}
