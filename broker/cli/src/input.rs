@@ -22,9 +22,9 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use logmill_model::{NotUtf8, Record};
+use logmill_task::{Canceled, TaskFuture, blocking};
 use tempfile::SpooledTempFile;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 
 use crate::Result;
 use crate::mapping::{BadLine, LineFormat, Mapping};
@@ -96,10 +96,11 @@ pub(crate) struct Line {
 }
 
 /// The records of a file or of stdin, in order, as a background thread reads them.
-#[derive(Debug)]
 pub(crate) struct Records {
     groups: mpsc::Receiver<Result<Vec<Line>, Stop>>,
-    reading: JoinHandle<PointerMisses>,
+    /// The thread that reads, until the end of the input.
+    reading: Option<TaskFuture<'static, Result<PointerMisses, Canceled>>>,
+    misses: PointerMisses,
     unit: &'static str,
 }
 
@@ -117,7 +118,7 @@ impl Records {
     fn read(bytes: Box<dyn Read + Send>, pace: Pace, mapping: Mapping) -> Self {
         let unit = unit(mapping.format);
         let (sender, groups) = mpsc::channel(GROUPS_MAX);
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = blocking(move || {
             let checked = checked(bytes, pace, &mapping);
             let read =
                 checked.and_then(|bytes| Reader::new(bytes, pace, &mapping).forward(&sender));
@@ -127,7 +128,7 @@ impl Records {
                 PointerMisses::default()
             })
         });
-        Self { groups, reading, unit }
+        Self { groups, reading: Some(Box::pin(reading)), misses: PointerMisses::default(), unit }
     }
 
     /// Returns what the number of a [`Line`] counts: `line`, or `value` in the format `json`, where
@@ -138,7 +139,11 @@ impl Records {
 
     /// Returns the next group of records, or `None` at the end of the input.
     pub(crate) async fn next(&mut self) -> Option<Result<Vec<Line>, Stop>> {
-        self.groups.recv().await
+        let group = self.groups.recv().await;
+        if group.is_none() {
+            self.join().await;
+        }
+        group
     }
 
     /// Reads all records up to the end of the input.
@@ -151,9 +156,18 @@ impl Records {
     }
 
     /// Waits for the end of the input, and returns how many lines each pointer did not match.
-    pub(crate) async fn misses(self) -> PointerMisses {
-        // An error means that the process is exiting.
-        self.reading.await.unwrap_or_default()
+    pub(crate) async fn misses(mut self) -> PointerMisses {
+        self.join().await;
+        self.misses
+    }
+
+    /// Waits for the thread. Its panic continues here, and so never looks like the end of the input.
+    async fn join(&mut self) {
+        if let Some(reading) = &mut self.reading {
+            // An error means that the process is exiting.
+            self.misses = reading.await.unwrap_or_default();
+            self.reading = None;
+        }
     }
 }
 

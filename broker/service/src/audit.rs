@@ -70,7 +70,7 @@ impl Audit {
         self.entry.result = code.name().to_owned();
         // Denials must not use the disk reserve.
         logmill_task::spawn_expendable("audit of a denial", async move {
-            drop(self.write(Some(&self.entry), CommitClass::Produce).await)
+            self.write(Some(&self.entry), CommitClass::Produce).await
         });
     }
 

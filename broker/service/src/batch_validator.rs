@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use logmill_model::RecordBatch;
 use logmill_task::{Canceled, blocking_if};
-use logmill_wire::{ErrorCode, Fault};
+use logmill_wire::Fault;
 use tokio::sync::Semaphore;
 
 use crate::limits;

@@ -12,7 +12,7 @@ use logmill_model::{CommitClass, DeploymentName, ModuleDescription, ModuleDigest
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_state::database::peers::PeerRequest;
-use logmill_task::{blocking, spawn_expendable};
+use logmill_task::spawn_expendable;
 use logmill_wire::ComponentChunk;
 use logmill_wire::limits::COMPONENT_CHUNK_BYTES_MAX;
 use parking_lot::Mutex;

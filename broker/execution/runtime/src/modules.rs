@@ -211,7 +211,7 @@ pub async fn precompile(
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
-    Ok(tokio::task::spawn_blocking(work).await.map_err(|_| StateError::ShuttingDown)?)
+    Ok(logmill_task::blocking(work).await.map_err(StateError::from)?)
 }
 
 /// Checks that these modules together use at most `bytes_max` bytes. Each counts as at least a

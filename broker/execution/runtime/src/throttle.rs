@@ -122,7 +122,7 @@ mod tests {
         for lane in 0..3 {
             let throttle = Arc::clone(&throttle);
             let served = served.clone();
-            logmill_task::spawn_awaited("taker", async move {
+            logmill_task::spawn_expendable("taker", async move {
                 for _ in 0..2 {
                     Arc::clone(&throttle).acquire(10).await.spend(10);
                     served.send((lane, start.elapsed().as_millis())).await.unwrap();

@@ -28,8 +28,8 @@ use crate::layout::{Frame, Page, done, render};
 use crate::paging::{Address, Pager};
 use crate::replays::RepairForm;
 use crate::{History, deployments, form};
-pub(crate) use listing::recent_causes;
 use consent::{Consent, Risks};
+pub(crate) use listing::recent_causes;
 use search::{Entry, apply_action};
 
 /// The maximum number of causes that a page lists.

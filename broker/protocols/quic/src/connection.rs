@@ -12,7 +12,7 @@ use logmill_task::TaskSet;
 use logmill_wire::{ErrorCode, Fault, Frame, StreamKind};
 use quinn::{Connection, Incoming, RecvStream, SendStream, ServerConfig, VarInt};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tracing::{Instrument, debug, debug_span, error};
+use tracing::{Instrument, debug, debug_span};
 
 use crate::client::Client;
 use crate::error::StreamError;

@@ -7,7 +7,7 @@ use logmill_service::Service;
 use logmill_service::admission::{self, Handshake, Handshakes};
 use logmill_task::TaskSet;
 use quinn::{Endpoint, Incoming};
-use tracing::{Instrument, debug, error, info_span};
+use tracing::{Instrument, debug, info_span};
 
 use crate::transport::WindowBudget;
 use crate::{LinkAcceptor, connection, limits};

@@ -37,7 +37,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, SignatureScheme};
 use tokio::net::lookup_host;
-use tracing::{Instrument as _, debug, error};
+use tracing::{Instrument as _, debug};
 
 use crate::{limits, transport};
 

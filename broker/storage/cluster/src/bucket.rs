@@ -306,7 +306,7 @@ impl Bucket {
             }
             Ok(())
         };
-        ignore_missing(logmill_task::blocking(clear).await.map_err(std::io::Error::other)?)
+        ignore_missing(logmill_task::blocking(clear).await.map_err(io::Error::other)?)
     }
 
     /// Lists the uploads of a shard's objects that are running or were abandoned.

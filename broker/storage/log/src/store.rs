@@ -10,7 +10,6 @@ mod memory;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use logmill_model::internal::SegmentsRecord;

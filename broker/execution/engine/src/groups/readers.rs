@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Group, Groups, Members, commit_records};
 use crate::limits::{GROUP_READER_RENEWAL_MS, GROUP_READERS_MAX};
-use crate::{Error, MemberError, StateError};
+use crate::{Error, MemberError};
 
 /// Renews reader records, and adds those for topics that got the policy after the members had
 /// joined, since Kafka members do not join again for that. Runs once per `interval` and after each

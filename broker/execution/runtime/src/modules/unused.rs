@@ -6,8 +6,8 @@ use std::time::Instant;
 use logmill_model::ModuleDigest;
 
 use super::{Modules, list, path};
+use crate::Error;
 use crate::limits::COMPILED_KEPT;
-use crate::{Error, StateError};
 
 impl Modules {
     /// Removes all stored modules and their cached code, except those in `named`, which versions

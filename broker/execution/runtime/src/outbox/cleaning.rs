@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use logmill_task::blocking;
 use tokio::sync::Semaphore;
 
 use super::decompression::{decompress, is_compressed};
@@ -21,8 +22,8 @@ impl ResponseCleaner {
         Self { threads: Arc::new(Semaphore::new(RESPONSE_CLEANERS_MAX)) }
     }
 
-    /// Decompresses a response's body up to `bytes_max`, and masks its secrets. Fails only if that
-    /// panics or the runtime shuts down.
+    /// Decompresses a response's body up to `bytes_max`, and masks its secrets. Fails only if the
+    /// runtime shuts down.
     pub(super) async fn clean(
         &self,
         mut response: HttpResponse,
@@ -38,13 +39,13 @@ impl ResponseCleaner {
 
         let permit = Arc::clone(&self.threads).acquire_owned().await;
         let masker = Arc::clone(masker);
-        let cleaning = tokio::task::spawn_blocking(move || {
+        let cleaning = blocking(move || {
             let _permit = permit;
             decompress(&mut response, bytes_max);
             masker.mask(&mut response);
             response
         });
-        cleaning.await.map_err(|_| HttpError::Failed("cannot process the response".to_owned()))
+        cleaning.await.map_err(|canceled| HttpError::Failed(canceled.to_string()))
     }
 }
 
@@ -69,7 +70,7 @@ mod tests {
             {
                 // While this occupies the only blocking thread, nothing else can run on one.
                 let (release, released) = std::sync::mpsc::sync_channel::<()>(1);
-                let occupied = tokio::task::spawn_blocking(move || released.recv());
+                let occupied = blocking(move || released.recv());
                 let mut cleaning = pin!(cleaner.clean(raw, usize::from(u16::MAX), &masker));
                 assert!(cleaning.as_mut().now_or_never().is_none());
                 release.send(()).unwrap();

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use logmill_console::Broker;
-use logmill_service::spawn_logged;
+use logmill_task::spawn_expendable;
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -56,7 +56,7 @@ impl Submissions {
         // With the second click, the browser drops the first request. Its action must still end,
         // or else nobody would know whether it has taken effect.
         let (sender, response) = oneshot::channel();
-        spawn_logged("console action", async move {
+        spawn_expendable("console action", async move {
             let response = action.await;
             if response.status() == StatusCode::SEE_OTHER {
                 *outcome = Some(response.headers().clone());

@@ -7,15 +7,15 @@ use axum::Router;
 use axum::extract::Request;
 use http::StatusCode;
 use http::request::Parts;
+use logmill_task::{Task, spawn_awaited};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
-use tokio_util::task::AbortOnDropHandle;
 
 /// A server that stops when it is dropped.
 pub(crate) struct MockStore {
     pub(crate) endpoint: String,
     requests: Arc<Mutex<Vec<String>>>,
-    _server: AbortOnDropHandle<std::io::Result<()>>,
+    _server: Task<std::io::Result<()>>,
 }
 
 pub(crate) fn environment(variables: &[(&str, &str)]) -> Vec<(OsString, OsString)> {
@@ -39,8 +39,8 @@ impl MockStore {
     pub(crate) async fn serve(router: Router) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let server = tokio::spawn(axum::serve(listener, router).into_future());
-        Self { endpoint, requests: Arc::default(), _server: AbortOnDropHandle::new(server) }
+        let server = spawn_awaited("mock store", axum::serve(listener, router).into_future());
+        Self { endpoint, requests: Arc::default(), _server: server.abort_on_drop() }
     }
 
     /// The variables that direct each provider's client to this server, with dummy credentials.

@@ -58,8 +58,9 @@ impl Uploads {
             Self::Azure(store) => self.list_uncommitted(store, &prefix).await,
             Self::Directory(root) => {
                 let (root, dir) = (root.clone(), dir.clone());
-                tokio::task::spawn_blocking(move || list_temporary(&root, dir))
-                    .await?
+                logmill_task::blocking(move || list_temporary(&root, dir))
+                    .await
+                    .map_err(failed)?
                     .map_err(failed)
             }
         }

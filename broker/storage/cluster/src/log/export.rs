@@ -185,7 +185,7 @@ async fn copy_entries(
         let (sender, outcome) = oneshot::channel();
         // Sending fails if the outcome is not awaited.
         let done = Box::new(move |durability| sender.send(durability).unwrap_or(()));
-        journal.append(NewEntry { csn, time, appends }, done)?;
+        journal.append(NewEntry { csn, time, appends }, done).map_err(|_| Error::Interrupted)?;
         if csn.0.is_multiple_of(IN_FLIGHT) {
             let is_durable = outcome.await == Ok(Durability::Durable);
             if !is_durable || !on_progress(bytes, log.index().total_bytes()) {
