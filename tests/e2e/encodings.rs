@@ -13,7 +13,7 @@ fn utf16(text: &str) -> Vec<u8> {
 async fn produce_ignores_a_utf8_bom_and_names_utf16() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
-    for (format, line) in [("lines", "1\n"), ("ndjson", "2\n"), ("record", "{\"value\":\"3\"}\n")] {
+    for (format, line) in [("text", "1\n"), ("ndjson", "2\n"), ("record", "{\"value\":\"3\"}\n")] {
         let args = ["produce", "t", "--file", "-", "--format", format];
         broker.logmill_with_stdin(&args, format!("\u{feff}{line}").as_bytes()).await.ok();
         broker.logmill_with_stdin(&args, &utf16(line)).await.rejected(1, "encoded as UTF-16");

@@ -108,20 +108,18 @@ impl Records {
     /// Opens a file, or stdin if the path is `-`, and starts reading.
     pub(crate) fn open(path: &Path, mapping: Mapping) -> Result<Self> {
         if path == Path::new("-") {
-            return Ok(Self::read(Box::new(io::stdin()), Pace::Live, mapping));
+            return Ok(Self::read(Box::new(io::stdin()), mapping));
         }
         let file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
-        let is_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
-        Ok(Self::read(Box::new(file), if is_file { Pace::Stored } else { Pace::Live }, mapping))
+        Ok(Self::read(Box::new(file), mapping))
     }
 
-    fn read(bytes: Box<dyn Read + Send>, pace: Pace, mapping: Mapping) -> Self {
+    fn read(bytes: Box<dyn Read + Send>, mapping: Mapping) -> Self {
         let unit = unit(mapping.format);
         let (sender, groups) = mpsc::channel(GROUPS_MAX);
         let reading = blocking(move || {
-            let checked = checked(bytes, pace, &mapping);
-            let read =
-                checked.and_then(|bytes| Reader::new(bytes, pace, &mapping).forward(&sender));
+            let checked = checked(bytes, &mapping);
+            let read = checked.and_then(|bytes| Reader::new(bytes, &mapping).forward(&sender));
             read.unwrap_or_else(|stop| {
                 // An error means that the receiver was dropped.
                 let _ = sender.blocking_send(Err(stop));
@@ -179,7 +177,6 @@ fn unit(format: LineFormat) -> &'static str {
 /// a reader that yields all of `source` again, including those lines.
 fn checked(
     mut source: Box<dyn Read + Send>,
-    pace: Pace,
     mapping: &Mapping,
 ) -> Result<Box<dyn Read + Send>, Stop> {
     if !mapping.has_optional_pointers() {
@@ -187,7 +184,7 @@ fn checked(
     }
     let mut seen = SpooledTempFile::new(CHECKED_BYTES_IN_MEMORY);
     let copied = Tee { from: &mut source, to: &mut seen };
-    Reader::new(copied, pace, mapping).check_pointers()?;
+    Reader::new(copied, mapping).check_pointers()?;
     seen.rewind().map_err(|why| Stop::Io { number: 1, why })?;
     Ok(Box::new(seen.chain(source)))
 }
@@ -204,15 +201,6 @@ impl<R: Read> Read for Tee<'_, R> {
         self.to.write_all(&buffer[..bytes])?;
         Ok(bytes)
     }
-}
-
-/// Whether reading on may have to wait for a writer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Pace {
-    /// A regular file, in which looking ahead delays no record.
-    Stored,
-    /// A pipe or a terminal.
-    Live,
 }
 
 /// Splits an input of one format into the lines that a [`Mapping`] converts.
@@ -245,12 +233,12 @@ enum Piece {
 }
 
 impl<'a> Reader<'a> {
-    fn new(bytes: impl Read + 'a, pace: Pace, mapping: &'a Mapping) -> Self {
+    fn new(bytes: impl Read + 'a, mapping: &'a Mapping) -> Self {
         let source: Box<dyn Source + 'a> = match mapping.format {
             LineFormat::Csv => Box::new(Rows::new(bytes, mapping.delimiter)),
             LineFormat::Json => Box::new(Values::new(bytes)),
             LineFormat::Text | LineFormat::Lines | LineFormat::Ndjson | LineFormat::Record => {
-                Box::new(Lines::new(bytes, pace, mapping))
+                Box::new(Lines::new(bytes, mapping))
             }
         };
         Self { source, mapping, line: Vec::new(), misses: PointerMisses::default() }
@@ -352,7 +340,7 @@ fn first_binary_line(bytes: &[u8]) -> Option<usize> {
 /// Reads a file, and returns the values of its records and the error that has ended it, if any.
 #[cfg(test)]
 fn read_values(content: &[u8], mapping: &Mapping) -> (Vec<String>, String) {
-    let mut reader = Reader::new(content, Pace::Stored, mapping);
+    let mut reader = Reader::new(content, mapping);
     let mut values = Vec::new();
     loop {
         match reader.line() {
@@ -389,7 +377,7 @@ mod tests {
     ) -> (Vec<Vec<String>>, Option<Stop>) {
         let pieces = pieces.iter().map(|piece| piece.as_bytes()).collect();
         let mapping = Mapping { format, ..Mapping::default() };
-        let mut records = Records::read(Box::new(Pieces(pieces)), Pace::Live, mapping);
+        let mut records = Records::read(Box::new(Pieces(pieces)), mapping);
         let mut groups = Vec::new();
         while let Some(group) = records.next().await {
             let text = |line: Line| {
@@ -435,7 +423,7 @@ mod tests {
     #[tokio::test]
     async fn text_may_be_split_anywhere_and_is_checked_to_its_end() {
         let pieces = Pieces([&b"a\n\xc3"[..], b"\xa9\n", b"\xc3"].into());
-        let read = Records::read(Box::new(pieces), Pace::Live, Mapping::default()).read_all().await;
+        let read = Records::read(Box::new(pieces), Mapping::default()).read_all().await;
         assert!(matches!(read, Err(Stop::NotText { number: 3 })), "{read:?}");
     }
 
@@ -448,7 +436,7 @@ mod tests {
             headers: vec![("kind".to_owned(), pointer("/kind"))],
             ..Mapping::default()
         };
-        let mut records = Records::read(Box::new(io::Cursor::new(text)), Pace::Stored, mapping);
+        let mut records = Records::read(Box::new(io::Cursor::new(text)), mapping);
         let mut count = 0;
         while let Some(group) = records.next().await {
             match group {
@@ -490,7 +478,7 @@ mod tests {
     #[tokio::test]
     async fn an_endless_line_is_not_read_into_memory() {
         let endless = io::repeat(b'x');
-        let mut records = Records::read(Box::new(endless), Pace::Live, Mapping::default());
+        let mut records = Records::read(Box::new(endless), Mapping::default());
         let stop = records.next().await.unwrap().unwrap_err();
         assert!(matches!(stop, Stop::LongLine { number: 1 }));
     }

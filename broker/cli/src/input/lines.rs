@@ -6,7 +6,7 @@ use logmill_model::strip_bom;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-use super::{GROUP_BYTES, LINE_BYTES_MAX, Pace, Source, Stop, as_text, check_text_ahead};
+use super::{GROUP_BYTES, LINE_BYTES_MAX, Source, Stop, as_text, check_text_ahead};
 use crate::mapping::{LineFormat, Mapping};
 
 /// A sign that an input does not have one record on each line. The message follows `line N`.
@@ -33,7 +33,6 @@ pub(crate) enum BadLayout {
 /// The lines of an input.
 pub(super) struct Lines<'a, R> {
     bytes: BufReader<R>,
-    pace: Pace,
     mapping: &'a Mapping,
     /// The number of the line that was read last, from 1.
     number: u64,
@@ -42,42 +41,41 @@ pub(super) struct Lines<'a, R> {
 }
 
 impl<'a, R: Read> Lines<'a, R> {
-    pub(super) fn new(bytes: R, pace: Pace, mapping: &'a Mapping) -> Self {
+    pub(super) fn new(bytes: R, mapping: &'a Mapping) -> Self {
         let bytes = BufReader::with_capacity(GROUP_BYTES, bytes);
-        Self { bytes, pace, mapping, number: 0, has_started: false }
+        Self { bytes, mapping, number: 0, has_started: false }
     }
 
-    /// Removes a UTF-8 byte order mark from `line`, and rejects other encodings. Any line of text
-    /// may have one, as in concatenated files. Where lines may be binary, only the input's first is
-    /// examined.
+    /// Removes a UTF-8 byte order mark from `line`, and rejects other encodings. Any line may have
+    /// one, as in concatenated files.
     fn remove_bom(&self, line: &mut Vec<u8>) -> Result<(), Stop> {
-        let (number, is_json) = (self.number, self.mapping.is_json());
+        let number = self.number;
         match strip_bom(line) {
-            Ok(rest) if number == 1 || is_json || self.mapping.format == LineFormat::Text => {
-                let bom = line.len() - rest.len();
-                line.drain(..bom);
-                Ok(())
+            Ok(rest) => drop(line.drain(..line.len() - rest.len())),
+            Err(why) if self.mapping.is_json() || (number == 1 && why.is_certain) => {
+                return Err(Stop::Encoding { number, why });
             }
-            Err(why) if is_json || (number == 1 && why.is_certain) => {
-                Err(Stop::Encoding { number, why })
-            }
-            _ => Ok(()),
+            // This is binary data, which gets its own error.
+            Err(_) => {}
         }
+        Ok(())
     }
 
     /// Examines the first `line` that is not blank, which may lack a line feed at the end of the input.
-    fn check_layout(&self, line: &[u8], has_line_feed: bool) -> Result<(), BadLayout> {
+    fn check_layout(&mut self, line: &[u8], has_line_feed: bool) -> Result<(), BadLayout> {
         if !has_line_feed && line.contains(&b'\r') {
             return Err(BadLayout::CarriageReturns);
         }
         let is_open = matches!(line.trim_ascii_start(), [b'[' | b'{', ..])
             && serde_json::from_slice::<IgnoredAny>(line).is_err_and(|error| error.is_eof());
-        let is_last = !has_line_feed
-            || (self.pace == Pace::Stored && self.bytes.buffer().trim_ascii().is_empty());
+        // In a pipe, this waits for more input, so only an array asks.
+        let mut is_last = || {
+            !has_line_feed || self.bytes.fill_buf().is_ok_and(|rest| rest.trim_ascii().is_empty())
+        };
         match self.mapping.format {
             LineFormat::Record if is_open => Err(BadLayout::OpenRecord),
             _ if is_open => Err(BadLayout::OpenValue),
-            LineFormat::Text if is_last && is_array_of_objects(line) => Err(BadLayout::OnlyArray),
+            LineFormat::Text if is_array_of_objects(line) && is_last() => Err(BadLayout::OnlyArray),
             _ => Ok(()),
         }
     }
@@ -96,11 +94,11 @@ impl<R: Read> Source for Lines<'_, R> {
         if line.len() as u64 > LINE_BYTES_MAX {
             return Err(Stop::LongLine { number });
         }
-        self.remove_bom(line)?;
-        if self.mapping.format == LineFormat::Lines {
+        if self.mapping.format == LineFormat::Lines && !self.mapping.is_json() {
             return Ok(Some(number));
         }
 
+        self.remove_bom(line)?;
         while line.pop_if(|last| *last == b'\r').is_some() {}
         as_text(line, number)?;
         if !self.has_started && !line.trim_ascii().is_empty() {
@@ -151,8 +149,8 @@ mod tests {
 
     #[test]
     fn the_format_lines_keeps_every_byte() {
-        let (values, error) = read(LineFormat::Lines, "[\r\n\n \n\u{feff}a\rb");
-        assert_eq!(values, ["[\r", "", " ", "\u{feff}a\rb"], "{error}");
+        let (values, error) = read(LineFormat::Lines, "\u{feff}[\r\n\n \n\u{feff}a\rb");
+        assert_eq!(values, ["\u{feff}[\r", "", " ", "\u{feff}a\rb"], "{error}");
     }
 
     #[test]

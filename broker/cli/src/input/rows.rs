@@ -57,6 +57,10 @@ pub(crate) enum BadRow {
         "opens a quote in field {0} that does not close at the field's end; close it there, and write a quote within quotes as \"\""
     )]
     Quote(usize),
+    #[error(
+        "seems to have several fields, but the header on line {header} names only one; {HEADER_FIRST}, or confirm a single column with --delimiter ','"
+    )]
+    MaybeTitle { header: u64 },
     #[error("names the column {0:?} twice; rename one")]
     DuplicateName(String),
     #[error("has spaces around the column name {0:?}; remove the spaces next to the separators")]
@@ -154,8 +158,13 @@ impl<R: Read> Rows<R> {
 
     /// Takes the parsed row, whose line is `number`, as the header, or else writes it to `json`.
     fn convert(&mut self, raw: &[u8], number: u64, json: &mut Vec<u8>) -> Result<(), BadRow> {
-        if self.header.is_none() {
-            self.check_delimiter(raw)?;
+        match &self.header {
+            None => self.check_delimiter(raw)?,
+            // A title looks like the header of one column, and only the rows show another separator.
+            Some(header) if header.names.len() == 1 && self.named.is_none() => self
+                .check_delimiter(raw)
+                .map_err(|_| BadRow::MaybeTitle { header: header.number })?,
+            Some(_) => {}
         }
         check_quotes(raw, &self.fields)?;
         // The row is text, and it was split at ASCII characters, so no byte is replaced.
@@ -186,8 +195,13 @@ impl<R: Read> Source for Rows<R> {
             check_text_ahead(&self.parser.get_ref().kept, self.number)?;
         }
 
-        let delimiter = self.delimiter().0;
-        if !row.iter().all(|byte| *byte == delimiter || byte.is_ascii_whitespace()) {
+        // In a table with one column, quotes tell an empty value from a blank line.
+        let is_blank = if self.fields.len() > 1 {
+            self.fields.iter().all(|field| field.trim_ascii().is_empty())
+        } else {
+            row.trim_ascii().is_empty()
+        };
+        if !is_blank {
             self.convert(row, number, line).map_err(|why| Stop::Row { number, why })?;
         }
         Ok(Some(number))
@@ -324,6 +338,8 @@ mod tests {
             (b"a;price, EUR\nx;1,5\n", 0, "use --delimiter ';'"),
             (b"Report\n\na,b\n1,2\n", 0, "line 3 has a value in field 2"),
             (b"Report,\na,b\n1,2\n", 0, "remove any title"),
+            (b"Report\na;b\n1;2\n", 0, "remove any title"),
+            (b"a,b\n\"\",\"\"\n1\n", 0, "line 3 has only 1"),
             (b"a,a\n1,2\n", 0, "names the column \"a\" twice"),
             (b"a, b\n1, 2\n", 0, "spaces around the column name \" b\""),
             (b"a,b\r\n\"1\r\n\",2\r\n\r\n3\r\n", 1, "line 5 has only 1 of the 2 fields"),
