@@ -714,8 +714,9 @@ pub mod logmill {
         /// Lets a consumer make HTTP requests to the hosts that its deployment grants with `--allow-http`. Any other host fails the
         /// attempt as `not-granted`.
         ///
-        /// The broker sends each request at least once. It retries after a timeout, a lost connection and the statuses 408, 425, 429
-        /// and 5xx. All tries have the same header `idempotency-key`, by which the receiver can recognize duplicates.
+        /// The broker sends each request at least once. It retries after a timeout, a lost connection, the statuses 408, 425, 429
+        /// and 5xx, a 4xx with `retry-after`, and a 409 for a repeated request. All tries have the same header `idempotency-key`, by
+        /// which the receiver can recognize duplicates. The broker decompresses the body of a response.
         #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
         pub mod http {
             #[used]

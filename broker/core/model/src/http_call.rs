@@ -51,7 +51,7 @@ pub struct CallResponse {
 }
 
 impl CallResponse {
-    /// Returns whether the broker retries a call after this HTTP status, instead of passing the
+    /// Returns whether this HTTP status alone makes the broker retry a call, instead of passing the
     /// response to the handler.
     pub fn is_retried(status: u16) -> bool {
         matches!(status, 408 | 425 | 429) || !(200..500).contains(&status)

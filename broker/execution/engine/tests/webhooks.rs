@@ -297,6 +297,16 @@ async fn a_conflict_is_retried_only_if_the_record_may_have_been_sent_before() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_conflict_is_retried_for_a_redriven_record() {
+    let bench = Bench::new(|_, before| Some([410, 409, 200][before.min(2)])).await;
+    bench.produce(&[("a", "1")]).await;
+    assert_eq!(bench.outcomes(1).await, (0, 1));
+    let offsets = [logmill_model::Offset(0)];
+    bench.engine.dead_letters().redrive(&hook(), 0, &offsets, &Default::default()).await.unwrap();
+    assert_eq!(bench.outcomes(2).await, (1, 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn no_request_starts_once_the_running_ones_are_being_finished() {
     let mut bench = Bench::new(|_, _| Some(200)).await;
     bench.produce(&[("a", "1")]).await;

@@ -363,6 +363,12 @@ impl PendingCalls {
         self.is_closed.store(true, Ordering::Relaxed);
     }
 
+    /// Lets a shutdown pass the calls that are in flight or answered, because the lanes that would
+    /// commit their results have stopped.
+    pub(crate) fn release_unfinished(&self) {
+        self.inner.lock().calls.values_mut().for_each(|pending| pending.unfinished = None);
+    }
+
     /// Returns when a call to one of these hosts can next be tried.
     pub(crate) fn next_try(&self, hosts: &[String], choice: Choice, now: Timestamp) -> NextTry {
         let inner = self.inner.lock();
@@ -666,6 +672,10 @@ mod tests {
         calls.answer(&take(), response(0));
         assert_eq!(unfinished.len(), 1);
         calls.replace(record(0), Some(outgoing(0, 2)));
+        assert!(unfinished.is_empty());
+
+        calls.answer(&take(), response(0));
+        calls.release_unfinished();
         assert!(unfinished.is_empty());
     }
 

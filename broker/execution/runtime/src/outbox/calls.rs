@@ -79,6 +79,15 @@ enum TryResult {
     Retry(CallFailure),
 }
 
+/// A guard that is dropped when a sender stops together with its lanes, as for a pause.
+struct SenderStopped<'a>(&'a PendingCalls);
+
+impl Drop for SenderStopped<'_> {
+    fn drop(&mut self) {
+        self.0.release_unfinished();
+    }
+}
+
 impl CallSender {
     /// Sends the pending calls until the future is dropped. Returns at once if the deployment may
     /// call no host. Starts no try once the outbox is closing.
@@ -86,9 +95,11 @@ impl CallSender {
         if self.requests.gates().len() == 0 {
             return;
         }
+        let _stopped = SenderStopped(&self.calls);
         let serving = join_all(self.requests.gates().map(|gate| self.serve(gate)));
         self.outbox.closing.run_until_cancelled(serving).await;
         self.calls.close();
+        // To `send_alone`, a return would mean that its call cannot be sent.
         pending().await
     }
 

@@ -61,12 +61,7 @@ impl Masker {
     /// Masks the secrets that appear only once the body is decoded from its charset, such as
     /// UTF-16. A body that has any is converted to UTF-8, and any other keeps its bytes.
     fn mask_in_charset(&self, response: &mut HttpResponse) {
-        let content_types = response.headers.get_all(CONTENT_TYPE).iter();
-        let content_type = content_types.map(|v| String::from_utf8_lossy(v.as_bytes())).join(", ");
-        let encoding = match Encoding::for_bom(&response.body) {
-            Some((encoding, _)) => encoding,
-            None => declared_encoding(&content_type).unwrap_or(UTF_8),
-        };
+        let encoding = response.encoding();
         if encoding == UTF_8 {
             return;
         }
@@ -74,6 +69,7 @@ impl Masker {
         let (text, _) = encoding.decode_with_bom_removal(&response.body);
         let is_cut = response.cut.is_some();
         let Some(body) = self.masked(text.as_bytes(), is_cut, ESCAPE_LEVELS_MAX) else { return };
+        let content_type = response.content_type();
         let media_type = content_type.split([';', ',']).next().filter(|name| !name.is_empty());
         let content_type = format!("{}; charset=utf-8", media_type.unwrap_or("text/plain"));
         let content_type = HeaderValue::try_from(content_type).expect("it was a header's value");
@@ -122,11 +118,22 @@ fn find_cut(text: &[u8], pattern: &[u8]) -> Option<usize> {
     })
 }
 
-/// Returns the encoding that a content type's `charset` names. The SDKs read it in the same way.
-fn declared_encoding(content_type: &str) -> Option<&'static Encoding> {
-    let mut parameters = content_type.split([';', ',']).filter_map(|part| part.split_once('='));
-    let (_, label) = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"))?;
-    Encoding::for_label_no_replacement(label.trim().trim_matches('"').as_bytes())
+impl HttpResponse {
+    fn content_type(&self) -> String {
+        let values = self.headers.get_all(CONTENT_TYPE).iter();
+        values.map(|value| String::from_utf8_lossy(value.as_bytes())).join(", ")
+    }
+
+    /// Returns the encoding that the body's byte order mark or else its `charset` names, by default
+    /// UTF-8. The SDKs read it in the same way.
+    pub(super) fn encoding(&self) -> &'static Encoding {
+        let content_type = self.content_type();
+        let mut parameters = content_type.split([';', ',']).filter_map(|part| part.split_once('='));
+        let charset = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"));
+        let label = charset.map_or("", |(_, label)| label.trim().trim_matches('"'));
+        let marked = Encoding::for_bom(&self.body).map(|(encoding, _)| encoding);
+        marked.or_else(|| Encoding::for_label_no_replacement(label.as_bytes())).unwrap_or(UTF_8)
+    }
 }
 
 #[cfg(test)]

@@ -119,7 +119,8 @@ fn describe(response: &HttpResponse) -> String {
         );
     }
 
-    let body = String::from_utf8_lossy(&body[..body.len().min(4 * QUOTED_MAX)]);
+    let (body, _) =
+        response.encoding().decode_with_bom_removal(&body[..body.len().min(4 * QUOTED_MAX)]);
     let words = body.split(|c: char| c.is_whitespace() || c.is_control());
     let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
     let quoted: String = words.join(" ").chars().take(QUOTED_MAX).collect();
@@ -259,5 +260,14 @@ mod tests {
         for result in [status(200), status(303), status(503), Err(HttpError::TimedOut), reset] {
             assert!(!had_no_effect(&result), "{result:?}");
         }
+    }
+
+    #[test]
+    fn a_body_is_quoted_in_its_charset() {
+        let body = b"ung\xfcltig"[..].into();
+        let mut response = HttpResponse { status: 400, body, ..HttpResponse::default() };
+        let content_type = "text/plain; charset=ISO-8859-1".parse().unwrap();
+        response.headers.insert(http::header::CONTENT_TYPE, content_type);
+        assert_eq!(describe(&response), "the receiver responded with 400: ungültig");
     }
 }

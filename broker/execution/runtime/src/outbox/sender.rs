@@ -272,7 +272,9 @@ impl Sender {
                 let _unfinished = self.outbox.unfinished.token();
                 let slot = Slot { _number: number, _memory: memory, _quota: quota, _unfinished };
 
-                let is_repeated = record.attempt > 1 || record.offset < lane.inherited_end;
+                let is_repeated = record.attempt > 1
+                    || record.redriven_from.is_some()
+                    || record.offset < lane.inherited_end;
                 let permit = permits.split_one();
                 let work =
                     Arc::clone(self).handle(lane.keys, leased.id, record, is_repeated, permit);
