@@ -60,7 +60,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: logmill}
     spec:
-      # Covers the preStop hook, and the 10 seconds in which a broker hands off its shards and exits.
+      # Covers the preStop hook, and the 15 seconds in which a broker hands off its shards and exits.
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
       enableServiceLinks: false

@@ -35,8 +35,8 @@ pub(crate) const STATE_BYTES: SizeRange = SizeRange::new(ByteSize::kib(1), ByteS
 pub(crate) const BUDGET_BYTES_MIN: ByteSize = ByteSize::kib(1);
 
 /// The longest time that a shutdown may take.
-pub(crate) const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(10);
-/// The part of a shutdown's time in which running work may finish.
+pub(crate) const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(15);
+/// The part of a shutdown's time in which running work may finish, after the outgoing HTTP requests.
 pub(crate) const SETTLE_DEADLINE: Duration = Duration::from_secs(7);
 /// Maximum spans that wait to be sent to the trace collector.
 pub(crate) const SPANS_MAX: usize = 8192;
@@ -45,9 +45,11 @@ pub(crate) const SPANS_SENT_MAX: usize = 1024;
 /// Maximum size of token files, PEM files and the like, in bytes.
 pub(crate) const SMALL_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-const _: () = assert!(logmill_engine::REQUESTS_FINISH_MAX.as_secs() < SETTLE_DEADLINE.as_secs());
 const _: () = assert!(
-    SETTLE_DEADLINE.as_secs() + 2 * GOODBYE_DEADLINE.as_secs() < SHUTDOWN_DEADLINE.as_secs()
+    logmill_engine::REQUESTS_FINISH_MAX.as_secs()
+        + SETTLE_DEADLINE.as_secs()
+        + 2 * GOODBYE_DEADLINE.as_secs()
+        < SHUTDOWN_DEADLINE.as_secs()
 );
 
 /// How long an outgoing HTTP request may take to connect.

@@ -21,7 +21,7 @@ use logmill_wire::Protocol;
 use parking_lot::Mutex;
 use quinn::VarInt;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{error, info, warn};
 
@@ -417,7 +417,7 @@ impl Server {
 
     /// Finishes the outgoing HTTP requests in flight, stops accepting work, finishes running work,
     /// seals the journal, responds to in-flight requests, and closes all connections with a reason.
-    /// Takes at most ten seconds.
+    /// Takes at most 15 seconds.
     ///
     /// # Errors
     /// [`Error::Unsettled`] when the engine did not stop in time; [`Error::Engine`] when the
@@ -441,13 +441,13 @@ impl Server {
         if let Some(ClusterShards { serving, stop }) = self.shards.take() {
             // Keep serving clients until another broker has taken over.
             drop(stop);
-            if timeout(limits::SETTLE_DEADLINE, serving).await.is_err() {
+            let handoff_max = logmill_engine::REQUESTS_FINISH_MAX + limits::SETTLE_DEADLINE;
+            if timeout(handoff_max, serving).await.is_err() {
                 warn!("shard handoff timed out");
             }
         }
 
         let engine = self.engine.take();
-        let deadline = Instant::now() + limits::SETTLE_DEADLINE;
         if let Some(engine) = &engine {
             engine.finish_requests().await;
             engine.suspend_queue_lifetimes();
@@ -459,7 +459,7 @@ impl Server {
                 None => Ok(()),
             }
         };
-        let settled = timeout_at(deadline, settled).await;
+        let settled = timeout(limits::SETTLE_DEADLINE, settled).await;
 
         self.close_connections().await;
         match settled {

@@ -20,7 +20,7 @@ use settings::Flags;
 ///
 /// Prints a `ready …` line when clients can connect, and writes connection.json to the data
 /// directory. On SIGTERM or Ctrl-C, it finishes in-flight work, seals the journal and exits within
-/// 10 s. With --store, several brokers share a log on object storage and fail over to one another;
+/// 15 s. With --store, several brokers share a log on object storage and fail over to one another;
 /// otherwise, the log is only on the local disk.
 ///
 /// Settings come from flags, then environment variables (LOGMILL_JOURNAL_FILE_BYTES), then the TOML

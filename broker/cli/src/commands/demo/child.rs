@@ -18,7 +18,7 @@ use crate::Result;
 /// How long to wait for the broker to start, including its recovery.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the broker to stop: its own shutdown deadline, plus a margin.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 const LOG_FILE: &str = "broker.log";
 /// The flags that reduce the broker's disk use. With the defaults, it needs more than 512 MiB,
 /// which a small `/tmp` does not have.
