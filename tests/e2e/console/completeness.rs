@@ -79,8 +79,11 @@ async fn the_records_of_all_partitions_are_paged_both_ways_and_downloaded() {
 
     for path in ["/topics/wide", "/topics/wide/search?where=true"] {
         let listed = numbers(&[open(&broker, path).await.body]);
-        let expected: Vec<_> = listed.iter().map(|number| format!("k-{number}")).collect();
-        assert_eq!(downloaded_keys(&broker, path, "Download these records").await, expected);
+        let mut expected: Vec<_> = listed.iter().map(|number| format!("k-{number}")).collect();
+        let mut downloaded = downloaded_keys(&broker, path, "Download these records").await;
+        expected.sort();
+        downloaded.sort();
+        assert_eq!(downloaded, expected);
     }
 
     broker.run("produce wide last --partition 39").await.ok();
@@ -88,6 +91,11 @@ async fn the_records_of_all_partitions_are_paged_both_ways_and_downloaded() {
     assert!(corrected.last().unwrap().contains(">39 @ 0<"), "{corrected:?}");
     broker.create_topic("narrow", 1).await;
     produce_numbered(&broker, "narrow", 120).await;
+    let oldest_first: Vec<_> = (70..120).map(|number| format!("k-{number}")).collect();
+    assert_eq!(
+        downloaded_keys(&broker, "/topics/narrow", "Download these records").await,
+        oldest_first
+    );
     let path = "/topics/narrow?corrected=yes";
     assert_paged(&broker, path, ["Next page", "Previous page"], 120).await;
     let second = target(&open(&broker, path).await.body, "Next page").unwrap();

@@ -90,13 +90,15 @@ impl From<&Record> for RecordDownloads {
     }
 }
 
-/// Responds with the records at these partitions and offsets as lines of JSON. They are read one at
-/// a time, since each may be large. A failure aborts the response, so no file is silently short.
+/// Responds with the records at these partitions and offsets as lines of JSON, in the order of the
+/// log, so that producing the file keeps each key's order. They are read one at a time, since each
+/// may be large. A failure aborts the response, so no file is silently short.
 pub(crate) fn records(
     broker: Arc<dyn Broker>,
     topic: TopicName,
-    positions: Vec<(u32, Offset)>,
+    mut positions: Vec<(u32, Offset)>,
 ) -> Page {
+    positions.sort_unstable();
     let name = format!("{topic}.ndjson");
     let lines = stream::iter(positions).then(move |(partition, offset)| {
         let (broker, topic) = (Arc::clone(&broker), topic.clone());
