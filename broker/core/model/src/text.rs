@@ -19,11 +19,11 @@ pub struct NotUtf8 {
 }
 
 /// Returns whether a character of untrusted text must be escaped before it is shown in a terminal
-/// or on a web page. That applies to control characters, line breaks, and bidirectional overrides,
+/// or on a web page. That applies to control characters, line breaks, and bidirectional controls,
 /// which reorder the text around them.
 pub fn is_unsafe_to_display(character: char) -> bool {
     let ends_line = matches!(character, '\u{2028}' | '\u{2029}');
-    let is_bidi_control = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_bidi_control = matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     character.is_control() || ends_line || is_bidi_control
 }
 
