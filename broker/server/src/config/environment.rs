@@ -7,13 +7,15 @@ use figment::{Metadata, Profile, Provider};
 const PREFIX: &str = "LOGMILL_";
 /// The environment variables that begin with `LOGMILL_` but are not settings of the server. They
 /// belong to other commands or to tests.
-pub(super) const NOT_SETTINGS: [&str; 12] = [
+pub(super) const NOT_SETTINGS: [&str; 14] = [
     "LOGMILL_BLESS",
     "LOGMILL_CA",
     "LOGMILL_CONNECT",
     "LOGMILL_ENV",
     "LOGMILL_FINGERPRINT",
     "LOGMILL_LOG",
+    "LOGMILL_LONG_POLLS",
+    "LOGMILL_LONG_POLL_MS",
     "LOGMILL_NO_INSTALL",
     "LOGMILL_NO_PROGRESS",
     "LOGMILL_SEED",
