@@ -3,13 +3,16 @@
 //!
 //! Export never blocks: spans that the collector cannot accept are dropped and counted.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_engine::{Span, Tracer, Work};
+use logmill_task::TaskSupervisor;
 use metrics::counter;
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
 
 use crate::limits::{SPANS_MAX, SPANS_SENT_MAX};
@@ -25,11 +28,15 @@ const CONSUMER: u8 = 5;
 const ERROR: u8 = 2;
 
 /// Handle to the task that exports spans.
-pub(crate) struct SpanExporter(mpsc::Sender<Span>);
+pub(crate) struct SpanExporter {
+    spans: mpsc::Sender<Span>,
+    /// Tells the supervisor that the task may end, which it does once it has sent the last span.
+    _stop: DropGuard,
+}
 
 impl Tracer for SpanExporter {
     fn report(&self, span: Span) {
-        if self.0.try_send(span).is_err() {
+        if self.spans.try_send(span).is_err() {
             counter!("logmill_dropped_spans_total").increment(1);
         }
     }
@@ -41,17 +48,23 @@ impl SpanExporter {
     pub(crate) fn new(collector: &str) -> Self {
         let (spans, receiver) = mpsc::channel(SPANS_MAX);
         let url = format!("{}/v1/traces", collector.trim_end_matches('/'));
-        logmill_task::spawn_expendable("trace exporter", send_all(receiver, url));
-        Self(spans)
+        let (receiver, stop) = (Arc::new(Mutex::new(receiver)), CancellationToken::new());
+        let start = move || send_all(Arc::clone(&receiver), url.clone());
+        TaskSupervisor::default().spawn_restarted("trace exporter", stop.clone(), start);
+        Self { spans, _stop: stop.drop_guard() }
     }
 }
 
 /// Sends spans in batches until their channel closes. Logs only the first of consecutive failures.
-async fn send_all(mut spans: mpsc::Receiver<Span>, url: String) {
+async fn send_all(spans: Arc<Mutex<mpsc::Receiver<Span>>>, url: String) {
+    let mut spans = spans.lock().await;
     let client = reqwest::Client::builder().timeout(REQUEST_TIMEOUT).no_proxy().build();
     let client = match client {
         Ok(client) => client,
-        Err(error) => return warn!(%error, "cannot export traces"),
+        Err(error) => {
+            warn!(%error, "cannot export traces");
+            return std::future::pending().await;
+        }
     };
 
     let mut batch = Vec::new();

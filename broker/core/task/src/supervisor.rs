@@ -1,8 +1,9 @@
 //! Restarts long-lived tasks, so that none stops unnoticed.
 //!
 //! Such a task has failed if it panics, or if it returns although nobody has stopped it. A failure
-//! is logged, counted, and shown by `logmill status`. The task's commits in flight are not canceled,
-//! so it is restarted only after they have an outcome, and then continues from the durable state.
+//! is logged and counted, and `logmill status` shows those of a shard's tasks. The task's commits in
+//! flight are not canceled, so it is restarted only after they have an outcome, and then continues
+//! from the durable state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -270,7 +271,7 @@ mod tests {
     async fn a_task_may_return_shortly_before_the_end_is_announced() {
         let (tasks, stop) = (TaskSupervisor::default(), CancellationToken::new());
         let announcing = async {
-            sleep(STOP_GRACE / 2).await;
+            tokio::time::advance(STOP_GRACE / 2).await;
             tasks.expect_ends();
         };
         let (watched, ()) = tokio::join!(tasks.watch("lane", None, &stop, async {}), announcing);

@@ -202,7 +202,6 @@ impl Engine {
             state_task,
             cleaner: maintenance.watch(),
             stop: CancellationToken::new().drop_guard(),
-
             options,
             db,
             supervisor,

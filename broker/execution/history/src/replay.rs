@@ -238,10 +238,14 @@ impl Replays {
     pub async fn while_stopped<T>(&self, work: impl Future<Output = T>) -> T {
         let _guard = self.control.lock().await;
         self.stop_all().await;
+        let resume = || {
+            if !self.supervisor.stopping.is_canceled() {
+                self.resume_all();
+            }
+        };
+        let _guard = logmill_task::OnPanic(resume);
         let result = work.await;
-        if !self.supervisor.stopping.is_canceled() {
-            self.resume_all();
-        }
+        resume();
         result
     }
 

@@ -174,7 +174,7 @@ fn next(log: &dyn Log, acknowledged: &Acknowledged, queue: PartitionId) -> Offse
 
 impl Shards {
     /// Runs one forwarder per route, and replaces them as the routes change, until `stop` is
-    /// canceled. Returns at once in a standalone broker.
+    /// canceled. A standalone broker has no routes.
     pub(crate) async fn run_forwarders(self, stop: CancellationToken) {
         if self.db.directory.shard_count() == 1 {
             return stop.cancelled().await;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use logmill_model::{DeploymentPatch, World};
-use logmill_wire::DeployRequest;
+use logmill_wire::{DeployRequest, DeploymentStatus};
 
 use super::changes::Changes as _;
 use super::*;
@@ -10,7 +10,8 @@ use super::*;
 const MODULE: &[u8] = include_bytes!("../../../../../tests/golden/modules/stateful-1.0.0.wasm");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lane_that_takes_an_error_for_a_shutdown_is_reported_and_restarted() {
+async fn a_lane_that_takes_an_error_for_a_shutdown_is_reported_and_stops_its_deployment_for_a_restart()
+ {
     let directory = tempfile::tempdir().unwrap();
     let options = Options::new(Arc::new(MemoryStore::default()), directory.path().to_owned());
     let engine = Engine::open(Options { create_topics: true, ..options }).await.unwrap();
@@ -25,12 +26,13 @@ async fn a_lane_that_takes_an_error_for_a_shutdown_is_reported_and_restarted() {
     // Each invocation now fails as it would during a shutdown.
     engine.executor().supervisor.workers.close();
     send(&engine, "a").await;
-    let has_failed_again = async {
-        while !engine.status().await.panics.iter().any(|task| task.task == "lane" && task.count > 1)
-        {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+    let state = || engine.reports().describe(&"m".parse().unwrap()).unwrap().state;
+    let restarting = async {
+        while state() == DeploymentStatus::Running {
+            tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), has_failed_again).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), restarting).await.unwrap();
+    assert_eq!(engine.status().await.panics[0].task, "lane");
     engine.shutdown().await.unwrap();
 }

@@ -40,7 +40,7 @@ const CLEANUP_RECORDS_MAX: usize = 10_000;
 const STEPS_MAX: usize = 1024;
 
 impl Transactions {
-    /// Runs the background work for transactions until `stop` is canceled. Returns at once if
+    /// Runs the background work for transactions until `stop` is canceled. Does nothing if
     /// corruption may have lost some of their stored records.
     pub(crate) async fn maintain(self, stop: CancellationToken) {
         if self.db.quarantine.require_transactions().is_err() {

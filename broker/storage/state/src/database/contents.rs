@@ -29,7 +29,7 @@ const OFFSETS_INTERVAL: Duration = Duration::from_secs(5);
 type Offsets = BTreeMap<TopicName, BTreeMap<u32, Range<Offset>>>;
 
 /// Publishes this shard's contents whenever they change, and copies the controller shard's tokens,
-/// until `stop` is canceled. Returns at once in a standalone broker.
+/// until `stop` is canceled. Does nothing in a standalone broker.
 pub async fn run(db: Arc<Database>, stop: CancellationToken) {
     let Directory { shard, epoch, cluster, .. } = &db.directory;
     let Some(cluster) = cluster else { return stop.cancelled().await };

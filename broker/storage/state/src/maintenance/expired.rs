@@ -23,7 +23,6 @@ pub async fn run(db: Arc<Database>, interval: Duration, stop: CancellationToken)
         let wait = match deleted {
             Ok(deleted) if deleted >= EXPIRED_MAX => Duration::ZERO,
             Ok(_) => interval,
-
             Err(error) => {
                 tracing::warn!(%error, "failed to delete expired internal records; will retry");
                 interval

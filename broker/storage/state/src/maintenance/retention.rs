@@ -79,7 +79,6 @@ pub async fn run(
                     Ok(Pass::Complete) => continue,
                     Ok(Pass::Held) => {}
                     Ok(Pass::Partial) => wait = Duration::ZERO,
-
                     Err(error) => tracing::warn!(%error, "retention failed; will retry"),
                 }
                 complete_at = None;
