@@ -83,7 +83,9 @@ async fn a_reset_skips_no_record_that_arrives_during_its_confirmation() {
     assert!(read.contains("kept") && !read.contains("skipped"), "{read}");
 
     let reset = Form::open(&broker, "/groups/g", "Reset").await;
-    reset.with("to", "2020-01-31 14:02:09").follow(&broker).await;
+    let question = reset.with("to", "2020-01-31 14:02:09").submit(&broker).await;
+    Form::find(&question.body, "Confirm").follow(&broker).await;
+    assert!(broker.run("consume in --group g").await.ok().stdout.contains("skipped"));
 }
 
 #[tokio::test]
@@ -126,7 +128,8 @@ async fn each_field_accepts_its_placeholder() {
         assert!(!form.placeholders.is_empty(), "{path}");
         for (name, placeholder) in &form.placeholders {
             let response = form.with(name, placeholder).submit(&broker).await;
-            let is_accepted = response.status < 400 && !response.body.contains("role=\"alert\"");
+            let is_accepted =
+                response.status < 400 && !response.body.contains("bad\" role=\"alert\"");
             assert!(is_accepted, "{path}, {name}: {response:?}");
         }
     }

@@ -119,8 +119,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
     rows.extend(
         [queue_rows(), apply_rows(fixture), repair_rows(fixture).await].into_iter().flatten(),
     );
-    rows.extend(group_rows(&partition));
-    rows.extend(schedule_rows(fixture).await);
+    rows.extend(group_rows(&partition).into_iter().chain(schedule_rows(fixture).await));
     rows
 }
 

@@ -93,7 +93,7 @@ async fn the_start_of_a_version_is_its_oldest_record_in_any_shard() {
     let broker = &cluster.brokers[&0];
     broker.run("topic create in --partitions 2").await.ok();
     for partition in ["1", "0"] {
-        broker.logmill(&["produce", "in", "0 done", "--partition", partition]).await.ok();
+        broker.logmill(&["produce", "in", "0 none", "--partition", partition]).await.ok();
     }
     let flags = "--on in --from earliest";
     broker.deploy("m", World::Consumer, &guest("scripted").await, flags).await;

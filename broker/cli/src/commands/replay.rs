@@ -197,7 +197,8 @@ impl Commands {
                 return show(&mut session.output, &replay, usize::MAX);
             }
             Self::Confirm { replay, choices } => {
-                return repair::resume(&admin, &mut session.output, replay, choices).await;
+                return Box::pin(repair::resume(&admin, &mut session.output, replay, choices))
+                    .await;
             }
             Self::Pause { replay } => (replay, ReplayState::Paused),
             Self::Resume { replay } => (replay, ReplayState::Running),

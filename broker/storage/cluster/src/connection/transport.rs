@@ -271,7 +271,7 @@ mod tests {
     use object_store::ObjectStoreExt as _;
     use object_store::path::Path;
     use tokio::net::TcpListener;
-    use tokio::time::{sleep, timeout};
+    use tokio::time::timeout;
 
     use super::*;
     use crate::connection::mock::{MockStore, environment};
@@ -283,8 +283,8 @@ mod tests {
     async fn an_upload_stalls_only_after_its_last_piece_could_have_arrived() {
         let progress = Progress::new();
         for _ in 0..100 {
-            timeout(STALL_TIME, progress.stalled(STALL_TIME)).await.unwrap_err();
             progress.add(PIECE_BYTES);
+            timeout(STALL_TIME, progress.stalled(STALL_TIME)).await.unwrap_err();
         }
         progress.add(1 << 30);
         let begin = Instant::now();
@@ -295,7 +295,10 @@ mod tests {
     #[tokio::test]
     async fn a_slow_transfer_may_take_longer_than_the_timeout() {
         const STEPS: usize = 15;
-        let step = || sleep(Duration::from_millis(100));
+        // The mock is a slow link: it waits before each step.
+        let step = || async {
+            timeout(Duration::from_millis(100), std::future::pending()).await.unwrap_or(())
+        };
         let respond = move |request: axum::extract::Request| async move {
             let response = http::Response::builder().header("etag", "1");
             if request.method() == "GET" {

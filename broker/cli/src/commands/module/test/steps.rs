@@ -303,7 +303,10 @@ mod tests {
             (r#"{"respond":"*","status":42}"#, "got 42"),
             (r#"{"respond":"*","status":500,"error":"x"}"#, "has no `status`"),
             (r#"{"respond":"*","may_have_arrived":false}"#, "needs an `error`"),
-            (r#"{"respond":"*","headers":{"Content-Encoding":"br"},"body":"x"}"#, "the plain body"),
+            (
+                r#"{"respond":"*","headers":[["Content-Encoding","br"]],"body":"x"}"#,
+                "the plain body",
+            ),
             (r#"{"read_state":"k"}"#, "an object with `key`"),
             (r#"{"read_state":{"name":"k"}}"#, "unknown field `name`"),
             (r#"{"read_state":{"key":"k","prefix":""}}"#, "mutually exclusive"),
