@@ -53,7 +53,7 @@ impl StateTask {
     /// Creates the task, and configures the module states of `db` to keep their cache files in
     /// `dir` and their checkpoints in `objects`.
     ///
-    /// Call this function before any state is recovered, and then call [`run`](Self::run).
+    /// Call this function before any state is recovered, and then call [`start`](Self::start).
     pub fn new(
         db: Arc<Database>,
         objects: Arc<dyn Objects>,
