@@ -10,10 +10,10 @@ use super::*;
 const MODULE: &[u8] = include_bytes!("../../../../../tests/golden/modules/stateful-1.0.0.wasm");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lane_that_takes_an_error_for_a_shutdown_is_reported_and_stops_its_deployment_for_a_restart()
- {
+async fn a_lane_that_takes_an_error_for_a_shutdown_fails_like_one_that_panics() {
     let directory = tempfile::tempdir().unwrap();
-    let options = Options::new(Arc::new(MemoryStore::default()), directory.path().to_owned());
+    let log = JournalStore::new(Arc::new(FaultyStorage::new()), Settings::default());
+    let options = Options::new(Arc::new(log), directory.path().to_owned());
     let engine = Engine::open(Options { create_topics: true, ..options }).await.unwrap();
     let uploaded = engine.components().upload(Bytes::from_static(MODULE)).await.unwrap();
     let request = DeployRequest {
