@@ -138,7 +138,8 @@ fn a_failed_build_shows_cargos_errors() {
 }
 
 #[test]
-fn the_crate_types_of_a_library_do_not_affect_its_optimization() {
+#[ignore = "long"]
+fn long_running_the_crate_types_of_a_library_do_not_affect_its_optimization() {
     let manifests = [CDYLIB, "[lib]\ncrate-type = [\"cdylib\", \"rlib\"]", ""];
     let sizes = manifests.map(|manifest| {
         let dir = project("test-crate-types", CONSUMER, manifest);
@@ -246,7 +247,8 @@ fn words_of(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_component_is_built_from_its_own_directory() {
+#[ignore = "long"]
+fn long_running_a_component_is_built_from_its_own_directory() {
     let one = copy("test-copy-1", "one");
     let two = copy("test-copy-2", "two");
     for _ in 0..2 {
