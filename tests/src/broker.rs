@@ -188,6 +188,7 @@ impl Broker {
         if !setup.has_own_code_cache {
             command.env(caches::CODE_VARIABLE, caches::code());
         }
+        command.envs(crate::long_polls::requested());
         command.args(&setup.flags).envs(setup.variables.iter().cloned());
         if let Some(config) = &setup.config {
             let path = data.join("broker.toml");

@@ -1,4 +1,4 @@
-//! The mode in which each process of the tests reports the tasks that hold up its async thread.
+//! The mode in which each broker that a test starts reports the tasks that hold up its async thread.
 
 use std::fs::File;
 use std::io::Write as _;

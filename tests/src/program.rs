@@ -60,7 +60,6 @@ impl Program {
         // Otherwise the output would depend on the speed of the machine.
         command.env("LOGMILL_NO_PROGRESS", "1");
         command.env("XDG_CACHE_HOME", crate::caches::home());
-        command.envs(crate::long_polls::requested());
         // The tests must not find the user's own broker, so this can't be a directory.
         command.env("XDG_RUNTIME_DIR", "/dev/null").env_remove("RUST_BACKTRACE").kill_on_drop(true);
         command
