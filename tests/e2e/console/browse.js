@@ -228,8 +228,8 @@ async function act(page) {
   await click(page, "/replays?name=triage", "Replay", "has started");
 
   await click(page, "/dead-letters/triage", "Dry run", "has started");
-  // The page follows the replay without a reload.
-  await page.getByText("2 done", { exact: true }).waitFor();
+  // The page follows the replay without a reload. Its range includes the record before the first failure.
+  await page.getByText("3 done", { exact: true }).waitFor();
 
   await click(page, "/dead-letters/triage", "Preview repair", "has started");
   await page.getByText("dead letters: 2 closed").waitFor();
