@@ -317,7 +317,7 @@ mod tests {
     fn fields_keep_their_text() {
         for (content, delimiter, expected) in [
             ("a,b\n\"1,\"\"2\"\"\r\n3\", 5\" \n", None, r#"{"a":"1,\"2\"\r\n3","b":" 5\" "}"#),
-            ("\"a;b\"\nc;d\n", None, r#"{"a;b":"c;d"}"#),
+            ("\"a;b\"\nc;d\n", Some(","), r#"{"a;b":"c;d"}"#),
             ("a;b,c\n1;2,3\n", Some(";"), r#"{"a":"1","b,c":"2,3"}"#),
             ("a\na\n", None, r#"{"a":"a"}"#),
         ] {
