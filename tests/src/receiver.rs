@@ -97,7 +97,9 @@ impl Receiver {
 
     /// Starts a receiver at this address, for example to replace one that was killed.
     pub async fn start_at(address: SocketAddr, ledger: Ledger, decide: Arc<Decide>) -> Self {
-        Self::start_on(TcpListener::bind(address).await.unwrap(), ledger, decide)
+        // A process that another test is starting can hold a copy of the former socket for a moment.
+        let bind = async move || TcpListener::bind(address).await.ok();
+        Self::start_on(crate::until("the receiver's port is free", bind).await, ledger, decide)
     }
 
     /// Starts one on this listener.
