@@ -1306,12 +1306,13 @@ async fn long_running_a_plan_of_many_resources_leaves_the_async_thread_to_other_
         format!("[[topic]]\nname = \"t{n}\"\n[[binding]]\nname = \"b{n}\"\non = [\"t{n}\"]\nout = [\"all\"]\n")
     });
     let file = project.path().join("logmill.toml");
-    std::fs::write(&file, resources.collect::<String>() + "[[topic]]\nname = \"all\"\n").unwrap();
+    let head = "project = \"many\"\n[[topic]]\nname = \"all\"\n".to_owned();
+    std::fs::write(&file, head + &resources.collect::<String>()).unwrap();
 
     std::fs::write(reports.path(), "").unwrap();
     let before = logmill_tests::cpu_time(broker.id());
     let planned = broker.logmill(&["plan", project.path().to_str().unwrap()]).await;
-    assert!(planned.stdout.contains("b4999"), "{planned}");
+    assert!(planned.stdout.contains("10001 to create"), "{planned}");
     let total_ms = (logmill_tests::cpu_time(broker.id()) - before).as_millis();
 
     // Both are CPU times of this run, so their ratio does not depend on the machine.
