@@ -79,7 +79,8 @@ const EVENTS: [&str; 14] = [
 ];
 
 #[test]
-fn a_repaired_ledger_agrees_with_its_bank() {
+#[ignore = "long"]
+fn long_running_a_repaired_ledger_agrees_with_its_bank() {
     let report = cover("ledger", 3, &EVENTS, |seed, events| {
         drive(seed, if seed % 4 == 1 { SHARDS } else { 1 }, async |driver: &mut Driver| {
             // Spilling to the real disk is slow, so the seeds that always run do without it.

@@ -43,7 +43,8 @@ const BACKOFF_MS: u64 = 10;
 const MINUTE_MS: u64 = 60_000;
 
 #[test]
-fn one_repair_gives_a_pipeline_the_results_of_a_correct_run() {
+#[ignore = "long"]
+fn long_running_one_repair_gives_a_pipeline_the_results_of_a_correct_run() {
     let events = ["added", "retracted", "moved", "claims", "crash", "stopped", "wrong fix"];
     let report = cover("pipeline", 4, &events, |seed, events| {
         drive(seed, shards_for(seed), async |driver: &mut Driver| {

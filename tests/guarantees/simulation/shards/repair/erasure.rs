@@ -17,7 +17,8 @@ const TOPICS: [&str; 6] = ["in", REPAIRED, CORRECTIONS, "repaired.dlq", "repaire
 const STEP_MS: u64 = 50 * 60 * 1000;
 
 #[test]
-fn a_repair_across_an_erasure_gives_the_results_of_a_correct_run_with_that_erasure() {
+#[ignore = "long"]
+fn long_running_a_repair_across_an_erasure_gives_the_results_of_a_correct_run_with_that_erasure() {
     let report = cover("erasure", 4, &EVENTS, |seed, events| {
         drive(seed, if seed % 2 == 0 { 1 } else { SHARDS }, async |driver: &mut Driver| {
             let mut run = Box::pin(Run::start(driver, events, seed % 8 / 2 != 1)).await?;
