@@ -1,9 +1,9 @@
-//! Starts every task of the broker. The choice of the function declares what follows a failure.
+//! Starts the broker's async tasks. The choice of the function declares what follows a failure.
 //!
 //! | Function | For | After a panic |
 //! |---|---|---|
 //! | [`blocking`], [`offload`], [`on_thread`] | A step of the calling task that needs another thread | The panic continues in the caller |
-//! | [`spawn_awaited`], [`TaskSet::spawn`] | Work whose owner waits for its result | The owner gets [`TaskError::Panicked`] |
+//! | [`spawn_awaited`], [`TaskSet::spawn`], [`blocking_caught`] | Work whose owner waits for its result | The owner gets [`TaskError::Panicked`] |
 //! | [`spawn_expendable`] | Work that nothing else depends on | Only that work is lost |
 //! | [`TaskSupervisor::spawn_restarted`] | A loop that runs until it is stopped | It starts again, as it does if it returns early |
 //! | [`spawn_essential`], [`EssentialTasks::spawn`] | A loop without which a shard or the broker cannot run | The shard is closed, or the process exits |
@@ -26,7 +26,9 @@ mod supervisor;
 
 pub use essential::{EssentialTasks, spawn_essential};
 pub use long_polls::{LongPoll, report_long_polls};
-pub use offload::{Canceled, blocking, blocking_if, offload, offload_if, on_thread};
+pub use offload::{
+    Canceled, blocking, blocking_caught, blocking_if, offload, offload_if, on_thread,
+};
 pub use panics::{OnPanic, TaskError, catch};
 pub use spawn::{Task, TaskSet, spawn_awaited, spawn_expendable};
 pub use supervisor::{Failed, RecentFailure, TaskSupervisor};

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use tokio::sync::{Notify, oneshot};
 
-use crate::TaskFuture;
+use crate::{TaskError, TaskFuture, catch};
 
 /// The error for work that has not run to its end because nobody needs it any longer: the runtime is
 /// shutting down, or the task was aborted. It never stands for a failure.
@@ -32,6 +32,17 @@ where
             result => result.or(Err(Canceled)),
         }
     }
+}
+
+/// Runs `work` as [`blocking`] does, but returns its panic as an error, for a caller that can go on.
+///
+/// # Errors
+/// [`TaskError::Panicked`] with the name `task`, or [`Canceled`] if the runtime is shutting down.
+pub async fn blocking_caught<T: Send + 'static>(
+    task: &'static str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, TaskError> {
+    Ok(catch(task, blocking(work)).await??)
 }
 
 /// Runs `work` as [`blocking`] does if it `is_large`. Otherwise runs it in place, which saves two
@@ -114,7 +125,6 @@ impl Wake for Wakeup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{TaskError, catch};
 
     #[test]
     fn waiting_work_leaves_its_thread_to_the_work_that_it_waits_for() {
@@ -136,5 +146,6 @@ mod tests {
         assert_eq!(catch("lane", blocking(fail)).await, Err(panicked));
         assert_eq!(catch("lane", offload(Box::pin(async { fail() }))).await, Err(panicked));
         assert_eq!(catch("lane", on_thread("replay", fail).unwrap()).await, Err(panicked));
+        assert_eq!(blocking_caught("lane", fail).await, Err(panicked));
     }
 }

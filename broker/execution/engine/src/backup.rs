@@ -199,7 +199,7 @@ impl Backups {
 
         let (upload, cluster) = (Arc::clone(&job.upload), self.context.cluster);
         let Completed { generation, stored_bytes, pruned } =
-            blocking(move || upload.lock().finish(cluster, keep).map_err(failed)).await?;
+            run_step(move || upload.lock().finish(cluster, keep).map_err(failed)).await?;
         self.update_history(|history| history.complete(created)).await?;
         let pruned = pruned.unwrap_or_else(|error| {
             warnings.push(format!("earlier generations were not fully pruned: {error}"));
@@ -232,7 +232,7 @@ impl Backups {
         let history = self.history().await?.lock().clone();
         let (to, connect) = (to.clone(), self.context.options.connect);
         let data_dir = self.context.data_dir.clone();
-        let upload = blocking(move || {
+        let upload = run_step(move || {
             if let Location::Directory(path) = &to
                 && is_within(path, &data_dir)
             {
@@ -324,7 +324,7 @@ impl Job {
 
     async fn remove_scratch(&self) -> Result<(), Error> {
         let scratch = self.scratch.clone();
-        blocking(move || match std::fs::remove_dir_all(&scratch) {
+        run_step(move || match std::fs::remove_dir_all(&scratch) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(failed(format_args!("cannot remove {}: {error}", scratch.display())))
             }
@@ -372,12 +372,11 @@ fn is_within(path: &Path, directory: &Path) -> bool {
         .is_some_and(|(path, within)| path.starts_with(within))
 }
 
-async fn blocking<T: Send + 'static>(
+/// Runs a step of a backup on the blocking thread pool. A panic becomes the failure of that backup.
+async fn run_step<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    // As an error, a panic is recorded as the failure of the backup.
-    let finished = logmill_task::catch("backup", logmill_task::blocking(work)).await;
-    finished.map_err(StateError::from)?.map_err(StateError::from)?
+    logmill_task::blocking_caught("backup", work).await.map_err(StateError::from)?
 }
 
 /// Returns the error of a backup that has failed for this reason.

@@ -30,6 +30,7 @@ use bytes::Bytes;
 use logmill_log::Objects;
 use logmill_model::ModuleDigest;
 use logmill_state::module_objects::{DIRECTORY, digest_of, path};
+use logmill_task::blocking;
 use logmill_wasm::{Module, Origin, Runtime};
 use parking_lot::{Mutex, MutexGuard};
 use ring::digest::{SHA256, digest};
@@ -94,7 +95,7 @@ impl Modules {
             }
             modules.compile(Origin::Stored, digest, &bytes)
         };
-        blocking(compile).await?
+        blocking(compile).await.map_err(StateError::from)?
     }
 
     /// Whether [`get`](Self::get) finds a module's code in memory or on disk, and is therefore
@@ -136,14 +137,16 @@ impl Modules {
     /// its code. Also fails if it cannot be written, for example because the disk is full.
     pub async fn upload(self: &Arc<Self>, bytes: Bytes) -> Result<Module, Error> {
         let content = bytes.clone();
-        let digest = blocking(move || digest_of_bytes(&content)).await?;
+        let digest = blocking(move || digest_of_bytes(&content)).await.map_err(StateError::from)?;
         let is_stored = list(&*self.objects).await?.contains(&digest);
         let origin = if is_stored { Origin::Stored } else { Origin::New };
 
         // The grace period starts before the code is in the cache, or a sweep could remove it there.
         let earlier = self.undeployed.lock().await.insert(digest, Instant::now() + UPLOAD_KEPT);
         let (modules, content) = (Arc::clone(self), bytes.clone());
-        let compiled = blocking(move || modules.compile(origin, digest, &content)).await?;
+        let compiled = blocking(move || modules.compile(origin, digest, &content))
+            .await
+            .map_err(StateError::from)?;
         if compiled.is_ok() {
             self.keep(digest, bytes).await?;
         } else if earlier.is_none() {
@@ -205,13 +208,6 @@ pub async fn precompile(
     });
     modules.get(digest).await?;
     Ok(())
-}
-
-/// Runs `work` on a thread that may block.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Error> {
-    Ok(logmill_task::blocking(work).await.map_err(StateError::from)?)
 }
 
 /// Checks that these modules together use at most `bytes_max` bytes. Each counts as at least a

@@ -196,10 +196,8 @@ pub(crate) fn unique_name(prefix: impl Display) -> String {
 
 /// Runs work that uses the disk on the blocking thread pool. A panic becomes an error, since fjall
 /// reacts to some damage with one.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn with_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StateUnavailable> + Send + 'static,
 ) -> Result<T, StateUnavailable> {
-    let finished =
-        logmill_task::catch("cache of module state", logmill_task::blocking(work)).await?;
-    finished.map_err(TaskError::from)?
+    logmill_task::blocking_caught("cache of module state", work).await?
 }

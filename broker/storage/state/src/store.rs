@@ -22,8 +22,8 @@ use logmill_model::{
     Timestamp,
 };
 
-use crate::cache::blocking;
 use crate::cache::lane::KeyPresence;
+use crate::cache::with_disk;
 use crate::database::Database;
 use crate::internal::{StateKey, StateRecord};
 use crate::{Append, Commit, Error};
@@ -144,7 +144,7 @@ impl DeploymentState {
             }
             let reader = Arc::clone(&lane);
             let (derived, bytes) =
-                blocking(move || reader.derive(page, KeyPresence::Unknown)).await?;
+                with_disk(move || reader.derive(page, KeyPresence::Unknown)).await?;
             drop(writer);
 
             // If this future is dropped, or the commit's outcome is unknown, the log may have

@@ -18,6 +18,7 @@ use logmill_model::{
 };
 use logmill_state::database::{Database, Isolation, Reader};
 use logmill_state::views::erasures::ShowErased;
+use logmill_task::blocking;
 use logmill_wire::{CorrectedRead, CorrectedSnapshot};
 
 use super::{CorrectedRecord, CorrectionIndex, CorrectionIndexes, InsertionKey};
@@ -129,7 +130,7 @@ impl CorrectedReader {
     /// Fails if the index of corrections cannot be read.
     pub async fn position_after(&self, id: Offset) -> Result<CorrectedPosition, Error> {
         let index = Arc::clone(&self.index);
-        let corrected = blocking(move || index.get(id)).await?;
+        let corrected = blocking(move || index.get(id)).await.map_err(StateError::from)??;
         Ok(match corrected.and_then(|record| record.insertion()) {
             Some(key) => CorrectedPosition { offset: key.before(), insertion: key.next() },
             None => CorrectedPosition::before(Offset(id.0.saturating_add(1))),
@@ -184,6 +185,7 @@ impl CorrectedReader {
             Ok(merge.finish())
         })
         .await
+        .map_err(StateError::from)?
     }
 
     /// Fetches the index again if keys were erased since, because it has copies of their
@@ -246,12 +248,6 @@ async fn time_of_predecessor(
         Some(previous) => previous.envelope.append_ts.minus_ms(FORWARDING_MS_MAX),
         None => Timestamp::ZERO,
     })
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> Result<T, Error> {
-    logmill_task::blocking(work).await.map_err(StateError::from)?
 }
 
 /// One step of a read: merges some batches of the log with the corrections among them.

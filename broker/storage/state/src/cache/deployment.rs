@@ -31,7 +31,7 @@ use super::lane::{Lane, LaneState};
 use super::layer::Layer;
 use super::layers::Layers;
 use super::position::{Applied, Stamp, seal, source_of, words_of};
-use super::{Cache, FLUSHES, StateChanges, StateUnavailable, blocking};
+use super::{Cache, FLUSHES, StateChanges, StateUnavailable, with_disk};
 use crate::Error;
 
 /// How long a flush waits for the log to identify its position. After that, the files are written
@@ -420,7 +420,7 @@ impl DeploymentState {
 
     async fn spill_async(self: &Arc<Self>) -> Result<(), StateUnavailable> {
         let state = Arc::clone(self);
-        blocking(move || state.spill()).await
+        with_disk(move || state.spill()).await
     }
 
     /// Flushes a private state if memory is short. Blocks the thread.
@@ -448,7 +448,7 @@ impl DeploymentState {
         let Some(partition) = self.partition else { return Ok(self.spill_async().await?) };
         let state = Arc::clone(self);
         let shared = Arc::clone(&cache);
-        let prepared = blocking(move || state.prepare(&shared)).await;
+        let prepared = with_disk(move || state.prepare(&shared)).await;
         prepared.inspect_err(|error| self.invalidate(error))?;
 
         let flush = self.freeze();
@@ -459,7 +459,7 @@ impl DeploymentState {
         });
 
         let state = Arc::clone(self);
-        let ingested = blocking(move || state.ingest(&cache, flush, stamp)).await;
+        let ingested = with_disk(move || state.ingest(&cache, flush, stamp)).await;
         Ok(ingested.inspect_err(|error| self.invalidate(error))?)
     }
 
@@ -475,7 +475,7 @@ impl DeploymentState {
         if self.progress().has_tail {
             self.flush().await?;
         }
-        let removed = blocking(move || disk.remove_old_values()).await;
+        let removed = with_disk(move || disk.remove_old_values()).await;
         Ok(removed.inspect_err(|error| self.invalidate(error))?)
     }
 
@@ -583,7 +583,7 @@ impl DeploymentState {
     /// same deployment.
     pub(crate) async fn reset(self: &Arc<Self>, files: OnReset) -> Result<(), StateUnavailable> {
         let state = Arc::clone(self);
-        blocking(move || {
+        with_disk(move || {
             drop(state.take_contents());
             if files == OnReset::RemoveFiles
                 && !state.is_retired()

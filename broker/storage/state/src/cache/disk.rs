@@ -414,7 +414,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::cache::blocking;
+    use crate::cache::with_disk;
 
     const SOURCE: PartitionId = PartitionId::CATALOG;
     const VALUE: Bytes = Bytes::from_static(&[7; 1000]);
@@ -495,7 +495,7 @@ mod tests {
                 "{text}"
             );
         }
-        let failed = blocking::<()>(|| panic!("at path /data/cache")).await.unwrap_err();
+        let failed = with_disk::<()>(|| panic!("at path /data/cache")).await.unwrap_err();
         assert!(!failed.to_string().contains("/data"), "{failed}");
     }
 }

@@ -23,7 +23,7 @@ use metrics::counter;
 use crate::Error;
 use crate::cache::deployment::DeploymentState;
 use crate::cache::position::{Stamp, seal, source_of, unseal, words_of};
-use crate::cache::{Cache, DiskReads, StateUnavailable, blocking, unique_name};
+use crate::cache::{Cache, DiskReads, StateUnavailable, unique_name, with_disk};
 use crate::internal::{StateKey, StateRecord};
 
 pub(super) const WRITTEN: &str = "logmill_state_checkpoints_total";
@@ -95,7 +95,7 @@ pub(super) async fn write(
         let mut after = None::<Bytes>;
         loop {
             let lane = Arc::clone(&lane);
-            let page = blocking(move || {
+            let page = with_disk(move || {
                 let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 let index = StateKey::index_prefix(TimeDomain::ALL[0]);
                 let end = Bound::Excluded(&index[..1]);

@@ -18,7 +18,7 @@ use crate::cache::deployment::{DeploymentState, OnReset};
 use crate::cache::disk::Disk;
 use crate::cache::lane::KeyPresence;
 use crate::cache::position::unseal;
-use crate::cache::{Cache, Change, KEY_OVERHEAD_BYTES, StateUnavailable, blocking, cost};
+use crate::cache::{Cache, Change, KEY_OVERHEAD_BYTES, StateUnavailable, cost, with_disk};
 use crate::corrupt::ADVICE;
 use crate::database::Database;
 use crate::internal::StateRecord;
@@ -157,7 +157,7 @@ impl Loader {
     async fn load_cache(&self, cache: &Arc<Cache>) -> Result<bool, Error> {
         let shared = Arc::clone(cache);
         let prefix = self.state.prefix(cache);
-        let Some((disk, header)) = blocking(move || Disk::open(&shared, &prefix)).await? else {
+        let Some((disk, header)) = with_disk(move || Disk::open(&shared, &prefix)).await? else {
             return Ok(false);
         };
         let unusable = |reason: &'static str| Err(Error::from(StateUnavailable::new(reason)));
@@ -292,7 +292,7 @@ impl Loader {
         }
         let state = Arc::clone(&self.state);
         let only_lane = self.only_lane();
-        blocking(move || {
+        with_disk(move || {
             let mut lanes = BTreeMap::<PartitionId, Vec<Change>>::new();
             for StateRecord { source, key, value } in records {
                 if only_lane.is_none_or(|lane| lane == source) {

@@ -24,7 +24,7 @@ use super::recovery::REBUILDS;
 use crate::Error;
 use crate::cache::budget::StateBudget;
 use crate::cache::deployment::DeploymentState;
-use crate::cache::{Cache, FLUSHES, HITS, MISSES, StateUnavailable, blocking, disk, unique_name};
+use crate::cache::{Cache, FLUSHES, HITS, MISSES, StateUnavailable, disk, unique_name, with_disk};
 use crate::database::Database;
 
 /// How often the task checks whether a flush, a checkpoint or a sweep is due.
@@ -309,7 +309,7 @@ impl StateTask {
         }
 
         let task = self.clone();
-        blocking(move || {
+        with_disk(move || {
             // The catalog is read after each directory is found, so that it includes a deployment
             // that has just created its directory.
             let is_used = |prefix: &str| {
