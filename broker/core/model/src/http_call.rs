@@ -51,12 +51,6 @@ pub struct CallResponse {
 }
 
 impl CallResponse {
-    /// Returns whether this HTTP status alone makes the broker retry a call, instead of passing the
-    /// response to the handler.
-    pub fn is_retried(status: u16) -> bool {
-        matches!(status, 408 | 425 | 429) || !(200..500).contains(&status)
-    }
-
     /// Returns whether this HTTP status (4xx) shows that the receiver rejected the request, which
     /// therefore had no effect.
     pub fn is_rejection(status: u16) -> bool {

@@ -82,7 +82,11 @@ impl Outcome {
 /// Whether a response to the first try of a request is a temporary failure, so that the request is
 /// sent again and no handler gets the response.
 pub fn is_temporary(status: u16, has_retry_after: bool) -> bool {
-    CallResponse::is_retried(status) || (CallResponse::is_rejection(status) && has_retry_after)
+    match status {
+        408 | 425 | 429 => true,
+        400..=499 => has_retry_after,
+        _ => !(200..400).contains(&status),
+    }
 }
 
 impl HttpResponse {
