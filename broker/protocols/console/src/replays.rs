@@ -198,7 +198,13 @@ async fn show(
 
     let state = description.repair.iter().flat_map(|repair| &repair.state_examples);
     let state = state.map(StateRow::from).collect();
-    let deployment = broker.call(ops::ModuleDescribe { name: description.name.clone() }).await.ok();
+    let deployment = match broker.call(ops::ModuleDescribe { name: description.name.clone() }).await
+    {
+        Ok(deployment) => Some(deployment),
+        // The deployment is deleted, or the user may not see it.
+        Err(error) if error.status.is_client_error() => None,
+        Err(error) => return Err(error),
+    };
     let is_repaired = description.mode == ReplayMode::Repair && description.state.has_finished();
     let stages = if is_repaired { stages::rows(&*broker, &description).await? } else { Vec::new() };
 

@@ -72,9 +72,10 @@ async fn first_stage<'a>(
     repair: &'a ReplayDescription,
     repairs: &'a [ReplayDescription],
 ) -> Result<(&'a ReplayDescription, Vec<PipelineStage>), ErrorResponse> {
+    let candidates = if repair.is_later_stage { repairs } else { &[] };
     let mut names = BTreeSet::from([&repair.name]);
     let mut earlier = Vec::new();
-    for other in repairs.iter().rev().filter(|_| repair.is_later_stage) {
+    for other in candidates.iter().rev() {
         let is_first = !other.is_later_stage && other.state.has_finished();
         if is_first && other.created_ts <= repair.created_ts && names.insert(&other.name) {
             earlier.push(other);

@@ -156,7 +156,7 @@ impl RepairForm {
 
     /// Adds a button for a dry run. Unless the user `can_change` anything, that is the only one.
     pub(crate) fn with_dry_run(self, can_change: bool) -> Self {
-        Self { has_dry_run: true, button: self.button.filter(|_| can_change), ..self }
+        Self { has_dry_run: true, button: if can_change { self.button } else { None }, ..self }
     }
 
     /// Returns the proposed start, in the notation of `--from`.

@@ -194,7 +194,7 @@ impl RecordQuery {
                 rest = rest.with("after", stored.offset);
             }
 
-            let last = page.records.last().filter(|_| page.has_more);
+            let last = if page.has_more { page.records.last() } else { None };
             if is_single {
                 let next = last.map(|last| last.offset.to_string());
                 pager = address.continued("after", next, &Labels::PAGES);

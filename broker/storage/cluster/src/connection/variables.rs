@@ -124,8 +124,10 @@ impl Variables {
         let mut own = BTreeMap::new();
         for (full_name, value) in environment {
             let full_name = full_name.to_string_lossy();
-            let own_name = full_name.strip_prefix(REPOSITORY_PREFIX);
-            let own_name = own_name.filter(|_| purpose == Purpose::Repository);
+            let own_name = match purpose {
+                Purpose::Repository => full_name.strip_prefix(REPOSITORY_PREFIX),
+                Purpose::Cluster => None,
+            };
             let name = own_name.unwrap_or(&full_name);
             if !name.starts_with(provider.prefix()) || value.is_empty() {
                 continue;
