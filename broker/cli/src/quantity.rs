@@ -20,15 +20,6 @@ pub(crate) fn parse_rate(text: &str) -> Result<u64> {
     }
 }
 
-/// Formats a number of things: `1 batch`, `2 batches`, `3 records`.
-pub(crate) fn counted(count: impl Into<u64>, noun: &str) -> String {
-    let plural = if noun.ends_with("ch") { "es" } else { "s" };
-    match count.into() {
-        1 => format!("1 {noun}"),
-        count => format!("{count} {noun}{plural}"),
-    }
-}
-
 /// Formats a size with a binary unit, such as `1.5 MiB`.
 pub(crate) fn format_bytes(bytes: u64) -> String {
     bytesize::ByteSize::b(bytes).display().iec().to_string()

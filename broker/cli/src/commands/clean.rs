@@ -1,9 +1,10 @@
 //! `logmill clean`: removes deleted data from the disk or the bucket now.
 
 use anyhow::bail;
+use logmill_model::counted;
 use logmill_wire::CleanProgress;
 
-use crate::quantity::{counted, format_bytes, format_time};
+use crate::quantity::{format_bytes, format_time};
 use crate::{Result, Session, terminal};
 
 /// Has every shard complete a full pass, and shows the progress.

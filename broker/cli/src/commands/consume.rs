@@ -11,11 +11,10 @@ use std::time::{Duration, Instant};
 use logmill_client::{
     Client, ConsumedRecord, Error, ErrorCode, SubscribeOptions, Subscriber, UnevaluatedRecords,
 };
-use logmill_model::{DeploymentName, GroupName, Offset, StartPosition, TopicName};
+use logmill_model::{DeploymentName, GroupName, Offset, StartPosition, TopicName, counted};
 use tokio::time::{sleep, timeout};
 
 use crate::broker::Stop;
-use crate::quantity::counted;
 use crate::record_json::PositionedRecord;
 use crate::{Output, Result, Session, record_text, terminal, unknown_topic, usage};
 

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use logmill_client::Admin;
-use logmill_model::{TopicPattern, parse_key};
+use logmill_model::{TopicPattern, counted, parse_key};
 use logmill_wire::{
     ErasedModule, ErasedTopic, ErasureId, ErasurePhase, ErasureReport, ErasureRequest,
     ErasureStatus, ImpactKind, Mode, ops,
@@ -11,7 +11,7 @@ use logmill_wire::{
 
 use crate::confirm::{ConfirmFlag, with_new_impacts};
 use crate::output::row;
-use crate::quantity::{counted, format_time};
+use crate::quantity::format_time;
 use crate::{Output, Result, Session, terminal};
 
 /// Erase record keys, such as a customer's, from topics and from module state

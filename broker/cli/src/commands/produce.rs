@@ -7,7 +7,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use logmill_client::{Ack, Producer, ProducerOptions};
-use logmill_model::{DeliverAt, Header, Idempotency, Pointer, Record, TopicName, parse_binary_key};
+use logmill_model::{
+    DeliverAt, Header, Idempotency, Pointer, Record, TopicName, counted, parse_binary_key,
+};
 use logmill_wire::{ScheduleDescription, ScheduleRequest};
 use serde::Serialize;
 
@@ -16,7 +18,7 @@ use crate::codec::Codec;
 use crate::input::{Delimiter, Records};
 use crate::mapping::{LineFormat, Mapping};
 use crate::pointer_misses::MissedPointer;
-use crate::quantity::{counted, format_bytes, format_time, parse_assignment};
+use crate::quantity::{format_bytes, format_time, parse_assignment};
 use crate::{Result, Session, terminal, usage};
 use sending::send;
 pub(crate) use sending::{Sent, send_all};

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logmill_client::{Admin, Error};
-use logmill_model::{DeploymentName, RecordSource, StartPosition};
+use logmill_model::{DeploymentName, RecordSource, StartPosition, counted};
 use logmill_wire::{
     ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
     ReplayState,
@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::lane_flags::LaneFlags;
 use crate::output::row;
-use crate::quantity::{counted, format_duration, format_time, parse_rate};
+use crate::quantity::{format_duration, format_time, parse_rate};
 use crate::record_json::DifferenceJson;
 use crate::{Failure, Output, Result, Session, terminal};
 

@@ -10,12 +10,12 @@ use logmill_build::values::parse_byte_rate;
 use logmill_client::ops;
 use logmill_model::{
     DeploymentName, ForeignName, Grant, Quotas, Right, Rights, TokenDescription, TokenName,
-    TopicPattern,
+    TopicPattern, counted,
 };
 
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
-use crate::quantity::{counted, format_bytes, format_time, parse_bytes, parse_ms};
+use crate::quantity::{format_bytes, format_time, parse_bytes, parse_ms};
 use crate::{Result, Session, terminal};
 
 /// Create, alter, list and revoke access tokens

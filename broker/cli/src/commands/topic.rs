@@ -9,13 +9,13 @@ use clap::Subcommand;
 use itertools::Itertools as _;
 use logmill_build::project::settings::TopicPolicySettings;
 use logmill_model::{
-    LabelChange, PlacementRequest, Pointer, PolicyChange, TopicName, TopicPolicy, Update,
+    LabelChange, PlacementRequest, Pointer, PolicyChange, TopicName, TopicPolicy, Update, counted,
 };
 use logmill_wire::{Mode, PartitionDescription, TopicDescription, ops};
 
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
-use crate::quantity::{counted, format_bytes, format_time};
+use crate::quantity::{format_bytes, format_time};
 use crate::{Output, Result, Session, unknown_topic, usage};
 use kafka::KafkaFlags;
 use labels::LabelFlags;

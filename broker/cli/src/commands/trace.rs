@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashSet, VecDeque};
 use logmill_client::SubscribeOptions;
 use logmill_model::{
     DeathHistory, DeploymentKind, DeploymentName, FailureReason, Offset, StartPosition, TopicName,
+    counted,
 };
 use logmill_wire::{
     DeadLetterStatus, DecisionQuery, DeploymentDescription, Trace, TracedAttempt, TracedCopy,
@@ -16,7 +17,7 @@ use logmill_wire::{
 use serde_json::json;
 
 use crate::commands::deployment::logs;
-use crate::quantity::{counted, format_time};
+use crate::quantity::format_time;
 use crate::{Output, Result, Session, terminal, usage};
 
 /// Trace a record: each consumer's attempts and their outputs

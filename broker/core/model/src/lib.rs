@@ -153,7 +153,7 @@ pub use subscription::{
     FanOutSubscriber, FanOutSubscription, SubscriberEndpoint, SubscriberMessageType,
     SubscriberProtocol, SubscriberWebhook, SubscriptionState,
 };
-pub use text::{NotUtf8, decode_text, is_unsafe_to_display, shell_word, strip_bom};
+pub use text::{NotUtf8, counted, decode_text, is_unsafe_to_display, shell_word, strip_bom};
 pub use topic::{
     DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RecordSize, RetentionLimit,
     TopicLifetime, TopicPolicy,

@@ -1,4 +1,4 @@
-//! Decodes the text that users supply, and makes untrusted text safe to display.
+//! Decodes the text that users supply, and prepares text for display.
 //!
 //! Text must be UTF-8, with an optional byte order mark (BOM). Windows tools write both UTF-8 with
 //! a BOM and UTF-16. RFC 8259, section 8.1, lets a JSON parser ignore the former.
@@ -69,6 +69,15 @@ pub fn decode_text(mut bytes: Vec<u8>) -> io::Result<String> {
     let bom = bytes.len() - text.len();
     bytes.drain(..bom);
     String::from_utf8(bytes).map_err(|error| invalid(format!("it is not UTF-8 text: {error}")))
+}
+
+/// Formats a number of things: `1 batch`, `2 batches`, `3 records`.
+pub fn counted(count: impl Into<u64>, noun: &str) -> String {
+    let plural = if noun.ends_with("ch") { "es" } else { "s" };
+    match count.into() {
+        1 => format!("1 {noun}"),
+        count => format!("{count} {noun}{plural}"),
+    }
 }
 
 #[cfg(test)]

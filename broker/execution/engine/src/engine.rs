@@ -333,6 +333,7 @@ impl Engine {
         self.0.state_task.start(self.0.stop.token());
         let (executor, pauses) =
             (self.executor().clone(), Arc::new(tokio::sync::Mutex::new(pauses)));
+        // Canceled at any point: a shutdown may hold the lock that a pause needs.
         self.supervise_cancelable("pauses", move || {
             handle_pause_requests(executor.clone(), Arc::clone(&pauses))
         });

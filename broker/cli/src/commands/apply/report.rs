@@ -7,14 +7,13 @@
 
 use itertools::Itertools as _;
 use logmill_build::format_size;
-use logmill_model::{OutputGrant, Unrouted, format_duration};
+use logmill_model::{OutputGrant, Unrouted, counted, format_duration};
 use logmill_wire::{DeploymentStatus, SettingChange};
 use serde_json::{Value, json};
 
 use super::resources::Kind;
 use super::steps::{Action, Changes, Step};
 use crate::commands::replay;
-use crate::quantity::counted;
 use crate::{Output, Result};
 
 /// Prints the steps and their summary as text, and flushes the output. Prints nothing with

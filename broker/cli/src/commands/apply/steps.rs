@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use anyhow::bail;
 use logmill_client::{Error, ErrorCode};
-use logmill_model::{Owner, RouteTarget, Timestamp, TopicName, Update};
+use logmill_model::{Owner, RouteTarget, Timestamp, TopicName, Update, counted};
 use logmill_wire::{
     Change, ChangeReport, DeploymentDescription, DeploymentStatus, Impact, ReplayDescription, ops,
 };
@@ -17,7 +17,7 @@ use logmill_wire::{
 use super::resources::{Desired, Kind, Live, Resource};
 use crate::Result;
 use crate::confirm::with_new_impacts;
-use crate::quantity::{counted, format_time};
+use crate::quantity::format_time;
 
 /// The options that determine how a project is planned.
 #[derive(Debug, Clone, Copy, Default)]

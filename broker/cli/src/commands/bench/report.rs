@@ -3,7 +3,7 @@
 //! The *raw* disk and raw QUIC are baselines that are measured without a broker. They write or send
 //! *chunks*, each the size of one batch as it is sent and stored.
 
-use logmill_model::{StartPosition, as_ms};
+use logmill_model::{StartPosition, as_ms, counted};
 use serde::Serialize;
 
 use super::latency::{Percentiles, Tail};
@@ -14,7 +14,7 @@ use super::raw_disk::RawDisk;
 use super::raw_quic::RawQuic;
 use super::target::Target;
 use crate::output::row;
-use crate::quantity::{counted, format_bytes};
+use crate::quantity::format_bytes;
 use crate::{Output, Result};
 
 /// The kind of workload.

@@ -9,7 +9,7 @@ use std::fmt::Display;
 use itertools::Itertools as _;
 use logmill_model::{
     Counts, DeliverySpec, DeploymentKind, IdempotencyScope, OnFailure, Order, OutputGrant,
-    StreamSpec, Timestamp, World, format_duration,
+    StreamSpec, Timestamp, World, counted, format_duration,
 };
 use logmill_wire::{
     CallsDescription, DeploymentDescription, LaneDescription, RequestsDescription,
@@ -17,7 +17,7 @@ use logmill_wire::{
 };
 
 use crate::output::row;
-use crate::quantity::{counted, format_bytes, format_time};
+use crate::quantity::{format_bytes, format_time};
 use crate::{Output, Result, quantity};
 
 const COLUMNS: [&str; 8] =

@@ -13,7 +13,7 @@ use logmill_build::Project;
 use logmill_build::project::Declarations;
 use logmill_client::{Client, Error, ErrorCode};
 use logmill_engine::clock::Clock;
-use logmill_model::{DeploymentName, EnvironmentName, Timestamp};
+use logmill_model::{DeploymentName, EnvironmentName, Timestamp, counted};
 use logmill_task::TaskSet;
 use logmill_wire::BrokerStatus;
 use tokio::sync::mpsc;
@@ -26,7 +26,6 @@ use crate::commands::produce::{Sent, send_all};
 use crate::error::message;
 use crate::input::Records;
 use crate::project::{Builds, ProjectInput};
-use crate::quantity::counted;
 use crate::{Output, Result, Session, terminal};
 
 /// The maximum number of events that wait for the main loop.

@@ -8,10 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use logmill_model::{DeploymentName, FailureReason, LogLevel, cause_of};
+use logmill_model::{DeploymentName, FailureReason, LogLevel, cause_of, counted};
 use logmill_wire::{ModuleLogLine, TracedDecision, TracedVerdict};
-
-use crate::quantity::counted;
 
 /// The number of events of each kind that are printed in a burst.
 const SHOWN_PER_KIND: u64 = 3;

@@ -4,13 +4,13 @@ use std::collections::HashMap;
 
 use logmill_client::{ConsumedRecord, DeadLetterEntry};
 use logmill_model::{
-    CauseGroup, CauseGroups, DeadLetter, DeploymentName, HttpOutput, LaterFailure,
+    CauseGroup, CauseGroups, DeadLetter, DeploymentName, HttpOutput, LaterFailure, counted,
 };
 use logmill_wire::DeadLetterStatus;
 
 use super::selection::{Filter, Selection};
 use crate::output::row;
-use crate::quantity::{counted, format_time};
+use crate::quantity::format_time;
 use crate::record_json::PositionedRecord;
 use crate::{Output, Result, Session, record_text, terminal};
 

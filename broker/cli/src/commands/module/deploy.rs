@@ -14,7 +14,7 @@ use anyhow::bail;
 use logmill_build::Built;
 use logmill_build::project::Module;
 use logmill_client::{Admin, Error, ErrorCode};
-use logmill_model::{DeploymentName, StartPosition, TopicName};
+use logmill_model::{DeploymentName, StartPosition, TopicName, counted};
 use logmill_wire::{
     DeployRequest, Deployed, Impact, ReplayBaseline, ReplayDescription, ReplayRequest, ReplayState,
     SettingChange, ops,
@@ -24,7 +24,6 @@ use crate::commands::replay;
 use crate::confirm::ConfirmFlag;
 use crate::error::exit_code;
 use crate::project::{self, EnvironmentFlag};
-use crate::quantity::counted;
 use crate::terminal::{self, escaped};
 use crate::{Failure, Result, Session, usage};
 

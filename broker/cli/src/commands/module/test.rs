@@ -16,13 +16,13 @@ use anyhow::{Context as _, bail};
 use itertools::Itertools as _;
 use logmill_build::project::Module;
 use logmill_engine::{ModuleTest, TestedRecord, TestedTimer};
-use logmill_model::{FailureReason, HttpCall, HttpHeaderValue, TimeDomain, Timestamp};
+use logmill_model::{FailureReason, HttpCall, HttpHeaderValue, TimeDomain, Timestamp, counted};
 use logmill_wire::{BytesJson, StateJson, TracedVerdict};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::deploy::Flags;
-use crate::quantity::{counted, format_bytes};
+use crate::quantity::format_bytes;
 use crate::record_json::OutputJson;
 use crate::{Failure, Output, Result, Session, code_cache, project, terminal, usage};
 use run::{Instances, LineResult, Tested};

@@ -1,12 +1,11 @@
 //! `logmill queue release`: returns leased records to their queue.
 
 use logmill_client::Admin;
-use logmill_model::DeploymentName;
+use logmill_model::{DeploymentName, counted};
 use logmill_wire::{Disposition, LeaseId, Mode, ops};
 
 use super::{LeaseFlags, Leased};
 use crate::confirm::ConfirmFlag;
-use crate::quantity::counted;
 use crate::{Output, Result};
 
 /// Return leased records to the queue, without counting an attempt

@@ -293,7 +293,9 @@ impl Repairer<'_> {
         })?;
         // The preview has this warning too, but a prompt or a long list may have come after it.
         let warning = replay.repair.as_ref().and_then(RepairSummary::range_warning);
-        if let Some(warning) = warning.filter(|_| replay.choices.is_some()) {
+        if replay.choices.is_some()
+            && let Some(warning) = warning
+        {
             output.text(format_args!("but {warning}"))?;
         }
         output.flush()

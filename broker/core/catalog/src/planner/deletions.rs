@@ -9,7 +9,7 @@ use std::fmt::Display;
 use itertools::Itertools as _;
 use logmill_model::internal::{CatalogRecord, ResourceName, TopicRecord};
 use logmill_model::{
-    DeadLetterRoute, DeploymentName, ResourceKind, Right, TopicLifetime, TopicName, World,
+    DeadLetterRoute, DeploymentName, ResourceKind, Right, TopicLifetime, TopicName, World, counted,
 };
 use logmill_wire::{Impact, ImpactKind, ops};
 
@@ -313,9 +313,4 @@ pub fn processed_losses<'a>(
         )
     };
     removing.map(impact).collect()
-}
-
-/// Formats a count with its noun, such as `1 record` or `2 records`.
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

@@ -12,7 +12,7 @@ use std::io::{Read as _, Seek as _, Write as _};
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use logmill_client::{Admin, DeadLetterEdit, DeadLetterEntry, Error, ErrorCode, Offset};
-use logmill_model::{DeadLetter, FailureReason, HttpOutput, Record, World};
+use logmill_model::{DeadLetter, FailureReason, HttpOutput, Record, World, counted};
 use serde::Serialize;
 
 use super::program::{Program, Transformed};
@@ -20,7 +20,6 @@ use crate::commands::dlq::partial::{until_interrupted, with_progress};
 use crate::commands::dlq::selection::Selection;
 use crate::confirm::ConfirmFlag;
 use crate::json_diff::changed_fields;
-use crate::quantity::counted;
 use crate::{Output, Result, Session, record_text, terminal};
 
 /// The number of changed dead letters that the preview shows.

@@ -3,7 +3,7 @@
 //!
 //! A stage is *stale* while it lacks corrections of its sources.
 
-use logmill_model::{DeploymentName, named_enum};
+use logmill_model::{DeploymentName, counted, named_enum};
 
 use super::{PipelineStage, RepairSummary, ReplayDescription, StageInput, StageObstacle};
 use crate::{DeploymentDescription, DeploymentStatus};
@@ -251,10 +251,6 @@ fn describe_changes(summary: &RepairSummary) -> String {
     let parts =
         Vec::from_iter(parts.into_iter().filter(|(count, _)| *count > 0).map(|(_, text)| text));
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
-}
-
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]
