@@ -27,7 +27,7 @@ async fn promptly<T>(operation: &str, future: impl Future<Output = T>) -> T {
 /// Minimum duration of an attack.
 const ATTACK_TIME: Duration = Duration::from_secs(3);
 
-/// The broker's memory limit with default settings (`broker/docs/internals/memory.md`), in bytes.
+/// The broker's memory limit with default settings (`broker/internals/memory.md`), in bytes.
 const MEMORY_MAX: u64 = 900 << 20;
 
 /// Held during an attack. A broker shares the cores fairly among its own clients, but cannot

@@ -21,7 +21,7 @@ request certainly changed nothing.
 const MAPPINGS: &str = "
 ## Codes in other protocols
 
-This table shows how the [HTTP API](http-api.md), the [Kafka protocol](kafka.md) and the [SQS API](sqs.md) report each
+This table shows how the [HTTP API](http-api.md), the [Kafka protocol](../protocols/kafka.md) and the [SQS API](../protocols/sqs.md) report each
 code by default. A request may report a more specific error, and each protocol has errors of its own. The Kafka column
 applies to requests for topics; requests for groups use the matching group or coordinator error. Not every code can
 occur in every protocol.

@@ -55,7 +55,7 @@ fn the_limits_reference_is_up_to_date() {
         });
         page.table(["Limit", "Logmill", "Kafka", "RabbitMQ", "SQS and SNS"], cells);
     }
-    page.add("The pages of [Kafka](kafka.md), [AMQP](amqp.md), [SQS](sqs.md), [SNS](sns.md), [Pub/Sub](pubsub.md) and [Redis](redis.md) have the limits of those protocols.");
+    page.add("The pages of [Kafka](../protocols/kafka.md), [AMQP](../protocols/amqp.md), [SQS](../protocols/sqs.md), [SNS](../protocols/sns.md), [Pub/Sub](../protocols/pubsub.md) and [Redis](../protocols/redis.md) have the limits of those protocols.");
     page.check("limits.md");
 }
 

@@ -4,8 +4,6 @@ use super::markdown::{self, Renderer};
 use super::repository::{BOOK, Repository, TextFile};
 
 const SUMMARY: &str = "broker/docs/SUMMARY.md";
-/// The pages that may name the broker's source files.
-const FOR_CONTRIBUTORS: [&str; 2] = ["broker/docs/internals/", "broker/docs/decisions/"];
 
 pub(crate) fn broken(repository: &Repository) -> Vec<String> {
     let included = included_files(repository);
@@ -119,11 +117,8 @@ pub(crate) fn source_files(repository: &Repository) -> Vec<String> {
         };
         word.ends_with(".rs") && !is_common && repository.files.iter().any(is_named)
     };
-    let is_for_users = |file: &&TextFile| {
-        file.is_page() && !FOR_CONTRIBUTORS.iter().any(|start| file.path.starts_with(start))
-    };
     let mut violations = Vec::new();
-    for page in repository.files.iter().filter(is_for_users) {
+    for page in repository.files.iter().filter(|file| file.is_page()) {
         for (line, number) in page.text.lines().zip(1..) {
             let words = line.split(|c: char| !c.is_alphanumeric() && !"/._-".contains(c));
             for word in words.map(|word| word.trim_end_matches('.')).filter(is_source) {
@@ -167,9 +162,10 @@ fn broken_links_are_found() {
 #[test]
 fn unlisted_pages_and_source_files_are_found() {
     let files = vec![
-        TextFile::new(SUMMARY, "- [B](internals/b.md)"),
+        TextFile::new(SUMMARY, "- [B](b.md)"),
         TextFile::new("broker/docs/a.md", "`src/lib.rs`, docs.rs, and `log/src/lanes.rs`."),
-        TextFile::new("broker/docs/internals/b.md", "`lanes.rs`"),
+        TextFile::new("broker/docs/b.md", ""),
+        TextFile::new("broker/internals/c.md", "`lanes.rs`"),
         TextFile::new("broker/storage/log/src/lanes.rs", ""),
         TextFile::new("broker/storage/log/src/lib.rs", ""),
     ];

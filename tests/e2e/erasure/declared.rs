@@ -1,6 +1,6 @@
 //! Every internal topic and every kind of file declares how an erasure treats it.
 //!
-//! The declarations are the tables of `broker/docs/internals/erasure.md`. The other tests of erasure
+//! The declarations are the tables of `broker/internals/erasure.md`. The other tests of erasure
 //! pass all files and objects that they find to [`assert_declared`].
 
 use std::fs::File;
@@ -9,7 +9,7 @@ use flate2::read::GzDecoder;
 use logmill_tests::remains::Stored;
 use logmill_tests::repository;
 
-const PAGE: &str = "broker/docs/internals/erasure.md";
+const PAGE: &str = "broker/internals/erasure.md";
 /// The files that the test harness puts in a data directory.
 const HARNESS_FILES: [&str; 2] = ["broker.toml", logmill_tests::kill_at::ARMED];
 

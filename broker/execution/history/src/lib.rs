@@ -9,7 +9,7 @@
 //! - The [`corrected`] view of a topic shows its records with the corrections that repairs have
 //!   written.
 //!
-//! Start with [`replay`]. `broker/docs/internals/replay.md` follows one repair through the code.
+//! Start with [`replay`]. `broker/internals/replay.md` follows one repair through the code.
 
 #![forbid(unsafe_code)]
 

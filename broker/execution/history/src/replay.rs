@@ -31,7 +31,7 @@
 //! Routers and filters record no decisions. After the first step, `stateless` replays them.
 //!
 //! The internal topic `_replays` stores the definition, progress and results of a replay, so the
-//! replay resumes after a broker restart. `broker/docs/internals/replay.md` follows an example
+//! replay resumes after a broker restart. `broker/internals/replay.md` follows an example
 //! through all steps.
 
 mod amendments;

@@ -12,7 +12,7 @@
 //! # Add a provider
 //!
 //! Add a [`WebhookScheme`], a row in `signature/providers.rs`, the provider's example in
-//! `signature/tests.rs`, and its setup in `broker/docs/guides/http.md`.
+//! `signature/tests.rs`, and its setup in `broker/docs/protocols/http.md`.
 
 mod providers;
 mod slack;

@@ -16,7 +16,7 @@
 //! **Invariant.** Each step is idempotent, and its caller repeats it after a crash. From the first
 //! commit on, the shared reader omits the erased records.
 //!
-//! `broker/docs/internals/erasure.md` describes all parts of an erasure.
+//! `broker/internals/erasure.md` describes all parts of an erasure.
 
 mod search;
 mod survey;

@@ -7,7 +7,7 @@
 //!
 //! A [`DeploymentState`] is recovered from its cache, a checkpoint or the log, and hands out a
 //! [`LaneState`] for each lane. A [`StateTask`] writes caches and checkpoints in the background;
-//! without one, all state stays in memory. `broker/docs/internals/state.md` describes the design.
+//! without one, all state stays in memory. `broker/internals/state.md` describes the design.
 
 mod checkpoint;
 mod erased;

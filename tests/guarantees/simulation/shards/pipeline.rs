@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Each stage writes the topic of its name, and has a twin whose name begins with `twin-`. The numbers in this file are those
-//! of the invariants in `broker/docs/internals/replay.md`.
+//! of the invariants in `broker/internals/replay.md`.
 
 mod scripts;
 

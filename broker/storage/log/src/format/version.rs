@@ -2,7 +2,7 @@
 //!
 //! A broker reads every format from [`FORMAT_MIN`] on, and writes only [`FORMAT_VERSION`]. Since
 //! earlier brokers then no longer accept the data, an operator must agree to that *upgrade*.
-//! `broker/docs/internals/compatibility.md` has the rules for changing a format.
+//! `broker/internals/compatibility.md` has the rules for changing a format.
 
 use serde::Deserialize;
 
