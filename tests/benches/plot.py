@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Makes tests/benches/README.md and its plots of the points that `--bench scale` prints."""
+"""Rewrites the last section of tests/benches/README.md, and the plots, from the points that `--bench scale` prints."""
 
 import json
 import math
@@ -66,7 +66,7 @@ text = [f"Measured on {os.cpu_count()} cores ({processor()}) with {memory} GiB.\
 for name, curve in curves.items():
     file = f"{name.replace(' ', '-')}.svg"
     (HERE / file).write_text(plot(name, curve))
-    text += [f"### By {name}\n", f"![]({file})\n", f"| {name} | records/s | p99 |", "|---:|---:|---:|"]
+    text += [f"### By {name}\n", f"| {name} | records/s | p99 |", "|---:|---:|---:|"]
     for point in curve:
         p99 = f"{point['p99_us'] / 1000:.1f} ms" if point["p99_us"] else ""
         text.append(f"| {point['x']:,} | {point['records_per_s']:,.0f} | {p99} |")
