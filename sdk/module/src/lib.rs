@@ -1,5 +1,5 @@
-//! SDK for writing Logmill modules: components that run inside the broker. `README.md` is the guide
-//! for module authors.
+//! SDK for writing Logmill modules: components that run inside the broker. Its manual is
+//! `broker/docs/reference/module-sdk.md` in Logmill's repository.
 //!
 //! A module implements one or more of these traits, each exported by a macro:
 //!
@@ -97,7 +97,11 @@ pub mod testing;
 /// Runs the examples in the README.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
-mod book {}
+mod readme {}
+/// Runs the examples in the manual. Only Logmill's repository has that file.
+#[cfg(doctest)]
+#[doc = include_str!("../../../broker/docs/reference/module-sdk.md")]
+mod manual {}
 #[cfg(target_arch = "wasm32")]
 #[allow(missing_docs, unreachable_pub, unsafe_code, unused_qualifications, reason = "generated")]
 #[rustfmt::skip]

@@ -14,12 +14,11 @@ BLOCK = re.compile(r"(<!-- file: .* -->\n)?```python\n((?s:.*?))```")
 
 
 def write_samples(directory: Path) -> None:
-    """The README is one file. In the book, so is each block that imports the SDK, and its `app` is
-    the block before it. A block with a `file` directive is left to the test of its page.
+    """Each block that imports the SDK is a file, and its `app` is the block before it. A block with
+    a `file` directive is left to the test of its page.
     """
-    readme = BLOCK.findall((ROOT / "sdk/python/README.md").read_text(encoding="utf-8"))
-    (directory / "test_readme.py").write_text("\n".join(code for _, code in readme), "utf-8")
-    for page in [ROOT / "README.md", *(ROOT / "broker/docs").rglob("*.md")]:
+    readmes = [ROOT / "README.md", ROOT / "sdk/python/README.md"]
+    for page in [*readmes, *(ROOT / "broker/docs").rglob("*.md")]:
         text = page.read_text(encoding="utf-8")
         prefix = re.sub(r"\W", "_", f"test_{page.parent.name}_{page.stem}")
         previous = "app"
@@ -34,15 +33,17 @@ def write_samples(directory: Path) -> None:
 
 def test_the_samples_pass_mypy_and_their_tests(tmp_path: Path) -> None:
     write_samples(tmp_path)
-    assert list(tmp_path.glob("test_guides_modules_*.py"))
+    for page in ("python_README", "guides_modules", "reference_module_sdk"):
+        assert list(tmp_path.glob(f"test_{page}_*.py"))
     for command in (["mypy", "--strict", "."], ["pytest", "-q", "-W", "error"]):
         subprocess.run([sys.executable, "-m", *command], cwd=tmp_path, check=True)
 
 
 def test_the_api_reference_has_each_exported_name() -> None:
-    readme = (ROOT / "sdk/python/README.md").read_text(encoding="utf-8")
-    section = readme.split("\n## API reference\n")[1].split("\n## ")[0]
-    listed = set(re.findall(r"\w+", " ".join(re.findall(r"`(.+?)`", section))))
+    manual = (ROOT / "broker/docs/reference/module-sdk.md").read_text(encoding="utf-8")
+    section = manual.split("\n## API reference\n")[1].split("\n## ")[0]
+    tabs = "\n".join(re.findall(r'<div data-tab="Python">(.*?)</div>', section, re.DOTALL))
+    listed = set(re.findall(r"\w+", " ".join(re.findall(r"`(.+?)`", tabs))))
     exports = [
         (name, getattr(package, name))
         for package in (logmill, logmill.testing)

@@ -1,4 +1,7 @@
-/** Write Logmill modules in TypeScript or JavaScript. The package's README is the manual. */
+/**
+ * Write Logmill modules in TypeScript or JavaScript. The manual is
+ * `broker/docs/reference/module-sdk.md` in Logmill's repository.
+ */
 
 // The JavaScript engine of a component has no compiler, and implements iterators, `map` and `flat`
 // in JavaScript. So code that runs for each record loops with an index, and keeps its chains of

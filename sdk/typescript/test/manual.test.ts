@@ -8,8 +8,10 @@ const read = (path: string) => readFileSync(new URL(path, import.meta.url), "utf
 const words = (parts: string[] | null) => parts!.join(" ").match(/\w+/g)!;
 
 test("the API reference has each exported name", () => {
-  const section = read("../README.md").split("\n## API reference\n")[1]!.split("\n## ")[0]!;
-  const listed = new Set([...words(section.match(/`.+?`/g)), "type", "constructor"]);
+  const manual = read("../../../broker/docs/reference/module-sdk.md");
+  const section = manual.split("\n## API reference\n")[1]!.split("\n## ")[0]!;
+  const tabs = section.match(/<div data-tab="TypeScript">.*?<\/div>/gs)!.join("\n");
+  const listed = new Set([...words(tabs.match(/`.+?`/g)), "type", "constructor"]);
   // Types exist only in the sources.
   const exported = words((read("../src/index.ts") + read("../src/testing.ts")).match(/{[^}]*}/g));
   const members = Object.values({ ...sdk, ...testing }).flatMap((value) =>

@@ -34,6 +34,8 @@ for (const page of readdirSync(book, { recursive: true, encoding: "utf8" })) {
   if (page.endsWith(".md"))
     writeSamples(new URL(page, book), page.slice(0, -3).replace(/\W/g, "-"));
 }
-if (!readdirSync(samples).some((name) => name.startsWith("guides-modules-"))) {
-  throw new Error("found no samples in the book");
+for (const prefix of ["readme-", "guides-modules-", "reference-module-sdk-"]) {
+  if (!readdirSync(samples).some((name) => name.startsWith(prefix))) {
+    throw new Error(`found no samples named ${prefix}*`);
+  }
 }
