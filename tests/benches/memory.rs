@@ -23,7 +23,7 @@ const PROGRAM_BYTES: u64 = 10_000_000;
 /// Per partition, in the active file and the 16 files before it, which 2 GiB fill.
 const PARTITION_BYTES: u64 = 400 + 300 + 16 * 2 * 64;
 
-/// The memory documented in `broker/ARCHITECTURE.md`.
+/// The memory documented in `broker/internals/memory.md`.
 fn planned(batch_bytes: u64) -> u64 {
     let settings = Settings::default();
     let caches = (settings.tail_bytes + settings.points_cache_bytes) as u64;
