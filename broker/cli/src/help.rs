@@ -5,9 +5,12 @@ use std::fmt::Write as _;
 use clap::{Arg, Command};
 use itertools::Itertools as _;
 
-/// The number of a command's options that `-h` describes, taken in the order of their declaration.
-/// It only names the others.
+/// The number of a command's options that `-h` describes, taken in the order of their declaration,
+/// unless [`common_options`] chooses them.
 const SHORT_OPTIONS: usize = 6;
+
+/// The most options that `-h` names without describing them. If there are more, it counts them.
+const NAMED_OPTIONS_MAX: usize = 20;
 
 /// The headings of the top-level help, each with the commands that it lists. `-h` describes only
 /// the commands of the first group, and names the others.
@@ -49,17 +52,35 @@ pub(crate) fn arrange(root: Command) -> Command {
     shorten(root.help_template(template))
 }
 
-/// Makes `-h` of `command` and its subcommands describe only the first [`SHORT_OPTIONS`] options.
-/// The remaining and the global ones are named in one line.
+/// Returns the options of `command` that most users need, separated by spaces, or `None` if those
+/// are its first ones.
+fn common_options(command: &Command) -> Option<&'static str> {
+    match command.get_name() {
+        "serve" => {
+            Some("data listen http kafka store backup-to tls-cert tls-key token-file config")
+        }
+        "deploy" => Some("env on out config from max-attempts allow-http secret check-last yes"),
+        _ => None,
+    }
+}
+
+/// Makes `-h` of `command` and its subcommands describe only the options that most users need. For
+/// the remaining and the global ones, it refers to `--help`.
 fn shorten(command: Command) -> Command {
     let options = command.get_arguments().filter(|arg| !arg.is_hide_set() && !arg.is_positional());
     let (global, own): (Vec<_>, Vec<_>) = options.partition(|arg| arg.is_global_set());
-    let others = own.into_iter().skip(SHORT_OPTIONS).chain(global).filter_map(Arg::get_long);
-    let others = Vec::from_iter(others.map(str::to_owned));
+    let mut others = Vec::from_iter(own.into_iter().filter_map(Arg::get_long).map(str::to_owned));
+    match common_options(&command) {
+        Some(common) => others.retain(|name| !common.split(' ').any(|word| word == name.as_str())),
+        None => others = others.into_iter().skip(SHORT_OPTIONS).collect(),
+    }
+    others.extend(global.into_iter().filter_map(Arg::get_long).map(str::to_owned));
 
     let examples = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let short = if others.is_empty() {
         examples.clone()
+    } else if others.len() > NAMED_OPTIONS_MAX {
+        format!("--help describes {} more options.\n\n{examples}", others.len())
     } else {
         format!("More options, which --help describes: --{}\n\n{examples}", others.join(", --"))
     };
@@ -73,6 +94,50 @@ fn shorten(command: Command) -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns the command at `path`, such as `module deploy`.
+    fn find(path: &str) -> Command {
+        let mut root = crate::command().term_width(100);
+        root.build();
+        let found = path.split(' ').try_fold(&root, |parent, name| parent.find_subcommand(name));
+        found.unwrap().clone()
+    }
+
+    /// Returns the options without a short form that a help text describes.
+    fn described(help: &str) -> Vec<&str> {
+        let lines = help.lines().filter_map(|line| line.strip_prefix("      --"));
+        lines.filter_map(|line| line.split([' ', '[']).next()).collect()
+    }
+
+    #[test]
+    fn the_short_helps_of_serve_and_deploy_have_only_the_common_options() {
+        for (path, rare) in [("serve", "segment-bytes"), ("module deploy", "misplaced-keys")] {
+            let mut command = find(path);
+            let common = common_options(&command).unwrap();
+            let short = command.render_help().to_string();
+            assert_eq!(described(&short).join(" "), common);
+            assert!(short.contains("--help describes") && !short.contains(rare), "{short}");
+
+            let long = command.render_long_help().to_string();
+            let all = described(&long);
+            let mut names = command.get_arguments().filter(|arg| arg.get_short().is_none());
+            assert!(names.all(|arg| arg.get_long().is_none_or(|name| all.contains(&name))));
+        }
+    }
+
+    #[test]
+    fn the_help_of_a_shared_command_is_about_its_own_kind() {
+        const KINDS: [&str; 4] = ["module", "queue", "webhook", "binding"];
+        for (kind, verb) in KINDS.into_iter().cartesian_product(["describe", "pause", "resume"]) {
+            let mut command = find(&format!("{kind} {verb}"));
+            assert!(command.get_about().unwrap().to_string().contains(kind), "{kind} {verb}");
+
+            let help = command.render_long_help().to_string();
+            assert!(help.contains(&format!("Example:\n  logmill {kind} {verb} ")), "{help}");
+            assert!(KINDS.iter().all(|other| *other == kind || !help.contains(*other)), "{help}");
+            assert_eq!(help.contains("--skip-lost"), (kind, verb) == ("module", "resume"));
+        }
+    }
 
     #[test]
     fn each_command_is_in_one_group() {

@@ -11,6 +11,7 @@ use logmill_model::{
 use logmill_wire::DeployRequest;
 
 use crate::commands::deployment;
+use crate::commands::deployment::resume;
 use crate::commands::module::deploy::{deploy_confirmed, format_changes};
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
@@ -34,8 +35,27 @@ pub(crate) enum Commands {
     /// List bindings
     #[command(after_help = "Example:\n  logmill binding ls")]
     Ls,
-    #[command(flatten)]
-    Shared(deployment::Commands),
+    /// Show a binding's settings and state
+    #[command(after_help = "Example:\n  logmill binding describe eu-orders")]
+    Describe {
+        /// The binding
+        name: DeploymentName,
+    },
+    /// Pause a binding
+    ///
+    /// While it is paused, its sources reject new records, which would otherwise miss their copies.
+    #[command(after_help = "Example:\n  logmill binding pause eu-orders")]
+    Pause {
+        /// The binding
+        name: DeploymentName,
+    },
+    /// Resume a paused binding
+    #[command(
+        mut_arg("name", |arg| arg.help("The binding")),
+        mut_arg("skip_lost", |arg| arg.hide(true)),
+        after_help = "Example:\n  logmill binding resume eu-orders"
+    )]
+    Resume(resume::Args),
     /// Delete a binding, or a whole SNS subscription
     ///
     /// Its topics remain, unless it is the last binding of an auto-delete topic or of an `amq.*` exchange,
@@ -123,7 +143,9 @@ impl Commands {
                     row![binding.name, binding.state, on, conditions, to, unrouted, failures]
                 })
             }
-            Self::Shared(command) => command.run(session, Some(World::Binding)).await,
+            Self::Describe { name } => deployment::show(session, name, Some(World::Binding)).await,
+            Self::Pause { name } => deployment::pause(session, name, Some(World::Binding)).await,
+            Self::Resume(args) => args.run(session, Some(World::Binding)).await,
             Self::Delete { name, confirm } => {
                 deployment::delete(session, name, Some(World::Binding), confirm).await
             }

@@ -1,12 +1,12 @@
-//! The commands that all deployments share: modules, queues, webhooks and bindings.
+//! Runs the commands that all deployments share: modules, queues, webhooks and bindings.
 //!
-//! A deployment's *world* is its kind, and a *lane* processes one partition for it.
+//! Each kind declares these commands itself, because their help differs: for example, a paused
+//! queue lets records wait, and a paused binding rejects them.
 
 pub(crate) mod describe;
 pub(crate) mod logs;
-mod resume;
+pub(crate) mod resume;
 
-use clap::Subcommand;
 use logmill_client::Admin;
 use logmill_model::{DeploymentName, StartPosition, World};
 use logmill_wire::{DeploymentDescription, MovedLane, ResetRequest, ops};
@@ -15,47 +15,32 @@ use crate::confirm::ConfirmFlag;
 use crate::lane_flags::LaneFlags;
 use crate::{Output, Result, Session, usage};
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum Commands {
-    /// Show its settings, progress and counts
-    #[command(
-        after_help = "Example:\n  logmill module describe triage\n  logmill queue describe mails"
-    )]
-    Describe {
-        /// The deployment
-        name: DeploymentName,
-    },
-    /// Pause it
-    #[command(after_help = "Example:\n  logmill module pause triage\n  logmill queue pause mails")]
-    Pause {
-        /// The deployment
-        name: DeploymentName,
-    },
-    Resume(resume::Args),
+/// Prints the description of a deployment. With a `world`, fails unless it is of that kind.
+pub(super) async fn show(
+    session: &mut Session,
+    name: DeploymentName,
+    world: Option<World>,
+) -> Result<()> {
+    let admin = session.admin().await?;
+    if let Some(world) = world {
+        require(&admin, &name, world).await?;
+    }
+    describe::show(&mut session.output, &admin.deployment(name).await?)
 }
 
-impl Commands {
-    /// Runs the command. With a `world`, fails unless the deployment is of that kind.
-    pub(super) async fn run(self, session: &mut Session, world: Option<World>) -> Result<()> {
-        let admin = session.admin().await?;
-        let (Self::Describe { name }
-        | Self::Pause { name }
-        | Self::Resume(resume::Args { name, .. })) = &self;
-        if let Some(world) = world {
-            require(&admin, name, world).await?;
-        }
-        match self {
-            Self::Describe { name } => {
-                describe::show(&mut session.output, &admin.deployment(name).await?)
-            }
-            Self::Pause { name } => {
-                admin.pause(name.clone()).await?;
-                let paused = serde_json::json!({"paused": name});
-                session.output.show(&paused, format_args!("paused {name}"))
-            }
-            Self::Resume(args) => args.run(session).await,
-        }
+/// Pauses a deployment. With a `world`, fails unless it is of that kind.
+pub(super) async fn pause(
+    session: &mut Session,
+    name: DeploymentName,
+    world: Option<World>,
+) -> Result<()> {
+    let admin = session.admin().await?;
+    if let Some(world) = world {
+        require(&admin, &name, world).await?;
     }
+    admin.pause(name.clone()).await?;
+    let paused = serde_json::json!({"paused": name});
+    session.output.show(&paused, format_args!("paused {name}"))
 }
 
 /// Fails with a usage error, which names the right command, unless the deployment is of the kind

@@ -16,7 +16,7 @@ use logmill_model::{DeploymentName, LimitsChange};
 use logmill_wire::{Change, Mode, ops};
 
 use super::deployment;
-use super::deployment::{describe, logs};
+use super::deployment::{describe, logs, resume};
 use crate::confirm::ConfirmFlag;
 use crate::project;
 use crate::quantity::{format_bytes, parse_bytes, parse_ms};
@@ -39,8 +39,33 @@ pub(crate) enum Commands {
     /// List deployments
     #[command(after_help = "Example:\n  logmill module ls")]
     Ls,
-    #[command(flatten)]
-    Shared(deployment::Commands),
+    /// Show a module's settings, progress and counts
+    #[command(after_help = "Example:\n  logmill module describe triage")]
+    Describe {
+        /// The deployment
+        name: DeploymentName,
+    },
+    /// Pause a module
+    ///
+    /// The records of a paused consumer wait in their topics. While a router is paused, its sources reject
+    /// the records of producers. While a filter is paused, the reads that use it fail or wait.
+    #[command(after_help = "Example:\n  logmill module pause triage")]
+    Pause {
+        /// The deployment
+        name: DeploymentName,
+    },
+    /// Resume a module after a pause or a failure
+    ///
+    /// A lane is lost if retention removed its next record, of a source or a table. It stays halted until
+    /// you pass --skip-lost; other lanes continue. A lane that needs corrupt data stays halted until you
+    /// accept the loss with `logmill inspect repair`.
+    #[command(after_help = "Example:\n  logmill module resume triage\n  \
+        logmill module resume triage --skip-lost")]
+    Resume(resume::Args),
+    /// Show a module's log
+    ///
+    /// The broker keeps only the newest lines, and none across a restart.
+    #[command(after_help = "Example:\n  logmill module logs triage -f --level warn")]
     Logs(logs::Args),
     Reset(reset::Args),
     AdvanceWatermark(advance::Args),
@@ -128,7 +153,9 @@ impl Commands {
                 let deployments = session.admin().await?.deployments().await?;
                 describe::list(&mut session.output, &deployments)
             }
-            Self::Shared(command) => command.run(session, None).await,
+            Self::Describe { name } => deployment::show(session, name, None).await,
+            Self::Pause { name } => deployment::pause(session, name, None).await,
+            Self::Resume(args) => args.run(session, None).await,
             Self::Logs(args) => args.run(session).await,
             Self::AdvanceWatermark(args) => args.run(session).await,
             Self::Reset(args) => args.run(session).await,

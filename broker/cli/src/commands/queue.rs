@@ -18,7 +18,7 @@ use logmill_wire::{DeployRequest, Disposition, LeaseId, QueuePoll, SettleOutcome
 use serde::Serialize;
 
 use super::deployment;
-use super::deployment::{describe, logs};
+use super::deployment::{describe, logs, resume};
 use crate::commands::module::deploy::{deploy_confirmed, format_changes};
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
@@ -43,18 +43,48 @@ pub(crate) enum Commands {
     /// List queues
     #[command(after_help = "Example:\n  logmill queue ls")]
     Ls,
-    #[command(flatten)]
-    Shared(deployment::Commands),
+    /// Show a queue's settings, progress and counts
+    #[command(after_help = "Example:\n  logmill queue describe mails")]
+    Describe {
+        /// The queue
+        name: DeploymentName,
+    },
+    /// Pause a queue
+    ///
+    /// It leases no further records, and they wait in their topics. Workers can still settle the records
+    /// that they have.
+    #[command(after_help = "Example:\n  logmill queue pause mails")]
+    Pause {
+        /// The queue
+        name: DeploymentName,
+    },
+    /// Resume a paused queue
+    #[command(
+        mut_arg("name", |arg| arg.help("The queue")),
+        mut_arg("skip_lost", |arg| arg.hide(true)),
+        after_help = "Example:\n  logmill queue resume mails"
+    )]
+    Resume(resume::Args),
+    /// Show a queue's log, such as its failed attempts
+    ///
+    /// The broker keeps only the newest lines, and none across a restart.
+    #[command(
+        mut_arg("name", |arg| arg.help("The queue")),
+        after_help = "Example:\n  logmill queue logs mails -f"
+    )]
     Logs(logs::Args),
     /// List the leased records, with their workers, ages and attempts
     #[command(after_help = "Example:\n  logmill queue pending mails --min-age 5m")]
     Pending(Pending),
-    /// Move it to a position, to deliver records again or to skip them
+    /// Move a queue to a position, to deliver records again or to skip them
     ///
     /// Earlier records count as settled. All later ones are delivered, even if they were acknowledged,
     /// starting with attempt 1. Leases are revoked, pending retries are discarded, and redriven records
     /// become dead letters again. Records past their TTL expire instead of being delivered.
-    #[command(after_help = "Example:\n  logmill queue reset mails --to -15m --yes")]
+    #[command(
+        mut_arg("name", |arg| arg.help("The queue")),
+        after_help = "Example:\n  logmill queue reset mails --to -15m --yes"
+    )]
     Reset(deployment::Reset),
     /// Delete a queue, but not its topics, unless an AMQP client has declared it
     #[command(after_help = "Example:\n  logmill queue delete mails --yes")]
@@ -244,7 +274,9 @@ impl Commands {
                 output.show_lines(&deployed, format_args!("{verb} queue {queue}{changes}"))
             }
             Self::Ls => describe::list_queues(output, &admin.call_all(ops::QueueLs).await?),
-            Self::Shared(command) => command.run(session, Some(World::Queue)).await,
+            Self::Describe { name } => deployment::show(session, name, Some(World::Queue)).await,
+            Self::Pause { name } => deployment::pause(session, name, Some(World::Queue)).await,
+            Self::Resume(args) => args.run(session, Some(World::Queue)).await,
             Self::Delete { queue, confirm } => {
                 deployment::delete(session, queue, Some(World::Queue), confirm).await
             }

@@ -11,7 +11,7 @@ use logmill_wire::{
 };
 
 use crate::commands::deployment;
-use crate::commands::deployment::{describe, logs};
+use crate::commands::deployment::{describe, logs, resume};
 use crate::commands::module::deploy::format_changes;
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
@@ -31,11 +31,40 @@ pub(crate) enum Commands {
     /// List webhooks
     #[command(after_help = "Example:\n  logmill webhook ls")]
     Ls,
-    #[command(flatten)]
-    Shared(deployment::Commands),
+    /// Show a webhook's settings, progress and counts
+    #[command(after_help = "Example:\n  logmill webhook describe billing")]
+    Describe {
+        /// The webhook
+        name: DeploymentName,
+    },
+    /// Pause a webhook
+    ///
+    /// It starts no further requests, and its records wait in their topics.
+    #[command(after_help = "Example:\n  logmill webhook pause billing")]
+    Pause {
+        /// The webhook
+        name: DeploymentName,
+    },
+    /// Resume a paused webhook
+    #[command(
+        mut_arg("name", |arg| arg.help("The webhook")),
+        mut_arg("skip_lost", |arg| arg.hide(true)),
+        after_help = "Example:\n  logmill webhook resume billing"
+    )]
+    Resume(resume::Args),
+    /// Show a webhook's log, such as its failed requests
+    ///
+    /// The broker keeps only the newest lines, and none across a restart.
+    #[command(
+        mut_arg("name", |arg| arg.help("The webhook")),
+        after_help = "Example:\n  logmill webhook logs billing -f"
+    )]
     Logs(logs::Args),
-    /// Move it to a position, to send records again or to skip them
-    #[command(after_help = "Example:\n  logmill webhook reset billing --to -15m --yes")]
+    /// Move a webhook to a position, to send records again or to skip them
+    #[command(
+        mut_arg("name", |arg| arg.help("The webhook")),
+        after_help = "Example:\n  logmill webhook reset billing --to -15m --yes"
+    )]
     Reset(deployment::Reset),
     Alter(AlterArgs),
     /// Replace the secret of a webhook, and print the new one once
@@ -234,7 +263,9 @@ impl Commands {
                 ];
                 session.output.list(&webhooks, &columns, row)
             }
-            Self::Shared(command) => command.run(session, Some(World::Webhook)).await,
+            Self::Describe { name } => deployment::show(session, name, Some(World::Webhook)).await,
+            Self::Pause { name } => deployment::pause(session, name, Some(World::Webhook)).await,
+            Self::Resume(args) => args.run(session, Some(World::Webhook)).await,
             Self::Logs(args) => args.run(session).await,
             Self::Reset(reset) => {
                 deployment::require(&session.admin().await?, &reset.name, World::Webhook).await?;

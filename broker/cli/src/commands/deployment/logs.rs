@@ -17,9 +17,8 @@ const WAIT: Duration = Duration::from_secs(20);
 /// the log of a busy module never ends.
 const PAGES_MAX: usize = 100;
 
-/// Show its log since the broker started
+// The arguments of every `logs`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  logmill module logs triage -f --level warn")]
 pub(crate) struct Args {
     /// The deployment
     name: DeploymentName,

@@ -3,23 +3,18 @@
 //! A *lane* processes one partition for a deployment. It is *lost* if retention has removed its
 //! next record.
 
-use logmill_model::{DeploymentName, TopicName};
+use logmill_model::{DeploymentName, TopicName, World};
 use logmill_wire::{LaneDescription, LaneState, LostOffsets, SkippedLane, ops};
 use serde::Serialize;
 
 use crate::{Output, Result, Session};
 
-/// Resume it after a pause or a failure
-///
-/// A lane is lost if retention removed its next record, of a source or a table. It stays halted until
-/// you pass --skip-lost; other lanes continue. A lane that needs corrupt data stays halted until you
-/// accept the loss.
+// The arguments of every `resume`. Only a module has lost lanes, so the other kinds hide
+// `--skip-lost`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  logmill module resume triage\n  \
-    logmill module resume triage --skip-lost")]
 pub(crate) struct Args {
     /// The deployment
-    pub(crate) name: DeploymentName,
+    name: DeploymentName,
     /// Resume lost lanes at the first available record; skipped source records count as lost
     #[arg(long)]
     skip_lost: bool,
@@ -49,8 +44,12 @@ struct CorruptLane {
 }
 
 impl Args {
-    pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
+    /// Resumes the deployment. With a `world`, fails unless it is of that kind.
+    pub(crate) async fn run(self, session: &mut Session, world: Option<World>) -> Result<()> {
         let admin = session.admin().await?;
+        if let Some(world) = world {
+            super::require(&admin, &self.name, world).await?;
+        }
         let resume =
             ops::ModuleResume { name: self.name.clone(), skip_lost: self.skip_lost, owner: None };
         let skipped = admin.call(resume).await?.unwrap_or_default();
