@@ -188,32 +188,38 @@ fn windows_timeouts_and_joins() {
 
 #[test]
 #[ignore = "needs python"]
-fn migration_from_kafka() {
-    run_page("broker/docs/migration/kafka.md");
+fn protocol_kafka() {
+    run_page("broker/docs/protocols/kafka.md");
 }
 
 #[test]
 #[ignore = "needs python"]
-fn migration_from_rabbitmq() {
-    run_page("broker/docs/migration/rabbitmq.md");
+fn protocol_amqp() {
+    run_page("broker/docs/protocols/amqp.md");
 }
 
 #[test]
 #[ignore = "needs python"]
-fn migration_from_sqs_and_sns() {
-    run_page("broker/docs/migration/sqs-sns.md");
+fn protocol_sqs() {
+    run_page("broker/docs/protocols/sqs.md");
 }
 
 #[test]
 #[ignore = "needs python"]
-fn migration_from_redis_streams() {
-    run_page("broker/docs/migration/redis-streams.md");
+fn protocol_sns() {
+    run_page("broker/docs/protocols/sns.md");
 }
 
 #[test]
 #[ignore = "needs python"]
-fn migration_from_pubsub() {
-    run_page("broker/docs/migration/pubsub.md");
+fn protocol_redis() {
+    run_page("broker/docs/protocols/redis.md");
+}
+
+#[test]
+#[ignore = "needs python"]
+fn protocol_pubsub() {
+    run_page("broker/docs/protocols/pubsub.md");
 }
 
 /// The runner itself.
