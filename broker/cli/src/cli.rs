@@ -62,7 +62,7 @@ enum Commands {
     /// Produces the example's 329 deliveries for each of 20 repositories, including duplicates and
     /// malformed records. Kills and restarts the broker during processing. Then fixes a bug in the
     /// module, redrives the affected dead letters, and reads everything back. Fails unless every
-    /// input has exactly one outcome, in order.
+    /// input has exactly one outcome, in order. Finally, it repairs the module's earlier outputs.
     ///
     /// The compiled modules are part of this program, so the demo needs no compiler or network. Outside
     /// of a checkout, it saves their sources in the user's cache directory.

@@ -126,8 +126,8 @@ pub struct Config {
     /// Whether data of an earlier format is upgraded at startup. Earlier versions then cannot read it, so make a
     /// backup first. In a cluster, all other brokers must be stopped.
     pub upgrade_format: bool,
-    /// Whether deploys and Kafka clients create missing topics. If false, a deploy with a missing
-    /// source, output or dead-letter topic is rejected.
+    /// Whether deploys, shadow replays, and Kafka and Redis clients create missing topics. If false,
+    /// a deploy with a missing source, output or dead-letter topic is rejected.
     pub create_topics: bool,
     /// The partition count of a topic that a client creates by using it, or that a Kafka client
     /// creates without a count. Use the same value for all brokers of a cluster.

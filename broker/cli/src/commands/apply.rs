@@ -50,7 +50,8 @@ pub(crate) struct PlanArgs {
 ///
 /// Shows the plan, then applies it. Nothing changes unless the broker accepts the whole project and the
 /// destructive steps are confirmed. Resources are changed in place, so they keep their records, positions
-/// and secrets. A key that logmill.toml omits returns to its default. If interrupted, run it again.
+/// and secrets. A key that logmill.toml omits returns to its default, with a few exceptions such as
+/// `paused` and `labels`. If interrupted, run it again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill apply\n  logmill apply shop --env prod --prune --yes")]
 pub(crate) struct Args {

@@ -21,7 +21,7 @@ pub(crate) struct Args {
     /// Only entries up to this time: @TIME or -DURATION
     #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
     to: Option<Timestamp>,
-    /// Only entries of this token, or of `operator`
+    /// Only entries of the token or operator with this name; `operator` selects all operators
     #[arg(long, value_name = "NAME")]
     principal: Option<String>,
     /// Show the newest N matching entries, at most 10000

@@ -19,7 +19,9 @@ use crate::{Result, Session};
 
 /// Route records to additional topics by key, header or value
 ///
-/// Records are copied at produce time, and always remain in their source topic.
+/// A binding copies each matching record when it is written to a source topic. The source keeps the
+/// record too, unless it is route-only: such a topic stores nothing, so a record that no binding or
+/// router sends elsewhere is discarded. --unrouted refuse or --alternate prevents that.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
     logmill binding create eu-orders --on orders --out orders.eu --pattern '*.eu.#'")]
@@ -81,8 +83,8 @@ pub(crate) struct Create {
     out: Vec<TopicName>,
     #[command(flatten)]
     conditions: BindingConditions,
-    /// Policy for records that match no binding of their topic: keep them, or refuse the batch
-    /// [default: keep]
+    /// Policy for records that match no binding of their topic: keep them, or refuse the batch. With
+    /// keep, a route-only topic discards them [default: keep]
     #[arg(long, value_name = "keep|refuse", value_parser = parse_unrouted)]
     unrouted: Option<Unrouted>,
     /// Topic for records that match no binding of their topic; created if missing

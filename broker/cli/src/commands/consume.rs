@@ -30,9 +30,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Read a topic
 ///
-/// Records are ordered within a partition; partitions are interleaved. Topics with more than 256
-/// partitions are read one partition at a time. With --follow, partitions that are added to the
-/// topic are read from their first record.
+/// Records are ordered within a partition; partitions are interleaved. A topic with more than about
+/// 250 partitions is read in rounds, 64 partitions at a time. With --follow, partitions that are added
+/// to the topic are read from their first record.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill consume orders --from latest -f\n  \
     logmill consume orders --partition 0 --from 100 --to 200 -o json\n  \

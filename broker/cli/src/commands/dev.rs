@@ -27,11 +27,13 @@ const JOURNAL_FILE_BYTES: ByteSize = ByteSize::mib(32);
 
 /// Run a development broker, optionally with a project
 ///
-/// Runs the same broker as `serve`, on loopback, and creates topics on demand. Commands in this
-/// directory and below find it automatically. With DIR, it also applies that directory's logmill.toml
-/// like `logmill apply`, feeds the input once, and shows the logs and verdicts of the modules. Repeated
-/// lines are summarized; `logmill module logs` has all of them. It applies the project again when a file
-/// changes, also after an error. Type r and Enter to feed the input again; press Ctrl-C to stop.
+/// Runs the same broker as `serve`, on loopback. It creates topics on demand, and gives all rights to
+/// clients without a token. Commands in this directory and below find it automatically.
+///
+/// With DIR, it also applies that directory's logmill.toml like `logmill apply`, feeds the input once,
+/// and shows the logs and verdicts of the modules. Repeated lines are summarized;
+/// `logmill module logs` has all of them. It applies the project again when a file changes, also after
+/// an error. Type r and Enter to feed the input again; press Ctrl-C to stop.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dev\n  logmill dev examples/github-triage")]
 pub(crate) struct Args {

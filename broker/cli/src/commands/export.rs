@@ -35,8 +35,9 @@ const DEFAULT_PROJECT: &str = "exported";
 /// Print the broker's resources as a logmill.toml
 ///
 /// Includes the topics, modules, queues, bindings, webhooks, cron entries and tokens that the client
-/// may see, but no records, positions or secrets. `logmill apply` creates them on another broker. A
-/// secret becomes a reference to an environment variable.
+/// may see, but no records, positions or secrets. `logmill apply` creates them on another broker; for
+/// modules, it needs the components that --dir writes. A secret becomes a reference to an environment
+/// variable.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  logmill export\n  logmill export --dir shop --project shop\n  logmill export --rabbitmq definitions.json"

@@ -36,7 +36,7 @@ pub(crate) enum Commands {
     Check(check::Args),
     Test(test::Args),
     Deploy(Box<deploy::Args>),
-    /// List deployments
+    /// List all deployments: modules, queues, bindings and webhooks
     #[command(after_help = "Example:\n  logmill module ls")]
     Ls,
     /// Show a module's settings, progress and counts
@@ -130,8 +130,9 @@ pub(crate) enum Commands {
     State(state::Args),
     /// Delete a deployment with its cursors and state
     ///
-    /// Its topics remain, with the exceptions of `logmill binding delete`, `logmill queue delete`
-    /// and `logmill webhook delete`.
+    /// A module's sources, outputs and dead-letter topic remain; the topic of its timers is deleted.
+    /// For another kind of deployment, this acts like `logmill binding delete`, `logmill queue delete`
+    /// or `logmill webhook delete`.
     #[command(after_help = "Example:\n  logmill module delete triage --yes")]
     Delete {
         /// The deployment

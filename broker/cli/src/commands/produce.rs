@@ -62,7 +62,7 @@ pub(crate) struct Args {
         allow_hyphen_values = true
     )]
     idempotency_key: Option<String>,
-    /// Produce a tombstone, which deletes the key
+    /// Produce a record without a value, which deletes its key from a compacted topic
     #[arg(long, conflicts_with = "file")]
     tombstone: bool,
     /// Produce the records in this file; - reads stdin

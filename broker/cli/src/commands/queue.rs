@@ -29,7 +29,8 @@ use crate::{Output, Result, Session, record_text, terminal};
 /// Manage work queues, which deliver each record to one worker at a time
 ///
 /// A worker leases records and settles each one. If a lease expires, the record is redelivered to
-/// another worker. After its last attempt, it is dead-lettered (see `logmill dlq`).
+/// any worker. After its last attempt, it is dead-lettered (see `logmill dlq`), unless the queue drops
+/// or routes its failed records.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
     logmill queue create mails --on signups\n  \
@@ -86,7 +87,10 @@ pub(crate) enum Commands {
         after_help = "Example:\n  logmill queue reset mails --to -15m --yes"
     )]
     Reset(deployment::Reset),
-    /// Delete a queue, but not its topics, unless an AMQP client has declared it
+    /// Delete a queue
+    ///
+    /// Its topics remain. The exception is a temporary queue, or one that a client such as an AMQP or
+    /// SQS client has declared: the topic that was created for it may be deleted too, with its records.
     #[command(after_help = "Example:\n  logmill queue delete mails --yes")]
     Delete {
         /// The queue
@@ -109,8 +113,8 @@ pub(crate) enum Commands {
         /// Delay before the next attempt [default: the queue's backoff]
         #[arg(long, value_name = "D", value_parser = parse_ms)]
         delay: Option<u64>,
-        /// The reason
-        #[arg(long, value_name = "TEXT", default_value = "")]
+        /// The reason for the failure
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         reason: String,
     },
     /// Extend a record's lease
@@ -123,7 +127,9 @@ pub(crate) enum Commands {
         time: u64,
     },
     Release(release::Args),
-    /// Reject a record, which dead-letters it
+    /// Reject a record, so that it is not retried
+    ///
+    /// It becomes a dead letter, unless the queue drops or routes its failed records.
     #[command(after_help = "Example:\n  logmill queue reject mails LEASE 'no such user'")]
     Reject {
         #[command(flatten)]
@@ -137,7 +143,7 @@ pub(crate) enum Commands {
 pub(crate) struct Create {
     /// Name of the queue
     queue: DeploymentName,
-    /// Source topics; created if missing
+    /// Source topics, which a new queue requires; created if missing
     #[arg(long, num_args = 1.., value_name = "TOPIC")]
     on: Vec<TopicName>,
     #[command(flatten)]
@@ -178,7 +184,7 @@ pub(crate) struct Create {
 pub(crate) struct Receive {
     /// The queue
     queue: DeploymentName,
-    /// Maximum number of records
+    /// Maximum number of records, up to 100
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     max: u32,
     /// How long to wait for a record, at most 30s [default: do not wait]

@@ -42,7 +42,7 @@ pub(crate) enum Commands {
         /// Expire after this time, e.g. 30d
         #[arg(long, value_name = "D", value_parser = parse_ms)]
         expires: Option<u64>,
-        /// Also print an access key and secret key for SQS clients
+        /// Also print an access key and secret key for SQS and SNS clients
         #[arg(long)]
         aws: bool,
         /// Revoke the existing token of this name, and disconnect its clients

@@ -50,13 +50,13 @@ pub(crate) enum Commands {
         #[arg(long)]
         no_spread: bool,
     },
-    /// Change a topic's retention, or add partitions
+    /// Change a topic's settings, or add partitions
     ///
-    /// Only the given settings change. Records that exceed a new limit are removed within seconds,
-    /// which requires confirmation if there are any. `unlimited` removes a limit. Adding partitions
-    /// can move a key to a different partition, so it requires --yes if a module reading the topic
-    /// keeps state or relies on key order. Groups read new partitions immediately; producers and
-    /// other subscribers use them after reconnecting.
+    /// Only the given settings change. A lower retention limit needs confirmation, because the records
+    /// that exceed it are removed within seconds. `unlimited` removes a limit. Adding partitions can
+    /// move a key to a different partition, so it needs confirmation if the topic has records, or if a
+    /// deployment that reads it keeps state or relies on key order. Groups and subscribers that follow
+    /// the topic find new partitions by themselves; a producer uses them once it is reopened.
     #[command(after_help = "Example:\n  logmill topic alter orders --retention-time 7d --yes\n  \
         logmill topic alter orders --retention-time unlimited --retention-bytes 10GiB --yes\n  \
         logmill topic alter orders --partitions 8 --yes\n  \
@@ -101,6 +101,8 @@ pub(crate) enum Commands {
         topic: TopicName,
     },
     /// Delete a topic and its records
+    ///
+    /// Fails while a deployment uses the topic.
     #[command(after_help = "Example:\n  logmill topic delete orders --yes")]
     Delete {
         /// The topic

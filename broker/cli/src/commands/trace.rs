@@ -20,7 +20,7 @@ use crate::commands::deployment::logs;
 use crate::quantity::format_time;
 use crate::{Output, Result, Session, terminal, usage};
 
-/// Trace a record: each consumer's attempts and their outputs
+/// Trace a record: each deployment's attempts and their outputs
 ///
 /// Shows the records it was derived from, and follows its outputs and copies through other consumers
 /// and bindings. Also shows consumers that have not processed it yet. Consumer groups, routers

@@ -20,9 +20,11 @@ use crate::{Result, Session, usage};
 
 /// Deliver records to HTTP endpoints
 ///
-/// Each record is sent as the body of a POST request, signed according to Standard Webhooks, and
-/// retried until the receiver returns 2xx. `logmill dlq show NAME` lists rejected records; `logmill
-/// webhook logs NAME` shows why.
+/// Each record is sent as the body of a POST request, signed according to Standard Webhooks. A 2xx
+/// response ends its delivery. After a timeout, a failed connection, a redirect or a status such as 429
+/// or 503, the record is retried, and becomes a dead letter after --max-attempts failures. Most 4xx
+/// statuses make it a dead letter at once. `logmill dlq show NAME` lists the dead letters with their
+/// errors.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
     logmill webhook create billing --on orders --url https://example.com/hooks/orders")]
@@ -78,7 +80,10 @@ pub(crate) enum Commands {
         #[command(flatten)]
         changes: HeaderChanges,
     },
-    /// Delete a webhook and its cursors but not its topics, or a whole SNS subscription
+    /// Delete a webhook, or a whole SNS subscription
+    ///
+    /// Its cursors are deleted with it. Its topics remain, except for a dead-letter topic that was
+    /// created for the subscription.
     #[command(after_help = "Example:\n  logmill webhook delete billing --yes")]
     Delete {
         /// The webhook
@@ -115,7 +120,7 @@ impl HeaderChanges {
 pub(crate) struct CreateArgs {
     /// Name of the webhook
     name: DeploymentName,
-    /// Source topics
+    /// Source topics; created if missing
     #[arg(long, num_args = 1.., value_name = "TOPIC", required = true)]
     on: Vec<TopicName>,
     /// Destination URL
@@ -172,7 +177,7 @@ pub(crate) struct AlterArgs {
     /// Failed attempts before a record is dead-lettered
     #[arg(long, value_name = "N")]
     max_attempts: Option<u32>,
-    /// Delay before a retry
+    /// Delay before a retry: fixed:D, exp:D..D or list:D,D,…
     #[arg(long)]
     backoff: Option<Backoff>,
     #[command(flatten)]

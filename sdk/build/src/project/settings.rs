@@ -61,7 +61,10 @@ setting_group! {
         "max_attempts" max_attempts: Option<u32> as Option<Count>;
 
         /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Default: `"exp:100ms..30s"`.
-        #[arg(long, value_name = "BACKOFF", help = "Delay before a retry: fixed:D, exp:D..D or list:D,D,…")]
+        #[arg(
+            long, value_name = "BACKOFF",
+            help = "Delay before a retry: fixed:D, exp:D..D or list:D,D,… [default: exp:100ms..30s]",
+        )]
         "backoff" backoff: Option<Backoff>;
 
         /// With `"key"`, only one record of each key is leased at a time, in order. Default: `"none"`.
@@ -181,14 +184,17 @@ setting_group! {
         "from" from: Option<StartPosition>;
 
         /// The number of failed attempts before a record is dead-lettered. Consumers only. Default: `5`.
-        #[arg(long, value_name = "N", help = "Failed attempts before a record is dead-lettered. Consumers only")]
+        #[arg(
+            long, value_name = "N",
+            help = "Failed attempts before a record is dead-lettered [default: 5]. Consumers only",
+        )]
         "max_attempts" max_attempts: Option<u32>;
 
         /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Consumers only.
         /// Default: `"exp:100ms..30s"`.
         #[arg(
             long, value_name = "BACKOFF",
-            help = "Delay before a retry: fixed:D, exp:D..D or list:D,D,… Consumers only",
+            help = "Delay before a retry: fixed:D, exp:D..D or list:D,D,… [default: exp:100ms..30s]. Consumers only",
         )]
         "backoff" backoff: Option<Backoff>;
 
@@ -230,7 +236,7 @@ setting_group! {
         /// How long idempotency keys are kept, at most `"365d"`. Consumers only. Default: `"24h"`.
         #[arg(
             long = "idempotency-window", value_name = "D", value_parser = crate::parse_ms,
-            help = "How long idempotency keys are kept, e.g. 24h; at most 365d. Consumers only",
+            help = "How long idempotency keys are kept, at most 365d [default: 24h]. Consumers only",
         )]
         "idempotency_window" idempotency_window_ms: Option<u64> as Option<Millis>;
 
@@ -239,7 +245,7 @@ setting_group! {
         #[arg(
             long, value_name = "topic|key",
             help = "Which records share their idempotency keys: all, or those with the same record key, which \
-                lets a cluster spread the module. Consumers only [default: topic]",
+                lets a cluster spread the module [default: topic]. Consumers only",
         )]
         "idempotency_scope" idempotency_scope: Option<IdempotencyScope>;
 
@@ -356,21 +362,21 @@ setting_group! {
         /// The memory limit per instance. Default: `"64MiB"`.
         #[arg(
             long = "memory", value_name = "BYTES", value_parser = crate::parse_bytes,
-            help = "Memory limit per instance, e.g. 64MiB; it grows with inputs from 512 KiB",
+            help = "Memory limit per instance; it grows with inputs from 512 KiB [default: 64MiB]",
         )]
         "memory" memory_bytes: Option<u64> as Option<Size>;
 
         /// The time limit per call of the module. Default: `"1s"`.
         #[arg(
             long = "deadline", value_name = "D", value_parser = crate::parse_ms,
-            help = "Time limit per call, e.g. 1s; it grows with inputs from 512 KiB",
+            help = "Time limit per call; it grows with inputs from 512 KiB [default: 1s]",
         )]
         "deadline" deadline_ms: Option<u64> as Option<Millis>;
 
         /// The limit on module state per lane. A lane halts when it is reached. Consumers only. Default: `"8GiB"`.
         #[arg(
             long = "max-state", value_name = "BYTES", value_parser = crate::parse_bytes,
-            help = "Module state limit per lane, e.g. 64MiB; a lane halts when it is reached. Consumers only",
+            help = "Module state limit per lane; a lane halts when it is reached [default: 8GiB]. Consumers only",
         )]
         "max_state" max_state_bytes: Option<u64> as Option<Size>;
     }
@@ -392,12 +398,12 @@ setting_group! {
         "max_attempts" max_attempts: Option<u32>;
 
         /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Default: `"exp:1s..1h"`.
-        #[arg(long, help = "Delay before a retry [default: exp:1s..1h]")]
+        #[arg(long, help = "Delay before a retry: fixed:D, exp:D..D or list:D,D,… [default: exp:1s..1h]")]
         "backoff" backoff: Option<Backoff>;
 
         /// Whether a record that awaits a retry blocks its `"partition"` or only its `"key"`. Default: `"key"`.
         #[arg(
-            long, value_parser = values::parse_webhook_order,
+            long, value_name = "partition|key", value_parser = values::parse_webhook_order,
             help = "Ordering scope: a record awaiting retry blocks its partition, or only its key [default: \
                 key]",
         )]
@@ -533,7 +539,7 @@ setting_group! {
         /// Default: `"drop-oldest"`.
         #[arg(
             long, value_name = "drop-oldest|reject",
-            help = "When a partition reaches retention-bytes: drop-oldest, or reject new records",
+            help = "When a partition reaches --retention-bytes: drop-oldest, as at first, or reject new records",
         )]
         "on_full" on_full: Option<OnFull> as OmitDefault<OnFull>;
 
@@ -577,14 +583,15 @@ setting_group! {
         /// Does not deliver records that are older than this duration, such as `"10m"`. Default: `"unlimited"`.
         #[arg(
             long = "ttl", value_name = "D", value_parser = values::parse_time_limit, allow_hyphen_values = true,
-            help = "Do not deliver records older than this to modules, e.g. 10m; or `unlimited`",
+            help = "Do not deliver records older than this to modules, queues and webhooks, e.g. 10m; or \
+                `unlimited`",
         )]
         "ttl" ttl_ms: Option<RetentionLimit> as OmitDefault<TimeLimit>;
 
         /// The action for an expired record: `"drop"` or `"dead-letter"`. Default: `"drop"`.
         #[arg(
             long, value_name = "drop|dead-letter",
-            help = "Action for records older than the TTL: drop or dead-letter",
+            help = "Action for records older than --ttl: drop, as at first, or dead-letter",
         )]
         "on_expired" on_expired: Option<OnExpired> as OmitDefault<OnExpired>;
 

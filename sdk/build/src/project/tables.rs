@@ -334,7 +334,7 @@ table! {
         /// The duration after which the token expires, such as `"30d"`. It applies only when the token is created.
         /// Default: it never expires.
         "expires" expires_ms: Option<u64> as Option<Millis> = None;
-        /// Whether the token also has an access key and a secret key for SQS clients. They cannot be added to an
+        /// Whether the token also has an access key and a secret key for SQS and SNS clients. They cannot be added to an
         /// existing token. Default: `false`.
         "aws" aws: bool = false;
     }

@@ -34,9 +34,9 @@ const ROOM_WAIT: Duration = Duration::from_millis(100);
 
 /// Send dead letters back to their deployment
 ///
-/// The module receives the original record as a first attempt, before later unprocessed records
-/// with the same key. Each dead letter that exists when the command starts is redriven once. A
-/// paused deployment processes them once it is resumed.
+/// The deployment receives the original record as a first attempt. A module handles it before later
+/// unprocessed records with the same key. Each dead letter that exists when the command starts is
+/// redriven once. A paused deployment processes them once it is resumed.
 ///
 /// A dead letter whose record was processed again after a reset is superseded, and is purged
 /// instead. It is skipped and stays open if its record is still pending in the deployment, or if the

@@ -24,8 +24,8 @@ const CAUSES_SHOWN: usize = 20;
 
 /// Show a deployment's open dead letters, grouped by cause
 ///
-/// Prints a table of the causes, and three dead letters of each. Two dead letters have the same
-/// cause if their errors differ only in values, such as IDs and amounts.
+/// Prints a table of the 20 most frequent causes, and three dead letters of each. Two dead letters
+/// have the same cause if their errors differ only in values, such as IDs and amounts.
 ///
 /// With --cause, --key, --offset, --max or -o json, lists all selected dead letters instead. Long
 /// keys, headers and values are truncated; -o json prints them in full.

@@ -15,6 +15,9 @@ use crate::quantity::format_bytes;
 use crate::{Failure, Result, Session, code_cache};
 
 /// Check whether the broker would accept a module
+///
+/// Needs no broker, and checks the component but not the deployment's settings. Exits with 3 if the
+/// module would be rejected.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  logmill module check greeter\n  logmill module check greeter.wasm"

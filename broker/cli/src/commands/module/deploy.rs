@@ -37,8 +37,9 @@ const VALUE_CHARS_MAX: usize = 60;
 /// Settings come from flags, then logmill.toml, then the previous version, then the defaults.
 /// A setting that is removed from logmill.toml returns to its default.
 /// --config and --remove-config change single values; --on and --out replace the whole list. Deploying the
-/// same module with the same settings creates no new version. To also create the topics, queues and
-/// other resources of logmill.toml, use `logmill apply`.
+/// same module with the same settings creates no new version. A new version resumes a paused deployment,
+/// unless it is deployed with --paused. To also create the topics, queues and other resources of
+/// logmill.toml, use `logmill apply`.
 #[derive(Debug, clap::Args)]
 #[command(
     override_usage = "logmill module deploy [OPTIONS] [NAME] <DIR|FILE.wasm>",

@@ -11,7 +11,7 @@ use crate::quantity::parse_bytes;
 /// A flag for each field of [`Config`](logmill_server::Config), under its name.
 #[derive(Debug, clap::Args, Serialize)]
 pub(super) struct Flags {
-    /// Data directory; created if missing
+    /// Data directory, which every broker requires; created if missing
     #[arg(long, value_name = "D")]
     pub(super) data: Option<PathBuf>,
     /// Use a free loopback port for every listener without an explicit address
@@ -29,7 +29,8 @@ pub(super) struct Flags {
     /// QUIC address for clients; port 0 chooses a free port [default: 127.0.0.1:7460]
     #[arg(long, value_name = "A:P")]
     listen: Option<SocketAddr>,
-    /// HTTP address for the console, records, health checks and metrics [default: 127.0.0.1:7461]
+    /// Address for HTTP, SQS and SNS clients, the console, health checks and metrics
+    /// [default: 127.0.0.1:7461]
     #[arg(long, value_name = "A:P")]
     http: Option<SocketAddr>,
     /// Console access at the HTTP address [default: full locally, read-only remotely]
@@ -139,8 +140,8 @@ pub(super) struct Flags {
     /// without it. Further keys, one per line, only decrypt; see `logmill secrets`.
     #[arg(long, value_name = "FILE")]
     secrets_key: Option<PathBuf>,
-    /// Whether deploys and Kafka clients create missing topics; `produce` never does [default:
-    /// true]
+    /// Whether deploys, shadow replays, and Kafka and Redis clients create missing topics; `produce`
+    /// never does [default: true]
     #[arg(long, value_name = "true|false")]
     create_topics: Option<bool>,
     /// Partitions of a topic that a Kafka client creates without a count [default: 1]

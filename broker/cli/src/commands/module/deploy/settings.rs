@@ -24,8 +24,9 @@ pub(crate) struct Flags {
     /// Source topics; created if missing
     #[arg(long, num_args = 1.., value_name = "TOPIC")]
     pub(super) on: Vec<String>,
-    /// Output topic, optionally with the module's alias for it; created if missing, with as many
-    /// partitions as the largest source. Not for filters
+    /// Output topic, optionally with the module's alias for it
+    ///
+    /// It is created if missing, with as many partitions as the largest source. Not for filters.
     #[arg(long, value_name = "[ALIAS=]TOPIC")]
     out: Vec<OutputGrant>,
     /// Set a module configuration value, keeping the others
@@ -41,7 +42,8 @@ pub(crate) struct Flags {
     /// Host that the module may send HTTP requests to, by default on ports 80 and 443 only; may be repeated. Consumers only
     #[arg(long, value_name = "HOST[:PORT]")]
     allow_http: Vec<String>,
-    /// Allow these hosts to resolve to private, loopback and link-local addresses. Consumers only
+    /// Allow the hosts of --allow-http to resolve to private, loopback and link-local addresses.
+    /// Consumers only
     #[arg(long)]
     allow_private: bool,
     /// Secret for HTTP request headers: an environment variable or file on the broker's machine,
@@ -58,12 +60,16 @@ pub(crate) struct Flags {
     /// Note for `module versions`
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
-    /// First dry-run the new version on the records of this period, e.g. 1h, and try it on the current
-    /// state. If any outcome would change, show it and do not deploy. Consumers only
+    /// First dry-run the new version on the records of this period, e.g. 1h
+    ///
+    /// It is also tried on the current state. If any outcome would change, the command shows it and
+    /// does not deploy. Consumers only.
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     pub(super) check_last: Option<u64>,
+    /// Skip the confirmation
+    ///
     /// With --check-last, deploy even if outcomes change. Without it, deploy even if the change loses
-    /// module state, unprocessed records, idempotency keys or open dead letters, or halts a lane
+    /// module state, unprocessed records, idempotency keys or open dead letters, or halts a lane.
     #[arg(long)]
     pub(super) yes: bool,
     /// Policy for unrouted records: keep or refuse. Routers only
