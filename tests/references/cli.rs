@@ -9,8 +9,11 @@ const INTRODUCTION: &str = "
 # Command line
 
 This page lists every command of `logmill`. The same text is available offline with `--help`, as in
-`logmill topic create --help`. The [global options](#global-options), [exit codes](#exit-codes) and
-[environment variables](#environment-variables) apply to all commands.
+`logmill topic create --help`, and `-h` prints a summary with the most common options. The [glossary](glossary.md) defines
+the terms.
+
+The [global options](#global-options), [exit codes](#exit-codes) and [environment variables](#environment-variables) apply
+to all commands, except that `demo`, `dev`, `serve`, `inspect` and `completions` reject `--connect` and `--ca`.
 
 A duration is an integer with a unit, such as `250ms`, `30s`, `5m`, `1h` or `7d`. A size is a number of bytes, or a
 number with a unit, such as `64MiB` or `10MB`.
@@ -25,14 +28,14 @@ const CONVENTIONS: &str = "
 | 1 | The command failed. One line on stderr has the reason, and the name of the [error code](errors.md) if the broker returned one. |
 | 2 | The command line is invalid, or a destructive action was not confirmed. Outside a terminal, confirm it with `--yes`. |
 | 3 | The command ran, and its result is negative: for example, a test or a replay found differences, or `logmill plan` found changes. |
-| 4 | A repair has done what it can, but is incomplete. The command has listed what remains. |
+| 4 | A [repair](glossary.md#repair) has done what it can, but is incomplete. The command has listed what remains. |
 
 ## Environment variables
 
 | Variable | Effect |
 |---|---|
 | `LOGMILL_CONNECT` | The broker to connect to, if `--connect` is absent. |
-| `LOGMILL_TOKEN` | The token to authenticate with, if no connection file has one. |
+| `LOGMILL_TOKEN` | The [token](glossary.md#token) to authenticate with, if no [connection file](glossary.md#connection-file) has one. |
 | `LOGMILL_CA` | The PEM file of trusted certificate authorities, if `--ca` is absent. |
 | `LOGMILL_FINGERPRINT` | The SHA-256 fingerprint of a broker's self-signed certificate, if no connection file has one. |
 | `LOGMILL_SERVER_NAME` | The name to expect in the broker's certificate, if it differs from the host in `--connect`. |

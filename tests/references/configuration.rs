@@ -23,12 +23,11 @@ network_memory = "1GiB"
 ```
 
 The broker does not start if a value is invalid, or if a key or a `LOGMILL_` variable is unknown. Changing a setting
-requires a restart. Relative paths are resolved against the working directory. A duration is a string such as `"36h"` or `"7d"`.
-A size is a number of bytes, or a string
-with a unit, such as `"64MiB"` or `"10MB"`.
+requires a restart. Relative paths are resolved against the working directory. Durations and sizes are written as on the
+[command line](cli.md), and in the file as strings, such as `"36h"` or `"64MiB"`. A size may also be a number of bytes.
 
 For advice on choosing values, see [running in production](../operations/production.md) and
-[sizing](../operations/sizing.md).
+[sizing](../operations/sizing.md). The [glossary](glossary.md) defines the terms.
 "#;
 
 #[test]

@@ -14,8 +14,8 @@ on the message, which may change. Numbers are stable and never reused.
 
 ## Codes
 
-*Retry* means that the same request may succeed later, unchanged; retry it with a backoff. *No effect* means that the
-request certainly changed nothing.
+The column Retry says whether the same request may succeed later, unchanged; retry it with a
+[backoff](glossary.md#backoff). The column No effect says whether the request certainly changed nothing.
 ";
 
 const MAPPINGS: &str = "

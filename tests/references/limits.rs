@@ -15,15 +15,15 @@ such feature. The [glossary](glossary.md) defines the terms in the tables.
 
 ## Memory budgets
 
-The broker keeps some bookkeeping in memory that grows with traffic, such as the [idempotency keys](glossary.md#idempotency-key) by
-which it recognizes duplicates. Instead of limiting the number of such items, it gives each kind a *budget* in bytes. A topic,
-deployment or token that uses a part of a budget is a *holder*. All budgets follow the same rules:
+Some of the broker's bookkeeping grows with traffic, such as the [idempotency keys](glossary.md#idempotency-key) that it remembers.
+Instead of limiting the number of such items, it gives each kind a [budget](glossary.md#budget) in bytes. All budgets follow the same
+rules:
 
-- **No holder can exhaust a budget.** A holder's *share*, which is the most that it may use, is four fifths of the memory that all
-  other holders leave free.
-- **No tenant can exhaust a budget.** A *tenant* is a [token](../operations/access-control.md) that is restricted to some topics,
-  with all the holders that it can make grow. Together, they may use eight ninths of the memory that the others leave free. To keep
-  teams or customers from affecting one another, give each a token for its own topics.
+- **No topic, deployment or token can exhaust a budget.** The share of each such holder is four fifths of the memory that all other
+  holders leave free.
+- **No [tenant](glossary.md#tenant) can exhaust a budget.** Its token and all the holders that it can make grow may together use eight
+  ninths of the memory that the others leave free. To keep teams or customers from affecting one another, give each a
+  [token](../operations/access-control.md) for its own topics.
 - **A budget limits only new work.** When a holder has used its share, its clients wait or get a retryable error. Nothing that was
   acknowledged is lost, and a restart with a smaller budget discards nothing. But while more than the whole budget is in use, no
   holder can grow.

@@ -9,13 +9,14 @@ const INTRODUCTION: &str = "
 # Metrics
 
 A broker serves its metrics at `/metrics` on its HTTP address, in the text format of Prometheus. In a cluster, scrape
-every broker. [Running in production](../operations/production.md) describes alerts and a dashboard, and the
-[glossary](glossary.md) defines terms such as *lane*, *run* and *parked*.
+every broker. [Running in production](../operations/production.md) describes alerts and a dashboard. The glossary defines
+terms such as [lane](glossary.md#lane), [run](glossary.md#run) and [parked](glossary.md#parked).
 
 Counters and histograms restart at zero with the broker. A series with labels may be absent until its first event.
 
-Series that name a deployment, group or topic are returned only for a bearer token that may monitor the broker. Without
-one, `logmill_deployment_lag_seconds` is a single series with the maximum over all deployments.
+Series that name a deployment, group or topic are returned only for a bearer token that may
+[monitor](../operations/access-control.md#monitoring) the broker. Without one, `logmill_deployment_lag_seconds` is a
+single series with the maximum over all deployments.
 ";
 
 #[test]

@@ -9,9 +9,9 @@ use super::schema::{self, Key};
 const INTRODUCTION: &str = r#"
 # Project file
 
-`logmill.toml` declares the modules of a project and the resources that they need on a broker. This page lists its
-keys. The guides describe how to [write modules](../guides/modules.md) and how to
-[plan and apply a project](../guides/apply.md).
+`logmill.toml` declares the [modules](glossary.md#module) of a [project](glossary.md#project) and the
+[resources](glossary.md#resource) that they need on a broker. This page lists its keys. The guides describe how to
+[write modules](../guides/modules.md) and how to [plan and apply a project](../guides/apply.md).
 
 ```toml
 project = "shop"

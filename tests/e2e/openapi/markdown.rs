@@ -7,8 +7,8 @@ use super::{Operation, items, members, operations, text};
 const PREFACE: &str = "\
     <!-- Generated from the OpenAPI document by tests/e2e/openapi.rs. Do not edit. -->\n\n\
     This page is generated from the [OpenAPI 3.1 document](openapi.json), which every broker serves \
-    at `/openapi.json`. See also the [guide](../protocols/http.md), the [error codes](errors.md) and \
-    the [SQS API](../protocols/sqs.md).";
+    at `/openapi.json`. See also the [guide](../protocols/http.md), the [error codes](errors.md), the \
+    [SQS API](../protocols/sqs.md) and the [glossary](glossary.md).";
 
 /// The blocks of a page, such as headings, paragraphs and tables.
 #[derive(Default)]
