@@ -59,7 +59,9 @@ fn common_options(command: &Command) -> Option<&'static str> {
         "serve" => {
             Some("data listen http kafka store backup-to tls-cert tls-key token-file config")
         }
-        "deploy" => Some("env on out config from max-attempts allow-http secret check-last yes"),
+        "deploy" => {
+            Some("on out config from idempotency event-time allow-http secret check-last yes")
+        }
         _ => None,
     }
 }
@@ -115,7 +117,8 @@ mod tests {
             let mut command = find(path);
             let common = common_options(&command).unwrap();
             let short = command.render_help().to_string();
-            assert_eq!(described(&short).join(" "), common);
+            let sorted = |names: Vec<&str>| names.into_iter().sorted().join(" ");
+            assert_eq!(sorted(described(&short)), sorted(common.split(' ').collect()));
             assert!(short.contains("--help describes") && !short.contains(rare), "{short}");
 
             let long = command.render_long_help().to_string();

@@ -37,6 +37,12 @@ mod terminal;
 mod test_args;
 mod unknown_topic;
 
+/// Runs the examples in the manual of the module SDK. The SDK's own crate cannot, because projects
+/// get a copy of it without that page.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/reference/module-sdk.md")]
+mod manual {}
+
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::process::ExitCode;

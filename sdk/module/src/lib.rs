@@ -98,10 +98,6 @@ pub mod testing;
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 mod readme {}
-/// Runs the examples in the manual. Only Logmill's repository has that file.
-#[cfg(doctest)]
-#[doc = include_str!("../../../broker/docs/reference/module-sdk.md")]
-mod manual {}
 #[cfg(target_arch = "wasm32")]
 #[allow(missing_docs, unreachable_pub, unsafe_code, unused_qualifications, reason = "generated")]
 #[rustfmt::skip]

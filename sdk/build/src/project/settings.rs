@@ -539,7 +539,7 @@ setting_group! {
         /// Default: `"drop-oldest"`.
         #[arg(
             long, value_name = "drop-oldest|reject",
-            help = "When a partition reaches --retention-bytes: drop-oldest, as at first, or reject new records",
+            help = "When a partition reaches --retention-bytes: drop-oldest, as a new topic does, or reject new records",
         )]
         "on_full" on_full: Option<OnFull> as OmitDefault<OnFull>;
 
@@ -591,7 +591,7 @@ setting_group! {
         /// The action for an expired record: `"drop"` or `"dead-letter"`. Default: `"drop"`.
         #[arg(
             long, value_name = "drop|dead-letter",
-            help = "Action for records older than --ttl: drop, as at first, or dead-letter",
+            help = "Action for records older than --ttl: drop, as a new topic does, or dead-letter",
         )]
         "on_expired" on_expired: Option<OnExpired> as OmitDefault<OnExpired>;
 
