@@ -22,9 +22,7 @@ pub(super) async fn show(
     world: Option<World>,
 ) -> Result<()> {
     let admin = session.admin().await?;
-    if let Some(world) = world {
-        require(&admin, &name, world).await?;
-    }
+    require(&admin, &name, world).await?;
     describe::show(&mut session.output, &admin.deployment(name).await?)
 }
 
@@ -35,17 +33,20 @@ pub(super) async fn pause(
     world: Option<World>,
 ) -> Result<()> {
     let admin = session.admin().await?;
-    if let Some(world) = world {
-        require(&admin, &name, world).await?;
-    }
+    require(&admin, &name, world).await?;
     admin.pause(name.clone()).await?;
     let paused = serde_json::json!({"paused": name});
     session.output.show(&paused, format_args!("paused {name}"))
 }
 
 /// Fails with a usage error, which names the right command, unless the deployment is of the kind
-/// `expected`.
-pub(super) async fn require(admin: &Admin, name: &DeploymentName, expected: World) -> Result<()> {
+/// `expected`. With `None`, any kind will do.
+pub(super) async fn require(
+    admin: &Admin,
+    name: &DeploymentName,
+    expected: Option<World>,
+) -> Result<()> {
+    let Some(expected) = expected else { return Ok(()) };
     let DeploymentDescription { world, .. } = admin.deployment(name.clone()).await?;
     if world == expected {
         return Ok(());
@@ -63,9 +64,7 @@ pub(super) async fn delete(
     confirm: ConfirmFlag,
 ) -> Result<()> {
     let admin = session.admin().await?;
-    if let Some(world) = world {
-        require(&admin, &name, world).await?;
-    }
+    require(&admin, &name, world).await?;
     let delete = ops::ModuleDelete { name: name.clone(), owner: None, discards_messages: false };
     confirm.destroy(&admin, delete).await?;
     session.output.show(&serde_json::json!({"deleted": name}), format_args!("deleted {name}"))

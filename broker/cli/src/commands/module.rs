@@ -118,7 +118,7 @@ pub(crate) enum Commands {
         /// Memory limit per instance, e.g. 64MiB; it grows with inputs from 512 KiB
         #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
         memory: Option<u64>,
-        /// Time limit per call, e.g. 1s; it grows with inputs from 512 KiB
+        /// CPU time limit per invocation, e.g. 1s; it grows with inputs from 512 KiB
         #[arg(long, value_name = "D", value_parser = parse_ms)]
         deadline: Option<u64>,
         /// Module state limit per lane, e.g. 64MiB; a lane halts when it is reached. Consumers only

@@ -273,7 +273,8 @@ impl Commands {
             Self::Resume(args) => args.run(session, Some(World::Webhook)).await,
             Self::Logs(args) => args.run(session).await,
             Self::Reset(reset) => {
-                deployment::require(&session.admin().await?, &reset.name, World::Webhook).await?;
+                deployment::require(&session.admin().await?, &reset.name, Some(World::Webhook))
+                    .await?;
                 reset.run(session, deployment::Forget::default()).await
             }
             Self::Delete { name, confirm } => {

@@ -366,10 +366,10 @@ setting_group! {
         )]
         "memory" memory_bytes: Option<u64> as Option<Size>;
 
-        /// The time limit per call of the module. Default: `"1s"`.
+        /// The limit on the CPU time of one invocation of the module. Default: `"1s"`.
         #[arg(
             long = "deadline", value_name = "D", value_parser = crate::parse_ms,
-            help = "Time limit per call; it grows with inputs from 512 KiB [default: 1s]",
+            help = "CPU time limit per invocation; it grows with inputs from 512 KiB [default: 1s]",
         )]
         "deadline" deadline_ms: Option<u64> as Option<Millis>;
 

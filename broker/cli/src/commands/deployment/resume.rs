@@ -47,9 +47,7 @@ impl Args {
     /// Resumes the deployment. With a `world`, fails unless it is of that kind.
     pub(crate) async fn run(self, session: &mut Session, world: Option<World>) -> Result<()> {
         let admin = session.admin().await?;
-        if let Some(world) = world {
-            super::require(&admin, &self.name, world).await?;
-        }
+        super::require(&admin, &self.name, world).await?;
         let resume =
             ops::ModuleResume { name: self.name.clone(), skip_lost: self.skip_lost, owner: None };
         let skipped = admin.call(resume).await?.unwrap_or_default();
