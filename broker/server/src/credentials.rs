@@ -13,7 +13,7 @@ use logmill_engine::Cluster;
 use logmill_model::Timestamp;
 use logmill_quic::transport;
 use logmill_service::Service;
-use logmill_task::{Canceled, blocking, catch};
+use logmill_task::{TaskError, blocking_caught};
 use metrics::gauge;
 use parking_lot::Mutex;
 use quinn::Endpoint;
@@ -187,14 +187,12 @@ impl Reloader {
             }
 
             let reloader = Arc::clone(&self);
-            let failure =
-                match catch("certificate watch", blocking(move || reloader.reload_certificate()))
-                    .await
-                {
-                    Ok(Ok(reloaded)) => reloaded.err().map(|error| error.to_string()),
-                    Ok(Err(Canceled)) => return,
-                    Err(panicked) => Some(panicked.to_string()),
-                };
+            let reload = move || reloader.reload_certificate();
+            let failure = match blocking_caught("certificate watch", reload).await {
+                Ok(reloaded) => reloaded.err().map(|error| error.to_string()),
+                Err(TaskError::Canceled(_)) => return,
+                Err(panicked) => Some(panicked.to_string()),
+            };
             // A renewal writes two files, so a single poll may find that they do not match yet.
             if let Some(text) = &failure
                 && failure == previous_failure

@@ -44,7 +44,7 @@ pub(crate) fn duration(ms: &u64) -> String {
         seconds @ ..172_800 => (seconds / 3600, "hour"),
         seconds => (seconds / 86_400, "day"),
     };
-    format!("{number} {unit}{}", if number == 1 { "" } else { "s" })
+    logmill_model::counted(number, unit)
 }
 
 /// Formats how long before `now` a time was, as in `4 minutes ago`.
