@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Takes the two console screenshots of the README: the topology of the invoices example under load, and the preview of its repair.
+# Takes two screenshots of the console: the topology of the invoices example under load, and the preview of its repair.
 # Usage: tests/benches/pipeline-screenshots.sh, with logmill on PATH. Needs tests/tools/install.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."

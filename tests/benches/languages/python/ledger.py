@@ -1,4 +1,4 @@
-"""The README's ledger without its call. `tests/benches/speed.py` copies this into a new project."""
+"""A ledger of payments. `tests/benches/speed.py` copies this into a new project."""
 
 from logmill import Done, Message, Output, StreamModule, ValueState, Verdict
 
