@@ -29,7 +29,7 @@ partitions = "${ORDER_PARTITIONS:-16}"
 ```
 
 Most keys are the flags of the matching [command](cli.md), with underscores for hyphens, and take their values in the
-same notation. An unknown key is an error.
+same notation. An unknown key is an error. A key for consumers also applies to stream modules.
 
 - `[env.NAME.KIND.RESOURCE]` overrides keys of a resource when `--env NAME` selects that environment. Tables are merged
   by key, and arrays are replaced.

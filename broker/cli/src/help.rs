@@ -62,6 +62,11 @@ fn common_options(command: &Command) -> Option<&'static str> {
         "deploy" => {
             Some("on out config from idempotency event-time allow-http secret check-last yes")
         }
+        // `bench produce` has the same name, but no file.
+        "produce" if command.get_arguments().any(|arg| arg.get_long() == Some("file")) => {
+            Some("key header idempotency-key file format key-from")
+        }
+        "replay" => Some("from version apply admit-late refetch yes"),
         _ => None,
     }
 }
@@ -112,8 +117,13 @@ mod tests {
     }
 
     #[test]
-    fn the_short_helps_of_serve_and_deploy_have_only_the_common_options() {
-        for (path, rare) in [("serve", "segment-bytes"), ("module deploy", "misplaced-keys")] {
+    fn a_short_help_has_only_the_common_options() {
+        for (path, rare) in [
+            ("serve", "segment-bytes"),
+            ("module deploy", "misplaced-keys"),
+            ("produce", "--tombstone  "),
+            ("replay", "--shadow  "),
+        ] {
             let mut command = find(path);
             let common = common_options(&command).unwrap();
             let short = command.render_help().to_string();

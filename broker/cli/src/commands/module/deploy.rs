@@ -39,7 +39,7 @@ const VALUE_CHARS_MAX: usize = 60;
 /// --config and --remove-config change single values; --on and --out replace the whole list. Deploying the
 /// same module with the same settings creates no new version. A new version resumes a paused deployment,
 /// unless it is deployed with --paused. To also create the topics, queues and other resources of
-/// logmill.toml, use `logmill apply`.
+/// logmill.toml, use `logmill apply`. An option for consumers also applies to stream modules.
 #[derive(Debug, clap::Args)]
 #[command(
     override_usage = "logmill module deploy [OPTIONS] [NAME] <DIR|FILE.wasm>",
