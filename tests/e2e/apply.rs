@@ -1317,7 +1317,6 @@ async fn long_running_a_plan_of_many_resources_leaves_the_async_thread_to_other_
 
     // Both are CPU times of this run, so their ratio does not depend on the machine.
     let polls = std::fs::read_to_string(reports.path()).unwrap();
-    let longest_ms =
-        polls.lines().map(|line| line.split('\t').next().unwrap().parse().unwrap()).max();
-    assert!(longest_ms.unwrap_or(0_u128) * 30 < total_ms, "{total_ms} ms in total:\n{polls}");
+    let longest_ms = logmill_tests::long_polls::longest_ms(&polls);
+    assert!(longest_ms * 30 < total_ms, "{total_ms} ms in total:\n{polls}");
 }

@@ -6,7 +6,9 @@ mod payments;
 use std::time::Duration;
 
 use logmill_client::World;
-use logmill_tests::{Broker, Connector, Receiver, Reply, guest, metric, until};
+use logmill_tests::{
+    Broker, Connector, Receiver, Reply, Setup, cpu_time, guest, long_polls, metric, until,
+};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -218,6 +220,38 @@ async fn waiting_records_do_not_fill_a_small_state() {
     let padding = "x".repeat(20_000);
     pay(&broker, (0..100).map(|id| (format!("account-{id}"), format!("{id} 100 {padding}")))).await;
     assert_eq!(broker.settled("payer").await.counts.done, 100);
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn long_running_a_large_response_leaves_the_async_thread_to_other_clients() {
+    const SECRETS: [&str; 3] = ["first-secret", "second-secret", "third-secret"];
+    let row = format!("{{\"note\":\"100% \\\"sure\\\"\",\"name\":\"{}\"}},", "x".repeat(40));
+    let quote = row.repeat(15_000_000 / row.len()) + &SECRETS.concat();
+    let receiver = Receiver::start(move |request, _| match request.target.as_str() {
+        "GET /quote" => Reply::Status(200, "", quote.clone()),
+        _ => Reply::Status(200, "", "100".to_owned()),
+    })
+    .await;
+    let reports = tempfile::NamedTempFile::new().unwrap();
+    let variable = long_polls::variable(reports.path().to_str().unwrap(), 1);
+    let setup = Setup { variables: vec![variable], ..Setup::default() };
+    let broker = Broker::start_with(PROGRAM, setup).await;
+    let flags = SECRETS.map(|secret| {
+        format!("--secret {secret}=file:{}", broker.data().write_secret(secret, secret).display())
+    });
+    let flags = format!("--config quotes=yes --memory 256MiB --deadline 30s {}", flags.join(" "));
+    deploy(&broker, receiver.address, &flags).await;
+
+    std::fs::write(reports.path(), "").unwrap();
+    let before = cpu_time(broker.id());
+    pay_one(&broker, "1 100").await;
+    broker.described("payer", |found| found.counts.done == 1).await;
+    let total_ms = (cpu_time(broker.id()) - before).as_millis();
+
+    // Both are CPU times of this run, so their ratio does not depend on the machine.
+    let polls = std::fs::read_to_string(reports.path()).unwrap();
+    assert!(long_polls::longest_ms(&polls) * 50 < total_ms, "{total_ms} ms in total:\n{polls}");
 }
 
 #[tokio::test]

@@ -23,6 +23,13 @@ pub fn variable(file: &str, limit_ms: u64) -> (String, String) {
     (VARIABLE.to_owned(), format!("{limit_ms}\t{test}\t{file}"))
 }
 
+/// Returns the milliseconds of the longest poll in these reports, or 0 if there are none.
+#[must_use]
+pub fn longest_ms(reports: &str) -> u128 {
+    let polls = reports.lines().map(|line| line.split('\t').next().unwrap().parse().unwrap());
+    polls.max().unwrap_or(0)
+}
+
 /// Returns the [`variable`] if the user has asked for this mode.
 pub(crate) fn requested() -> Option<(String, String)> {
     let limit_ms = std::env::var(LIMIT_SETTING).map_or(LIMIT_MS, |ms| ms.parse().unwrap());

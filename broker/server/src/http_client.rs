@@ -11,16 +11,21 @@ use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use logmill_engine::{BodyCut, BoxError, HttpClient, HttpError, HttpRequest, HttpResponse};
 use logmill_model::Secret;
+use logmill_task::offload_while;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::CONTENT_LENGTH;
 use reqwest::redirect::Policy;
 use reqwest::{Client, ClientBuilder, Method, Request, Response};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-use crate::limits::{CONNECT_TIME_MAX, IDLE_CONNECTION_TIME, IDLE_CONNECTIONS_MAX};
+use crate::limits::{
+    BODY_INLINE_BYTES_MAX, CONNECT_TIME_MAX, IDLE_CONNECTION_TIME, IDLE_CONNECTIONS_MAX,
+};
 use crate::private_file;
 pub(crate) use proxy::Proxy;
 use proxy::ProxyClient;
@@ -80,46 +85,64 @@ impl Requests {
         }
 
         let pool = if allow_private { &self.private } else { &self.public };
-        let mut deadline = Instant::now() + time_max;
+        let deadline = Instant::now() + time_max;
         let mut outgoing = Request::new(method, url);
         *outgoing.headers_mut() = headers;
         *outgoing.body_mut() = Some(body.into());
-        let mut upstream = pool.execute(outgoing, deadline).await?;
-        let mut response = HttpResponse {
-            status: upstream.status().as_u16(),
-            headers: std::mem::take(upstream.headers_mut()),
-            ..HttpResponse::default()
-        };
+        let upstream = pool.execute(outgoing, deadline).await?;
 
-        let mut body = Vec::new();
-        let mut permit = None;
-        // The rest of a longer body is not read. A body that is cut off or times out is not an
-        // error, because the status has arrived.
-        response.cut = loop {
-            if body.len() > response_bytes_max {
-                break Some(BodyCut::TooLarge);
-            }
-            if let Some(large_bodies) = &large_bodies
-                && body.len() > HttpRequest::SMALL_BODY_BYTES
-                && permit.is_none()
-            {
-                // The wait for a permit does not count against the request's time limit.
-                let began = Instant::now();
-                permit = Some(large_bodies.acquire().await);
-                deadline += began.elapsed();
-            }
-            match timeout_at(deadline, upstream.chunk()).await {
-                Ok(Ok(Some(chunk))) => body.extend_from_slice(&chunk),
-                Ok(Ok(None)) => break None,
-                Ok(Err(_)) => break Some(BodyCut::Incomplete),
-                Err(_) => break Some(BodyCut::TimedOut),
-            }
-        };
-
-        body.truncate(response_bytes_max);
-        response.body = body.into();
-        Ok(response)
+        // A growing body is copied several times, which must not delay other connections.
+        let is_large = Arc::new(AtomicBool::new(false));
+        let reading =
+            read(upstream, deadline, response_bytes_max, large_bodies, Arc::clone(&is_large));
+        let reading = offload_while(move || is_large.load(Relaxed), Box::pin(reading));
+        reading.await.map_err(|canceled| HttpError::Failed(canceled.to_string()))
     }
+}
+
+/// Reads a response with up to `bytes_max` bytes of its body, and sets `is_large` once the body is.
+async fn read(
+    mut upstream: Response,
+    mut deadline: Instant,
+    bytes_max: usize,
+    large_bodies: Option<Arc<Semaphore>>,
+    is_large: Arc<AtomicBool>,
+) -> HttpResponse {
+    let mut response = HttpResponse {
+        status: upstream.status().as_u16(),
+        headers: std::mem::take(upstream.headers_mut()),
+        ..HttpResponse::default()
+    };
+
+    let mut body = Vec::new();
+    let mut permit = None;
+    // The rest of a longer body is not read. A body that is cut off or times out is not an
+    // error, because the status has arrived.
+    response.cut = loop {
+        if body.len() > bytes_max {
+            break Some(BodyCut::TooLarge);
+        }
+        if let Some(large_bodies) = &large_bodies
+            && body.len() > HttpRequest::SMALL_BODY_BYTES
+            && permit.is_none()
+        {
+            // The wait for a permit does not count against the request's time limit.
+            let began = Instant::now();
+            permit = Some(large_bodies.acquire().await);
+            deadline += began.elapsed();
+        }
+        is_large.store(body.len() > BODY_INLINE_BYTES_MAX, Relaxed);
+        match timeout_at(deadline, upstream.chunk()).await {
+            Ok(Ok(Some(chunk))) => body.extend_from_slice(&chunk),
+            Ok(Ok(None)) => break None,
+            Ok(Err(_)) => break Some(BodyCut::Incomplete),
+            Err(_) => break Some(BodyCut::TimedOut),
+        }
+    };
+
+    body.truncate(bytes_max);
+    response.body = body.into();
+    response
 }
 
 impl HttpClient for Requests {

@@ -54,6 +54,8 @@ const _: () = assert!(
 
 /// How long an outgoing HTTP request may take to connect.
 pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+/// The most bytes of a response's body that are collected on an async thread.
+pub(crate) const BODY_INLINE_BYTES_MAX: usize = 1 << 20;
 /// Maximum idle connections that outgoing HTTP requests keep to one host.
 pub(crate) const IDLE_CONNECTIONS_MAX: usize = 64;
 /// How long an idle connection of outgoing HTTP requests is kept.

@@ -27,7 +27,7 @@ mod supervisor;
 pub use essential::{EssentialTasks, spawn_essential};
 pub use long_polls::{LongPoll, report_long_polls};
 pub use offload::{
-    Canceled, blocking, blocking_caught, blocking_if, offload, offload_if, on_thread,
+    Canceled, blocking, blocking_caught, blocking_if, offload, offload_if, offload_while, on_thread,
 };
 pub use panics::{OnPanic, TaskError, catch};
 pub use spawn::{Task, TaskSet, spawn_awaited, spawn_expendable};

@@ -1,6 +1,7 @@
 //! Runs a step of a task on another thread, so that it delays no other task. A panic of the step
 //! continues in the task, as if the step had run there.
 
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -65,9 +66,28 @@ pub async fn blocking_if<T: Send + 'static>(
 ///
 /// # Errors
 /// [`Canceled`] if the runtime is shutting down.
-pub async fn offload<T: Send + 'static>(mut work: TaskFuture<'static, T>) -> Result<T, Canceled> {
+pub async fn offload<T: Send + 'static>(work: TaskFuture<'static, T>) -> Result<T, Canceled> {
+    offload_while(|| true, work).await
+}
+
+/// Runs `work` in the calling task, but as [`offload`] does for as long as it `is_large`. That is
+/// asked before each poll, so `work` must wait or yield between becoming large and computing.
+///
+/// # Errors
+/// [`Canceled`] if the runtime is shutting down.
+pub async fn offload_while<T: Send + 'static>(
+    is_large: impl Fn() -> bool,
+    mut work: TaskFuture<'static, T>,
+) -> Result<T, Canceled> {
     let wakeup = Arc::new(Wakeup::default());
     loop {
+        let in_place = poll_fn(|context| {
+            if is_large() { Poll::Ready(None) } else { work.as_mut().poll(context).map(Some) }
+        });
+        if let Some(result) = in_place.await {
+            return Ok(result);
+        }
+
         let waker = Waker::from(Arc::clone(&wakeup));
         let poll_once = move || (work.as_mut().poll(&mut Context::from_waker(&waker)), work);
         match blocking(poll_once).await? {
@@ -124,6 +144,8 @@ impl Wake for Wakeup {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
     use super::*;
 
     #[test]
@@ -135,6 +157,23 @@ mod tests {
             let (received, _) = tokio::join!(offload(Box::pin(receiver)), sending);
             assert_eq!(received, Ok(Ok(7)));
         });
+    }
+
+    #[tokio::test]
+    async fn work_leaves_the_async_thread_only_while_it_is_large() {
+        static IS_LARGE: AtomicBool = AtomicBool::new(false);
+        let async_thread = std::thread::current().id();
+        let work = async move {
+            let mut offloaded = Vec::new();
+            for is_large in [false, true, true, false] {
+                IS_LARGE.store(is_large, Relaxed);
+                tokio::task::yield_now().await;
+                offloaded.push(std::thread::current().id() != async_thread);
+            }
+            offloaded
+        };
+        let offloaded = offload_while(|| IS_LARGE.load(Relaxed), Box::pin(work)).await;
+        assert_eq!(offloaded, Ok(vec![false, true, true, false]));
     }
 
     #[tokio::test]

@@ -49,9 +49,11 @@ use logmill_model::{CommitClass, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::delivery::{ExpiryPolicy, InputOffset, LaneDelivery as _, align_keys};
 use logmill_state::store::LaneState;
+use logmill_task::offload_while;
 use logmill_wasm::Failure;
 use logmill_wire::LostOffsets;
 use tokio::sync::OwnedSemaphorePermit;
+use tracing::Instrument as _;
 
 use crate::lanes::stream::transit::Arrived;
 use crate::limits::DUE_RECORDS_MAX;
@@ -103,6 +105,8 @@ pub(crate) struct Lane {
     read_ahead: HashMap<usize, ReadAhead>,
     /// The last run, until its commit is proposed.
     unsent: Option<UnsentCommit>,
+    /// Each pending commit with large state changes holds a clone of this.
+    large_commits: Arc<()>,
     /// The maximum number of records in the next run. It is reduced when a run's outputs do not fit
     /// in one commit.
     records_max: usize,
@@ -167,6 +171,7 @@ impl Lane {
             must_replace_instance: false,
             read_ahead: HashMap::new(),
             unsent: None,
+            large_commits: Arc::default(),
             records_max: context.run_records,
             failed: None,
             poison: PoisonCheck::new(
@@ -199,7 +204,16 @@ impl Lane {
     }
 
     /// Runs until the lane is stopped, committing handled records before it returns.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(self) {
+        // Copying a large state change, such as an API's response, would delay all connections.
+        let large_commits = Arc::downgrade(&self.large_commits);
+        let has_large_commit = move || large_commits.strong_count() > 1;
+        let steps = Box::pin(self.run_steps().in_current_span());
+        // An error means that the runtime is shutting down.
+        offload_while(has_large_commit, steps).await.unwrap_or_default();
+    }
+
+    async fn run_steps(mut self) {
         if self.recover().await.is_continue() {
             while self.step().await.is_continue() {}
         }

@@ -104,6 +104,9 @@ pub(crate) const SEND_BYTES_PER_SECOND_MIN: usize = 128 << 10;
 pub(crate) const RESPONSE_QUOTED_BYTES_MAX: usize = 1024;
 /// The size of the largest HTTP response whose secrets are masked in an async task, in bytes.
 pub(crate) const RESPONSE_INLINE_BYTES_MAX: usize = 16 << 10;
+/// The most bytes of state changes that a lane copies into a commit, and from there into its state,
+/// on an async thread.
+pub(crate) const STATE_INLINE_BYTES_MAX: usize = 2 << 20;
 /// The maximum number of HTTP responses that a shard decompresses or masks on blocking threads at
 /// once.
 pub(crate) const RESPONSE_CLEANERS_MAX: usize = 4;

@@ -15,6 +15,7 @@
 //! anything else.
 
 use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
 
 use logmill_model::{CommitClass, FailureReason, LaneId, PartitionId, RecordBatch, TopicId};
 use logmill_state::delivery::DeliveryChanges;
@@ -29,7 +30,7 @@ use super::store::WriteSet;
 use super::{Flow, Interrupt, Lane};
 use crate::lanes::claims::HeldKeys;
 use crate::lanes::pipeline::{Completion, LaneCommit};
-use crate::limits::SHARED_RUN_TIME_MAX;
+use crate::limits::{SHARED_RUN_TIME_MAX, STATE_INLINE_BYTES_MAX};
 use crate::modules::pool::Urgency;
 use crate::rules::wait::is_permanent;
 
@@ -38,6 +39,8 @@ pub(super) struct UnsentCommit {
     result: RunResult,
     /// The cursor changes of the lane's first input, and of each other input that has any.
     cursors: Vec<(LaneId, DeliveryChanges)>,
+    /// A clone of [`Lane::large_commits`], if the state changes are large.
+    large: Option<Arc<()>>,
 }
 
 /// The data that a module's lane needs to handle the outcome of a commit that it has proposed.
@@ -49,6 +52,8 @@ pub(crate) struct InFlightCommit {
     /// The revision that the cursor of the lane's first partition has after the commit. That number
     /// grows with each commit of the cursor.
     revision: u64,
+    /// Keeps the lane off the async threads until this commit is applied.
+    _large: Option<Arc<()>>,
 }
 
 /// Locates the records that a commit appends to `_state`, whose offsets are known only once it is
@@ -70,6 +75,13 @@ impl Lane {
     /// unless the next run may start before it.
     pub(super) async fn commit(&mut self, mut result: RunResult) -> Flow {
         self.send_commit().await?;
+        let is_large = result.write_set.state.packed_bytes() > STATE_INLINE_BYTES_MAX;
+        let large = is_large.then(|| Arc::clone(&self.large_commits));
+        if is_large {
+            // The lane continues on a blocking thread.
+            tokio::task::yield_now().await;
+        }
+
         let may_run_ahead = self.may_run_ahead(&result);
         let blocker = result.blocker.take();
         self.store.ahead.push(&result.write_set.state, result.write_set.state_bytes);
@@ -85,7 +97,7 @@ impl Lane {
         let has_more = self.has_available();
         let was_long = result.times.run >= SHARED_RUN_TIME_MAX;
         self.urgency = if has_more && was_long { Urgency::Backlog } else { Urgency::Live };
-        self.unsent = Some(UnsentCommit { result, cursors });
+        self.unsent = Some(UnsentCommit { result, cursors, large });
         self.commits.set_backlog(has_more);
 
         if !may_run_ahead {
@@ -121,7 +133,7 @@ impl Lane {
     /// Builds and proposes the unsent commit, if there is one. Waits first while too many commits
     /// are in flight, and breaks if one of them is rejected.
     pub(super) async fn send_commit(&mut self) -> Flow {
-        let Some(UnsentCommit { mut result, cursors }) = self.unsent.take() else {
+        let Some(UnsentCommit { mut result, cursors, large }) = self.unsent.take() else {
             return Continue(());
         };
         while !self.commits.has_room() {
@@ -137,7 +149,8 @@ impl Lane {
             appends.iter().position(|append| append.partition.topic == TopicId::STATE);
         let records = result.write_set.state.logged().count() as u64;
         let logged_state = first_append.map(|first_append| LoggedState { first_append, records });
-        let payload = InFlightCommit { class: *class, logged_state, result, revision };
+        let payload =
+            InFlightCommit { class: *class, logged_state, result, revision, _large: large };
 
         match self.commits.propose(contents, payload).await {
             Ok(()) => Continue(()),

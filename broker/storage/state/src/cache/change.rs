@@ -262,7 +262,7 @@ impl StateChanges {
     }
 
     /// Returns the size of the packed changes, in bytes.
-    pub(super) fn packed_bytes(&self) -> usize {
+    pub fn packed_bytes(&self) -> usize {
         self.bytes.len()
     }
 
