@@ -182,7 +182,8 @@ fn declarative_setup() {
 }
 
 #[test]
-fn windows_timeouts_and_joins() {
+#[ignore = "long"]
+fn long_running_windows_timeouts_and_joins() {
     run_page("broker/docs/guides/streams.md");
 }
 
