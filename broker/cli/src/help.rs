@@ -49,35 +49,32 @@ pub(crate) fn arrange(root: Command) -> Command {
     let template = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}Options:\n{options}{after-help}";
     let root =
         root.before_help(short.trim_end().to_owned()).before_long_help(long.trim_end().to_owned());
-    shorten(root.help_template(template))
+    shorten(root.help_template(template), "")
 }
 
-/// Returns the options of `command` that most users need, separated by spaces, or `None` if those
-/// are its first ones.
-fn common_options(command: &Command) -> Option<&'static str> {
-    match command.get_name() {
+/// Returns the options that most users need of the command at `path`, such as `module deploy`,
+/// separated by spaces. Returns `None` if those are its first ones.
+fn common_options(path: &str) -> Option<&'static str> {
+    match path {
         "serve" => {
             Some("data listen http kafka store backup-to tls-cert tls-key token-file config")
         }
-        "deploy" => {
+        "module deploy" => {
             Some("on out config from idempotency event-time allow-http secret check-last yes")
         }
-        // `bench produce` has the same name, but no file.
-        "produce" if command.get_arguments().any(|arg| arg.get_long() == Some("file")) => {
-            Some("key header idempotency-key file format key-from")
-        }
+        "produce" => Some("key header idempotency-key file format key-from"),
         "replay" => Some("from version apply admit-late refetch yes"),
         _ => None,
     }
 }
 
 /// Makes `-h` of `command` and its subcommands describe only the options that most users need. For
-/// the remaining and the global ones, it refers to `--help`.
-fn shorten(command: Command) -> Command {
+/// the remaining and the global ones, it refers to `--help`. `path` is empty for the root.
+fn shorten(command: Command, path: &str) -> Command {
     let options = command.get_arguments().filter(|arg| !arg.is_hide_set() && !arg.is_positional());
     let (global, own): (Vec<_>, Vec<_>) = options.partition(|arg| arg.is_global_set());
     let mut others = Vec::from_iter(own.into_iter().filter_map(Arg::get_long).map(str::to_owned));
-    match common_options(&command) {
+    match common_options(path) {
         Some(common) => others.retain(|name| !common.split(' ').any(|word| word == name.as_str())),
         None => others = others.into_iter().skip(SHORT_OPTIONS).collect(),
     }
@@ -95,7 +92,15 @@ fn shorten(command: Command) -> Command {
         let is_other = others.iter().any(|name| arg.get_long() == Some(name));
         arg.hide_short_help(is_other)
     };
-    command.mut_args(hide).after_help(short).after_long_help(examples).mut_subcommands(shorten)
+    let shorten_child = |child: Command| {
+        let path = format!("{path} {}", child.get_name());
+        shorten(child, path.trim_start())
+    };
+    command
+        .mut_args(hide)
+        .after_help(short)
+        .after_long_help(examples)
+        .mut_subcommands(shorten_child)
 }
 
 #[cfg(test)]
@@ -125,7 +130,7 @@ mod tests {
             ("replay", "--shadow  "),
         ] {
             let mut command = find(path);
-            let common = common_options(&command).unwrap();
+            let common = common_options(path).unwrap();
             let short = command.render_help().to_string();
             let sorted = |names: Vec<&str>| names.into_iter().sorted().join(" ");
             assert_eq!(sorted(described(&short)), sorted(common.split(' ').collect()));
