@@ -100,7 +100,8 @@ impl Requests {
     }
 }
 
-/// Reads a response with up to `bytes_max` bytes of its body, and sets `is_large` once the body is.
+/// Reads a response with up to `bytes_max` bytes of its body. Sets `is_large` once the body
+/// exceeds [`BODY_INLINE_BYTES_MAX`].
 async fn read(
     mut upstream: Response,
     mut deadline: Instant,

@@ -105,7 +105,8 @@ pub(crate) struct Lane {
     read_ahead: HashMap<usize, ReadAhead>,
     /// The last run, until its commit is proposed.
     unsent: Option<UnsentCommit>,
-    /// Each pending commit with large state changes holds a clone of this.
+    /// Counts the pending commits with large state changes, each of which holds a clone. While there
+    /// is any, the lane runs on blocking threads.
     large_commits: Arc<()>,
     /// The maximum number of records in the next run. It is reduced when a run's outputs do not fit
     /// in one commit.

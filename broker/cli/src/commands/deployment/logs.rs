@@ -17,7 +17,7 @@ const WAIT: Duration = Duration::from_secs(20);
 /// the log of a busy module never ends.
 const PAGES_MAX: usize = 100;
 
-// The arguments of every `logs`.
+// The arguments of `module logs`, `queue logs` and `webhook logs`, which each have their own help.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The deployment

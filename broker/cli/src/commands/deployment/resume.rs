@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use crate::{Output, Result, Session};
 
-// The arguments of every `resume`. Only a module has lost lanes, so the other kinds hide
-// `--skip-lost`.
+// The arguments of `resume` for modules, queues, webhooks and bindings, which each have their own
+// help. Only a module has lost lanes, so the others hide `--skip-lost`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The deployment

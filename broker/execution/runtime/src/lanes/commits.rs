@@ -39,7 +39,8 @@ pub(super) struct UnsentCommit {
     result: RunResult,
     /// The cursor changes of the lane's first input, and of each other input that has any.
     cursors: Vec<(LaneId, DeliveryChanges)>,
-    /// A clone of [`Lane::large_commits`], if the state changes are large.
+    /// Keeps the lane off the async threads while it copies large state changes into the commit.
+    /// `None` if they are small.
     large: Option<Arc<()>>,
 }
 
