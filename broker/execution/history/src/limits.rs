@@ -108,6 +108,9 @@ pub(crate) const REPAIR_STALL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// The maximum number of rounds in which a confirmed repair catches up with the running lanes
 /// before it stops them.
 pub(crate) const REPAIR_ROUNDS_MAX: usize = 4;
+/// How often a repair replays its range again, because it has freed a claim only after that claim
+/// had made a record a duplicate.
+pub(crate) const REPAIR_RESTARTS_MAX: usize = 8;
 /// The most records that a repair may have replayed in one round of catching up with the running
 /// lanes, for it to stop the lanes and make its final round. The round must also have logged at
 /// most one page of changes per lane.

@@ -120,6 +120,8 @@ pub(super) enum RepairEntry {
     Admitted(PartitionId, RecordPosition),
     /// The response to a safe HTTP call that the repair has sent, which later replays reuse.
     Response(CallKey, Box<CallResponse>),
+    /// An obsolete claim that the repair has freed: the hash of the key, and the record that had it.
+    Freed(u64, Claimant),
 }
 
 /// The new outcome of a record or timer.

@@ -475,6 +475,11 @@ impl Analysis {
                     version.claims.add_earlier(hash, claimant)?;
                 }
             }
+            RepairEntry::Freed(hash, claimant) => {
+                for version in versions {
+                    version.claims.add_released(hash, claimant)?;
+                }
+            }
             RepairEntry::MayHaveArrived(conflict_key, request) => {
                 self.arrived_requests.insert(&conflict_key, &request)?;
             }

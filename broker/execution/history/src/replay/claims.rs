@@ -20,9 +20,8 @@
 //!   Otherwise a record whose key was corrected would be a duplicate of the retracted one. So the
 //!   claims of corrected records are *reevaluated*, as are their duplicates. A repair releases the
 //!   invalidated claims, so that the lanes do not drop a later record because of them.
-//! - A claim is *obsolete* if an earlier version made it for a record, and the replayed version
-//!   does not. A repair keeps it, since a later repair with another version may rely on it. It
-//!   reports such claims, and the records that they block.
+//! - A claim is [obsolete] if an earlier version made it for a record, and the replayed version does
+//!   not. Once it is freed, it counts as invalidated.
 //!
 //! Looking a key up may read days of history, which takes longer than a call may. So claims are
 //! optimistic: a call gets the recorded result, or else *tentatively* gets the key, and the lookup
@@ -34,14 +33,16 @@
 //! record is one that has a correction, and a *replaced* record is one that its correction gives
 //! new content. *The index* is the `ClaimantIndex`, whose lock all lanes of a version share.
 
-use std::collections::{BTreeSet, HashMap};
+mod declared;
+mod obsolete;
+
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{
-    ConsumerSpec, Correction, RecordSource, Timestamp, TopicId, serialize_as_array,
+    Correction, DeploymentSpec, FailureReason, RecordSource, Timestamp, TopicId, serialize_as_array,
 };
-use logmill_runtime::lanes::call::Consumer;
 use logmill_runtime::lanes::claims::HELD_OVERHEAD_BYTES;
 use logmill_runtime::lanes::store::{CALL_FULL, CallClaims, ClaimCheck, ClaimWait};
 use logmill_runtime::limits::CLAIMS_CALL_BYTES_MAX;
@@ -56,11 +57,14 @@ use serde::{Deserialize, Serialize};
 
 use super::Result;
 use super::compare::RecordedDetails;
-use super::history::{HistoryReader, RecordedCommit, takes_effect};
+use super::events::Attempt;
+use super::history::{HistoryReader, RecordedCommit, is_dead_letter, takes_effect};
 use super::inputs::{CorrectedInputs, CorrectionLookup};
 use super::job::Job;
 use crate::spill::{SpillMap, key_of};
 use crate::{Error, StateError};
+use declared::DeclaredKeys;
+use obsolete::{ClaimFate, FoundTaken, ObsoleteClaim, ObsoleteClaims};
 
 /// A record that claims an idempotency key, and the time at which it does.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -84,14 +88,10 @@ impl Claimant {
 pub(super) struct SharedClaims {
     /// The version's idempotency window, in milliseconds.
     pub(super) window_ms: u64,
-    /// The numbers of the versions with other idempotency settings. Their recorded results do not
-    /// apply to the declared keys of the replayed version.
-    incomparable_versions: BTreeSet<u32>,
+    declared: DeclaredKeys,
     inputs: Arc<CorrectedInputs>,
     /// The time from which the replay repeats attempts.
     since: Timestamp,
-    /// Extracts the declared key of a record. `None` if only the module claims keys.
-    consumer: Option<Consumer>,
     index: Mutex<ClaimantIndex>,
     /// The keys that the replay has claimed, by time and hash. Changed only while the index is locked.
     new: SpillMap<NewClaim>,
@@ -108,11 +108,10 @@ pub(super) struct SharedClaims {
     /// The claims of corrected records that are still within the lanes' window, and that may have
     /// to be released. [`find_live_corrected`](Self::find_live_corrected) fills it once.
     live_corrected: SpillMap<(Fingerprint, Claimant)>,
-    /// The obsolete claims, by hash and record. Changed only while the index is locked.
-    obsolete: SpillMap<Claimant>,
-    /// The keys that replayed calls have found taken. Maps the key's hash and the call's record to
-    /// the key's hash and that record with its time. Changed only while the index is locked.
-    found_taken: SpillMap<(u64, Claimant)>,
+    /// The claims that earlier repairs have made within the replay's range, by record and hash:
+    /// the hash of each key, and the time of its claim.
+    of_repairs: SpillMap<(u64, Timestamp)>,
+    pub(super) obsolete: ObsoleteClaims,
 }
 
 /// A key that a replayed call has claimed.
@@ -165,8 +164,8 @@ struct ClaimantIndex {
     /// of the key.
     replayed: SpillMap<Vec<Claimant>>,
     /// The set of keys that records have claimed in this replay, by hash and record. It shows which
-    /// claims of corrected records are valid again, and is filled only if the sources have
-    /// corrections.
+    /// claims are valid although their record was corrected, or took effect in another attempt. It
+    /// omits the keys that a call got from its recorded attempt.
     reclaimed: SpillMap<()>,
     /// The claims of the deployment's lanes. `None` if no key is taken at first: in
     /// `logmill module test`, and when a version that is not deployed yet is tried on a copy of the
@@ -186,27 +185,16 @@ struct DeploymentClaims {
 }
 
 impl SharedClaims {
-    /// Creates the claims of a version with these `settings`. `consumer` extracts its declared
-    /// keys, and `inputs` has the corrections of its sources.
+    /// Creates the claims of a version with these `settings` and this idempotency window. `inputs`
+    /// has the corrections of its sources.
     pub(super) fn new(
         job: &Job,
-        settings: &ConsumerSpec,
-        consumer: Consumer,
+        settings: &DeploymentSpec,
+        window_ms: u64,
         inputs: Arc<CorrectedInputs>,
     ) -> Result<Self> {
         let Job { db, record, store, stop, .. } = job;
         let since = record.order.since;
-        let window_ms = settings.idempotency_window_ms;
-
-        let mut incomparable_versions = BTreeSet::new();
-        for (number, version) in db.views.catalog().stored_versions(&record.name) {
-            if let Some(other) = version.settings.consumer()
-                && (other.idempotency != settings.idempotency
-                    || other.idempotency_scope != settings.idempotency_scope)
-            {
-                incomparable_versions.insert(number);
-            }
-        }
 
         let deployment = DeploymentClaims {
             db: Arc::clone(db),
@@ -222,18 +210,17 @@ impl SharedClaims {
         };
         Ok(Self {
             window_ms,
-            incomparable_versions,
+            declared: DeclaredKeys::new(db.views.catalog(), &record.name, settings),
             inputs,
             since,
-            consumer: if settings.idempotency.is_none() { None } else { Some(consumer) },
             index: Mutex::new(index),
             new: SpillMap::new(db),
             watched: SpillMap::new(db),
             reevaluated: SpillMap::new(db),
             duplicates_of_replaced: SpillMap::new(db),
             live_corrected: SpillMap::new(db),
-            obsolete: SpillMap::new(db),
-            found_taken: SpillMap::new(db),
+            of_repairs: SpillMap::new(db),
+            obsolete: ObsoleteClaims::new(db, window_ms),
         })
     }
 
@@ -245,7 +232,18 @@ impl SharedClaims {
 
     /// Adds a claim of an earlier repair, by the [hash](Fingerprint::hash) of its key.
     pub(super) fn add_earlier(&self, hash: u64, claimant: Claimant) -> Result<()> {
+        self.obsolete.remove(hash, claimant.record)?;
+        if claimant.time >= self.since {
+            let [topic, partition, offset] = key_of(claimant.record);
+            self.of_repairs.insert(&[topic, partition, offset, hash], &(hash, claimant.time))?;
+        }
         self.index.lock().add(hash, claimant)
+    }
+
+    /// Notes that an earlier repair has freed an obsolete claim of the key with this hash.
+    pub(super) fn add_released(&self, hash: u64, claimant: Claimant) -> Result<()> {
+        let fate = ClaimFate::Released;
+        self.obsolete.add(&ObsoleteClaim { hash, claimant, fate, is_of_failure: false })
     }
 
     /// Passes each key that the replay has claimed to `visit`, with its claimant.
@@ -294,11 +292,15 @@ impl SharedClaims {
     }
 
     /// Passes each key to `visit` that a repair must release: the lanes consider it taken, but its
-    /// claimant no longer claims it after its correction.
+    /// claim is freed, or its claimant no longer claims it after its correction.
     pub(super) fn for_each_invalidated(
         &self,
         mut visit: impl FnMut(Fingerprint) -> Result<()>,
     ) -> Result<()> {
+        if let Some(DeploymentClaims { db, live: Some(live), .. }) = &self.index.lock().deployment {
+            self.obsolete.for_each_live(live, db.entry_time(), &mut visit)?;
+        }
+
         for claim in self.live_corrected.values(&[]) {
             let (fingerprint, claimant) = claim?;
             let record = claimant.record;
@@ -338,40 +340,6 @@ impl SharedClaims {
                 self.index.lock().reclaimed.get(&claim_key(hash, claimant))?.is_some();
             if !is_reclaimed && self.reevaluated.get(&key_of(claimant))?.is_some() {
                 count += 1;
-            }
-        }
-        Ok(count)
-    }
-
-    /// Counts the obsolete claims that are still within the window at the time `now`.
-    pub(super) fn count_obsolete(&self, now: Timestamp) -> Result<u64> {
-        let mut count = 0;
-        for claimant in self.obsolete.values(&[]) {
-            if claimant?.time.plus_ms(self.window_ms) > now {
-                count += 1;
-            }
-        }
-        Ok(count)
-    }
-
-    /// Counts how often a replayed record has found a key taken by an obsolete claim of another
-    /// record.
-    pub(super) fn count_blocked_by_obsolete(&self) -> Result<u64> {
-        if self.obsolete.is_empty() {
-            return Ok(0);
-        }
-
-        let mut count = 0;
-        for taken in self.found_taken.values(&[]) {
-            let (hash, blocked) = taken?;
-            for claimant in self.obsolete.values(&[hash]) {
-                let claimant = claimant?;
-                if claimant.record != blocked.record
-                    && claimant.is_within(self.window_ms, blocked.time)
-                {
-                    count += 1;
-                    break;
-                }
             }
         }
         Ok(count)
@@ -429,20 +397,22 @@ impl ClaimantIndex {
         Ok(claimants)
     }
 
-    /// Whether a record's claim of a key is invalidated: a correction has retracted the record, or
-    /// its new content is not known to claim that key.
+    /// Whether a record's claim of a key is invalidated: it is freed, a correction has retracted the
+    /// record, or its new content is not known to claim that key.
     fn is_invalidated(
         &self,
         version: &SharedClaims,
         key: LookupKey,
         Claimant { record, time }: Claimant,
     ) -> Result<bool> {
+        if version.obsolete.is_freed(key.fingerprint.hash(), record)? {
+            return Ok(true);
+        }
         let Some(corrected) = version.inputs.get(record)? else { return Ok(false) };
         let Some(content) = corrected.content() else { return Ok(true) };
-        Ok(match (key.source, &version.consumer) {
-            (KeySource::Declared, Some(consumer)) => {
-                let corrected_key = consumer.claimed_key(&content);
-                corrected_key.map(|key| Fingerprint::from_key(&key)) != Some(key.fingerprint)
+        Ok(match key.source {
+            KeySource::Declared if version.declared.are_declared() => {
+                version.declared.replayed(record.partition.topic, &content) != Some(key.fingerprint)
             }
             // Only the module knows which keys the new content claims.
             _ => {
@@ -520,7 +490,7 @@ impl DeploymentClaims {
             if self.stop.is_canceled() {
                 return Err(StateError::ShuttingDown.into());
             }
-            let is_comparable = !version.incomparable_versions.contains(&commit.decisions.version);
+            let is_comparable = version.declared.is_comparable(commit.decisions.version);
             for attempt in
                 commit.decisions.attempts().filter(|attempt| takes_effect(attempt.decision))
             {
@@ -547,13 +517,13 @@ impl DeploymentClaims {
         commit: &RecordedCommit,
         attempt: &RecordedAttempt<'_>,
     ) -> Result<Option<u64>> {
-        let Some(consumer) = &version.consumer else { return Ok(None) };
-        if commit.is_timer(attempt) {
+        if !version.declared.are_declared() || commit.is_timer(attempt) {
             return Ok(None);
         }
         let stored = self.history.record(attempt.dead_letter.unwrap_or(attempt.position))?;
-        let key = stored.and_then(|stored| consumer.claimed_key(&stored.record));
-        Ok(key.map(|key| Fingerprint::from_key(&key).hash()))
+        let source = attempt.position.partition.topic;
+        let key = stored.and_then(|stored| version.declared.replayed(source, &stored.record));
+        Ok(key.map(Fingerprint::hash))
     }
 }
 
@@ -587,12 +557,14 @@ pub(super) struct ReplayClaims {
     /// The keys of the current call whose claimant is a replaced record in another partition: the
     /// hash of each key, and that claimant.
     replaced_claimants: Vec<(u64, RecordPosition)>,
-    /// The hashes of the keys that the module claimed in the recorded attempt, and that the current
-    /// call has not claimed so far. Those that remain become obsolete.
-    unclaimed: Vec<u64>,
-    /// The hashes of the keys that the current call has found taken.
-    found_taken: Vec<u64>,
-    /// Whether any key was acquired, so that later records depend on earlier ones.
+    /// The declared key of the current call, if it has one.
+    declared_key: Option<Bytes>,
+    /// The hashes of the keys that the module has asked for in the current call.
+    module_keys: HashSet<u64>,
+    /// The hashes of the keys that the current call has found taken, each with its claimant if that
+    /// is known.
+    found_taken: Vec<(u64, Option<RecordPosition>)>,
+    /// Whether any key was acquired or freed, so that later records depend on earlier ones.
     pub(super) has_new: bool,
 }
 
@@ -625,6 +597,9 @@ enum PriorResult {
     Unknown,
     /// The key was taken. It stays taken unless that claim is invalidated.
     Taken,
+    /// The key was free, but the record's claim of it has been freed. It is looked up only if the
+    /// call takes effect after all.
+    Freed,
 }
 
 impl ReplayClaims {
@@ -641,7 +616,8 @@ impl ReplayClaims {
             tentative_bytes: 0,
             taken: HashMap::new(),
             replaced_claimants: Vec::new(),
-            unclaimed: Vec::new(),
+            declared_key: None,
+            module_keys: HashSet::new(),
             found_taken: Vec::new(),
             has_new: false,
         }
@@ -657,7 +633,7 @@ impl ReplayClaims {
         recorded.took_effect = false;
         let Some(details) = details.filter(|details| !details.is_corrected) else { return };
 
-        if !self.shared.incomparable_versions.contains(&details.commit.decisions.version) {
+        if self.shared.declared.is_comparable(details.commit.decisions.version) {
             recorded.declared = Some(match details.decision {
                 Decision::Duplicate => ClaimCheck::Duplicate,
                 _ => ClaimCheck::First,
@@ -687,13 +663,15 @@ impl ReplayClaims {
         let taken_before = self.taken.len();
         let mut free = Vec::new();
         for (&fingerprint, TentativeClaim { key, source, prior }) in &self.tentative {
-            if lookup == ClaimLookup::UnrecordedKeys && *prior == PriorResult::Free {
+            if (lookup == ClaimLookup::UnrecordedKeys && *prior == PriorResult::Free)
+                || (lookup != ClaimLookup::Acquire && *prior == PriorResult::Freed)
+            {
                 continue;
             }
             let Claimants { valid, invalidated } =
                 index.find(&self.shared, LookupKey { fingerprint, source: *source }, now)?;
             match valid.first() {
-                Some(_) if valid.contains(&record) => {}
+                Some(_) if valid.contains(&record) => free.push((fingerprint, key, *source, true)),
                 Some(claimant) => {
                     self.taken.insert(fingerprint, *claimant);
                 }
@@ -712,10 +690,9 @@ impl ReplayClaims {
         if lookup == ClaimLookup::Acquire {
             for (fingerprint, key, source, was_own) in free {
                 self.has_new = true;
-                if !self.shared.inputs.is_empty() {
-                    index.reclaimed.insert(&claim_key(fingerprint.hash(), record), &())?;
-                }
-                if !was_own {
+                index.reclaimed.insert(&claim_key(fingerprint.hash(), record), &())?;
+                let fate = self.shared.obsolete.remove(fingerprint.hash(), record)?;
+                if !was_own || fate == Some(ClaimFate::Released) {
                     index.add(fingerprint.hash(), own)?;
                     let claim = NewClaim { key: key.clone(), source, claimant: own };
                     self.shared.new.insert(&[now.0, fingerprint.hash()], &claim)?;
@@ -725,23 +702,103 @@ impl ReplayClaims {
         Ok(false)
     }
 
-    /// Records the obsolete claims of an attempt that has ended with this decision, and the keys
-    /// that it has found taken.
-    pub(super) fn note_outcome(&self, decision: Decision) -> Result<()> {
+    /// Records the keys that a call with this decision has found taken. If the call repeats an
+    /// `attempt` and its outcome is final, also records the claims that have become obsolete.
+    pub(super) fn note_outcome(
+        &mut self,
+        attempt: Option<&Attempt>,
+        decision: Decision,
+    ) -> Result<()> {
         let Some(call) = self.call else { return Ok(()) };
-        let record = call.record;
-        if self.unclaimed.is_empty() && self.found_taken.is_empty() {
-            return Ok(());
+        if !self.found_taken.is_empty() {
+            let _index = self.shared.index.lock();
+            for &(hash, by) in &self.found_taken {
+                self.shared.obsolete.note_taken(&FoundTaken { hash, call, by })?;
+            }
         }
 
-        let _index = self.shared.index.lock();
-        for hash in &self.found_taken {
-            self.shared.found_taken.insert(&claim_key(*hash, record), &(*hash, call))?;
-        }
-        // A record that fails now keeps its claims on purpose.
+        let Some(attempt) = attempt else { return Ok(()) };
         if takes_effect(decision) || decision == Decision::Duplicate {
-            for hash in &self.unclaimed {
-                self.shared.obsolete.insert(&claim_key(*hash, record), &call)?;
+            // A comparable version has claimed the same declared key, so it need not be extracted.
+            let mut hashes = self.earlier_claims(attempt, self.recorded.declared.is_none())?;
+            hashes.retain(|hash| !self.module_keys.contains(hash));
+            if let Some(key) = self.declared_key.as_ref().filter(|_| !hashes.is_empty()) {
+                let declared = Fingerprint::from_key(key).hash();
+                hashes.retain(|hash| *hash != declared);
+            }
+            self.note_obsolete(attempt, &hashes, false)
+        } else if is_dead_letter(decision)
+            && decision.reason() != Some(FailureReason::UnrecordedCall)
+        {
+            self.note_obsolete(attempt, &self.earlier_claims(attempt, true)?, true)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Records the obsolete claims of an attempt that the version does not make, because it lacks
+    /// the timer, or has finished the record earlier.
+    pub(super) fn note_omitted(&mut self, attempt: &Attempt) -> Result<()> {
+        self.note_obsolete(attempt, &self.earlier_claims(attempt, true)?, false)
+    }
+
+    /// Returns the hashes of the keys that the lane has claimed in an attempt, and of those that
+    /// repairs have claimed for its record until then. The lane's declared key is included only
+    /// `with_declared`. Returns none for a corrected record, whose claims are reevaluated instead.
+    fn earlier_claims(&self, attempt: &Attempt, with_declared: bool) -> Result<Vec<u64>> {
+        let mut hashes = Vec::new();
+        let Some(recorded) = attempt.recorded.as_ref().filter(|recorded| !recorded.is_corrected)
+        else {
+            return Ok(hashes);
+        };
+
+        if takes_effect(recorded.decision) {
+            let acquired = recorded.claims.iter().filter(|claim| claim.claimant().is_none());
+            hashes.extend(acquired.map(|claim| claim.key));
+            if let Some(stored) = &attempt.stored
+                && with_declared
+                && attempt.timer.is_none()
+            {
+                let version = recorded.commit.decisions.version;
+                let source = attempt.position.partition.topic;
+                let key = self.shared.declared.recorded(version, source, &stored.record);
+                hashes.extend(key.map(Fingerprint::hash));
+            }
+        }
+        if !self.shared.of_repairs.is_empty() {
+            for claim in self.shared.of_repairs.values(&key_of(attempt.position)) {
+                let (hash, time) = claim?;
+                hashes.extend((time <= attempt.now).then_some(hash));
+            }
+        }
+        Ok(hashes)
+    }
+
+    /// Records an attempt's claims of the keys with these `hashes` as obsolete, except for those
+    /// that its record has made in another attempt of this replay.
+    fn note_obsolete(
+        &mut self,
+        attempt: &Attempt,
+        hashes: &[u64],
+        is_of_failure: bool,
+    ) -> Result<()> {
+        let Some(recorded) = attempt.recorded.as_ref().filter(|_| !hashes.is_empty()) else {
+            return Ok(());
+        };
+        let fate = if recorded.has_pinned_call {
+            ClaimFate::Kept
+        } else if recorded.effective.had_requests {
+            ClaimFate::KeptUnlessWithdrawn
+        } else {
+            ClaimFate::Freed
+        };
+
+        self.has_new = true;
+        let claimant = Claimant { record: attempt.position, time: attempt.now };
+        let index = self.shared.index.lock();
+        for &hash in hashes {
+            if index.reclaimed.get(&claim_key(hash, claimant.record))?.is_none() {
+                self.shared.obsolete.add(&ObsoleteClaim { hash, claimant, fate, is_of_failure })?;
             }
         }
         Ok(())
@@ -787,10 +844,16 @@ impl ReplayClaims {
         &mut self,
         key: Bytes,
         source: KeySource,
-        prior: PriorResult,
+        mut prior: PriorResult,
     ) -> Option<RecordPosition> {
         if prior == PriorResult::Free && self.recorded.took_effect {
-            return None;
+            let is_freed = |obsolete: &ObsoleteClaims, hash, call: Claimant| {
+                obsolete.is_freed(hash, call.record)
+            };
+            if !self.check_obsolete(&key, is_freed) {
+                return None;
+            }
+            prior = PriorResult::Freed;
         }
         let fingerprint = Fingerprint::from_key(&key);
         if let Some(claimant) = self.taken.get(&fingerprint) {
@@ -809,13 +872,29 @@ impl ReplayClaims {
         None
     }
 
-    /// Whether a correction may have freed a key that `claimant` had when the lane found the
-    /// current record to be a duplicate.
+    /// Applies `check` to the obsolete claims, the hash of `key` and the current call. Without any
+    /// such claims, it returns `false` and hashes nothing. After an error it returns `true`, so that
+    /// the lookup that follows the call reports it.
+    fn check_obsolete(
+        &self,
+        key: &[u8],
+        check: impl FnOnce(&ObsoleteClaims, u64, Claimant) -> Result<bool>,
+    ) -> bool {
+        let obsolete = &self.shared.obsolete;
+        let Some(call) = self.call.filter(|_| !obsolete.is_empty()) else { return false };
+        check(obsolete, Fingerprint::from_key(key).hash(), call).unwrap_or(true)
+    }
+
+    /// Whether the replay or a correction may have freed a key that `claimant` had when the lane
+    /// found the current record to be a duplicate.
     ///
     /// A replaced claimant counts only in the same partition, since another lane may not have
     /// replayed it yet. If such a claimant turns out to have lost the key, the repair [reports
     /// it](SharedClaims::false_duplicates).
     fn may_have_lost_key(&mut self, hash: u64, claimant: RecordPosition) -> bool {
+        if self.shared.obsolete.is_freed(hash, claimant).unwrap_or(true) {
+            return true;
+        }
         match self.shared.inputs.get(claimant) {
             Ok(None) => false,
             Ok(Some(corrected)) => {
@@ -853,38 +932,38 @@ impl CallClaims for ReplayClaims {
         self.tentative.clear();
         self.tentative_bytes = 0;
         self.found_taken.clear();
-        self.unclaimed.clear();
-        if self.recorded.took_effect {
-            let acquired =
-                self.recorded.by_module.iter().filter(|claim| claim.claimant().is_none());
-            self.unclaimed.extend(acquired.map(|claim| claim.key));
-        }
+        self.declared_key = None;
+        self.module_keys.clear();
     }
 
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
+        self.declared_key = Some(key.clone());
+        let has_freed =
+            |obsolete: &ObsoleteClaims, hash, call: Claimant| obsolete.has_freed(hash, call.time);
         let prior = match self.recorded.declared {
-            Some(ClaimCheck::Duplicate) => PriorResult::Taken,
+            Some(ClaimCheck::Duplicate) if !self.check_obsolete(&key, has_freed) => {
+                PriorResult::Taken
+            }
+            Some(ClaimCheck::Duplicate) | None => PriorResult::Unknown,
             Some(_) => PriorResult::Free,
-            None => PriorResult::Unknown,
         };
-        // Only a correction can free a key that was taken.
-        let stays_taken = prior == PriorResult::Taken && self.shared.inputs.is_empty();
-        let is_duplicate =
-            stays_taken || self.try_claim(key.clone(), KeySource::Declared, prior).is_some();
 
-        // Most records need no hash.
-        let hash = || Fingerprint::from_key(&key).hash();
-        self.unclaimed.retain(|unclaimed| *unclaimed != hash());
-        if is_duplicate {
-            self.found_taken.push(hash());
-            return ClaimCheck::Duplicate;
-        }
-        ClaimCheck::First
+        // Only a correction can free a key that was taken by a claim which is not obsolete.
+        let claimant = if prior == PriorResult::Taken && self.shared.inputs.is_empty() {
+            None
+        } else {
+            let Some(claimant) = self.try_claim(key.clone(), KeySource::Declared, prior) else {
+                return ClaimCheck::First;
+            };
+            Some(claimant)
+        };
+        self.found_taken.push((Fingerprint::from_key(&key).hash(), claimant));
+        ClaimCheck::Duplicate
     }
 
     fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded> {
         let hash = Fingerprint::from_key(&key).hash();
-        self.unclaimed.retain(|unclaimed| *unclaimed != hash);
+        self.module_keys.insert(hash);
 
         let recorded = self.recorded.by_module.iter().find(|claim| claim.key == hash).copied();
         let claimant = match recorded {
@@ -898,7 +977,7 @@ impl CallClaims for ReplayClaims {
             },
         };
         if claimant.is_some() {
-            self.found_taken.push(hash);
+            self.found_taken.push((hash, claimant));
         }
 
         match claimant {

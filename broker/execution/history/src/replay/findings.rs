@@ -132,6 +132,8 @@ pub(super) struct RetractedRequest {
     pub(super) hash: u32,
     /// The request itself, or `None` if it is no longer retained.
     pub(super) record: Option<Record>,
+    /// Whether the repaired version makes another of the same record's requests too.
+    pub(super) has_kept_sibling: bool,
 }
 
 impl Findings {
@@ -443,12 +445,14 @@ impl RequestChanges {
                 amendment.cause.offset.map(|offset| RecordPosition { partition, offset })
             }
         };
+        let kept = &amendment.others.kept;
         let request = RetractedRequest {
             conflict_key: conflict_key(amendment),
             cause: amendment.cause.to_string(),
             source,
             hash: output.hash,
             record: output.record.clone(),
+            has_kept_sibling: kept.iter().any(|kept| kept.destination == HttpOutput::TOPIC),
         };
         self.count += 1;
         self.retracted.insert(&[self.count], &request)

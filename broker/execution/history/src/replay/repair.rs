@@ -73,8 +73,8 @@ use super::plan::has_state;
 use super::version::Version;
 use super::{Result, rejected, version_start};
 use crate::limits::{
-    REPAIR_CALLS_WAIT, REPAIR_CONFIRM_WAIT, REPAIR_LAST_ROUND_RECORDS, REPAIR_ROUNDS_MAX,
-    REPAIR_STALL_MAX,
+    REPAIR_CALLS_WAIT, REPAIR_CONFIRM_WAIT, REPAIR_LAST_ROUND_RECORDS, REPAIR_RESTARTS_MAX,
+    REPAIR_ROUNDS_MAX, REPAIR_STALL_MAX,
 };
 use crate::{Error, StateError};
 use lane::{LaneRepair, Round, RoundContext};
@@ -115,6 +115,8 @@ struct Repair<'a> {
     start_for_late: Option<Timestamp>,
     /// The start of a possibly faulty version that has also handled records before the range.
     before_range: Option<VersionStart>,
+    /// The number of records that were replayed as duplicates of a claim that was freed afterward.
+    blocked_by_freed: u64,
 }
 
 /// The offsets in `_repairs` at which the sections of a repair's pages begin.
@@ -334,6 +336,26 @@ impl<'a> Repair<'a> {
         }
 
         repair.make_first_round()?;
+        for _ in 0..REPAIR_RESTARTS_MAX {
+            if repair.blocked_by_freed == 0 {
+                break;
+            }
+            repair = repair.restart_without_freed_claims(corrections)?;
+        }
+        Ok(repair)
+    }
+
+    /// Makes the first round again, in which the claims that this one has freed never count.
+    fn restart_without_freed_claims(self, corrections: CorrectionScope) -> Result<Self> {
+        let (job, before_range) = (self.job, self.before_range);
+        let previous = Arc::clone(&self.version.claims);
+        drop(self);
+
+        let mut repair = Self::analyze(job, corrections)?;
+        inputs::check(job, &repair.analysis)?;
+        repair.before_range = before_range;
+        repair.version.claims.obsolete.inherit(&previous.obsolete)?;
+        repair.make_first_round()?;
         Ok(repair)
     }
 
@@ -383,6 +405,7 @@ impl<'a> Repair<'a> {
             summary: RepairSummary::default(),
             start_for_late: None,
             before_range: None,
+            blocked_by_freed: 0,
         };
         repair.analyze_new_commits()?;
         repair.start_for_late = inputs::start_for_late(job, &repair.analysis)?;
@@ -411,6 +434,7 @@ impl<'a> Repair<'a> {
     /// [`Error::Outdated`] if a cursor was reset, added or removed, or if the module has set its
     /// first state. Also if a dead letter was redriven, edited or purged meanwhile. That changes
     /// how the record's earlier attempts are replayed, and those are already part of the result.
+    /// So does a claim that this round frees after it has made a record a duplicate.
     fn next_round(&mut self, round: Round) -> Result<()> {
         let redrives_before = self.analysis.redrives;
         self.analyze_new_commits()?;
@@ -419,7 +443,9 @@ impl<'a> Repair<'a> {
         {
             return Err(Error::Outdated);
         }
-        self.replay_lanes(round)
+        let blocked_before = self.blocked_by_freed;
+        self.replay_lanes(round)?;
+        if self.blocked_by_freed > blocked_before { Err(Error::Outdated) } else { Ok(()) }
     }
 
     /// Reads ahead through the decisions that have become durable, to find out what became of each
@@ -489,8 +515,10 @@ impl<'a> Repair<'a> {
 
         let RepairSummary { counts, remaining, .. } = &mut self.summary;
         remaining.false_duplicates = claims.false_duplicates()?;
-        remaining.obsolete_claims = claims.count_obsolete(self.job.db.entry_time())?;
-        remaining.blocked_by_obsolete_claims = claims.count_blocked_by_obsolete()?;
+        remaining.obsolete_claims = claims.obsolete.count_kept(self.job.db.entry_time())?;
+        let blocked = claims.obsolete.count_blocked()?;
+        remaining.blocked_by_obsolete_claims = blocked.by_kept + blocked.by_freed;
+        self.blocked_by_freed = blocked.by_freed;
 
         claims.for_each_invalidated(|_| {
             counts.claims += 1;
@@ -530,19 +558,20 @@ impl<'a> Repair<'a> {
         self.shared.last_values.lock().compare(self.job, coverage, &mut self.summary, swap)
     }
 
-    /// Decides what happens to the retracted and the added HTTP requests. Only the final round logs
-    /// these decisions.
+    /// Decides what happens to the retracted and the added HTTP requests, and frees the claims
+    /// that depend on that. Only the final round logs these decisions.
     fn decide_requests(&mut self, round: Round) -> Result<()> {
         let steps = (round == Round::Final)
             .then_some(RequestSteps { entries: &mut self.entries, swap: &mut self.swap });
         let changes = Vec::from_iter(self.lanes.iter_mut().map(|lane| &lane.findings().requests));
-        self.requests.decide(
+        let withdrawn = self.requests.decide(
             self.job,
             &changes,
             &self.analysis.arrived_requests,
             &mut self.summary,
             steps,
-        )
+        )?;
+        self.version.claims.obsolete.apply_withdrawals(&withdrawn)
     }
 
     /// Returns the output topics in which this repair has found differences.
@@ -739,6 +768,9 @@ impl<'a> Repair<'a> {
         // A released key may be claimed again for another record, so the releases come first.
         let claims = &self.version.claims;
         claims.for_each_invalidated(|key| self.swap.push(&SwapStep::Release(key)))?;
+        claims.obsolete.for_each_freed(|hash, claimant| {
+            self.entries.push(&RepairEntry::Freed(hash, claimant))
+        })?;
 
         // Later replays need every new claim. The lanes need only the claims that are still within the window.
         let window_start = job.db.clock.now().minus_ms(claims.window_ms);

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use logmill_model::World;
-use logmill_runtime::lanes::call::Consumer;
 use logmill_runtime::modules::handler::Guest;
 use logmill_state::internal::ReplayedVersion;
 
@@ -45,9 +44,8 @@ impl Version {
             cancel: job.stop.clone(),
         };
 
-        // This consumer only extracts idempotency keys from records, so it needs no inputs.
-        let key_extractor = Consumer::new(Vec::new(), None, version, settings, &guest);
-        let claims = SharedClaims::new(job, settings, key_extractor, Arc::clone(inputs))?;
+        let window_ms = settings.idempotency_window_ms;
+        let claims = SharedClaims::new(job, &version.settings, window_ms, Arc::clone(inputs))?;
         let responses = Arc::new(Responses::new(job, refetch));
         Ok(Self {
             replayed: replayed.clone(),

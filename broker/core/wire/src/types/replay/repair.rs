@@ -171,7 +171,7 @@ pub struct RepairRemainder {
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub false_duplicates: u64,
     /// Idempotency keys that an earlier version has claimed for a record, and that the active version does not claim for it.
-    /// They stay claimed until their window ends.
+    /// Counts only those that stay claimed, because an HTTP request of that record may have arrived.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub obsolete_claims: u64,
     /// Records that count as duplicates because an earlier version has claimed their idempotency
@@ -291,7 +291,7 @@ logmill_model::open_enum! {
         /// A repair starts after some corrections of its input topics, so the deployment never gets
         /// those.
         SkippedCorrections = "skipped-corrections",
-        /// A redrive processes a record although it, or another with its idempotency key, has had effects.
+        /// A redrive processes a record although it, or another with its idempotency key, may have had effects.
         ProbableDuplicates = "probable-duplicates",
         /// A redrive forgets the HTTP calls that a record has sent, so their effects may be repeated.
         RepeatedCalls = "repeated-calls",

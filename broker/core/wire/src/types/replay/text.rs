@@ -113,7 +113,7 @@ impl ReplayDescription {
             ("new last values in compacted topics", counts.last_values),
             ("idempotency keys claimed or released", counts.claims),
             (
-                "idempotency keys that only an earlier version claims, and that block records with those keys until their window ends",
+                "idempotency keys that only an earlier version claims, and that stay claimed because a request of their record may have arrived",
                 remaining.obsolete_claims,
             ),
             ("retractions whose content is unavailable", counts.without_content),
@@ -333,7 +333,7 @@ impl RepairSummary {
             (
                 remaining.blocked_by_obsolete_claims,
                 "records that count as duplicates because of a key that only an earlier version claims",
-                "a repair keeps such claims, so give the keys that the module claims a new prefix and repair again, or produce the records again with other keys".to_owned(),
+                "a request of the record that has the key may have arrived, so check with its receiver, and produce the records again with other keys if they are needed".to_owned(),
             ),
             (
                 remaining.awaiting_retry,

@@ -352,6 +352,7 @@ fn items(entry: &RepairEntry) -> Vec<Item<'_>> {
         RepairEntry::Outcome(_, amendment) => &**amendment,
         RepairEntry::Request(request) => return vec![Item::Request(request)],
         RepairEntry::Claim(..)
+        | RepairEntry::Freed(..)
         | RepairEntry::MayHaveArrived(..)
         | RepairEntry::Admitted(..)
         | RepairEntry::Response(..) => return Vec::new(),

@@ -113,6 +113,8 @@ struct Decider<'a> {
     /// Descriptions of the requests that this repair retracts and that may have arrived, by
     /// conflict key.
     arrived: SpillMap<String>,
+    /// The result of [`RequestIndex::decide`].
+    withdrawn: SpillMap<bool>,
     summary: &'a mut RepairSummary,
     /// The buffers to which the decisions are added, to be logged and applied. `None` unless this
     /// is the final round, since earlier rounds only count.
@@ -155,6 +157,9 @@ impl RequestIndex {
     /// Decides about the retracted and added requests of all lanes, and counts them in `summary`.
     /// `arrived_earlier` describes the requests that earlier repairs have retracted and that may
     /// have arrived, by conflict key. Only the final round passes `steps`.
+    ///
+    /// The result maps a record to `true` if all its requests are withdrawn, and to `false` if a
+    /// retracted one may have arrived.
     pub(super) fn decide<'a>(
         &'a mut self,
         job: &'a Job,
@@ -162,7 +167,7 @@ impl RequestIndex {
         arrived_earlier: &SpillMap<String>,
         summary: &'a mut RepairSummary,
         steps: Option<RequestSteps<'a>>,
-    ) -> Result<()> {
+    ) -> Result<SpillMap<bool>> {
         // The cursor is read first. If it shows a request as finished, any dead letter of that
         // request is then already in the log.
         let sender = job.db.views.requests_lane(job.record.deployment);
@@ -178,6 +183,7 @@ impl RequestIndex {
             dead_letter_reader: HistoryReader::from_start(job),
             retracted: SpillMap::new(&job.db),
             arrived: SpillMap::new(&job.db),
+            withdrawn: SpillMap::new(&job.db),
             summary,
             steps,
         };
@@ -188,7 +194,8 @@ impl RequestIndex {
         for request in lanes.iter().flat_map(|lane| lane.added.values(&[])) {
             decider.add(request?, arrived_earlier)?;
         }
-        decider.count_earlier_withheld()
+        decider.count_earlier_withheld()?;
+        Ok(decider.withdrawn)
     }
 
     /// Indexes the unfinished requests that were appended to `_requests` since the previous round.
@@ -319,6 +326,12 @@ impl Decider<'_> {
             if let Some(steps) = &mut self.steps {
                 steps.swap.push(&SwapStep::Withdraw(offset, dead_letter))?;
             }
+        }
+        if let Some(source) = request.source.map(key_of)
+            && (may_have_arrived || !request.has_kept_sibling)
+            && self.withdrawn.get(&source)? != Some(false)
+        {
+            self.withdrawn.insert(&source, &!may_have_arrived)?;
         }
         if !may_have_arrived {
             self.summary.counts.requests_withdrawn += 1;

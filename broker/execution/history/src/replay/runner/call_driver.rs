@@ -9,7 +9,7 @@
 //!
 //! **Retries.** A record takes effect in the first repeated attempt in which the replayed version
 //! succeeds, and its later recorded attempts are not repeated. If the version fails where the lane
-//! did not retry, it is retried at once. If the success of a failed record would need an action in
+//! did not retry, it is retried in simulated time. If the success of a failed record would need an action in
 //! the past, the record is [*withheld*](crate::replay::downstream): the success is discarded.
 //!
 //! **Timers.** The version sets its own timers, which need not be the recorded ones. One that has
@@ -29,7 +29,7 @@
 //! **Claims.** A call gets its idempotency keys [optimistically](crate::replay::claims), and is
 //! made again after a *conflict*: if another record turns out to have one of them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -44,8 +44,8 @@ use logmill_runtime::modules::outputs::Writes;
 use logmill_state::database::Database;
 use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::{
-    CallHistory, CallPart, CallState, FailedAttempts, ParkedRecord, RecordPosition, RecordWrite,
-    ReplayRecord, ReplaysRecord, StoredCall,
+    CallHistory, CallPart, CallState, FailedAttempts, Outage, ParkedRecord, RecordPosition,
+    RecordWrite, ReplayRecord, ReplaysRecord, RequestedRetries, StoredCall,
 };
 use logmill_state::store::{LaneState, scratch_state};
 use logmill_wasm::{BatchDriver, Failure, Seed, StateBackend};
@@ -99,6 +99,8 @@ pub(super) struct CallDriver {
     /// The results so far of the records and timers that have further recorded attempts, by their
     /// position.
     pub(super) unfinished: SpillMap<EarlierAttempts>,
+    /// The outage of each input that has one, by the input's index, as its cursor would store it.
+    outages: BTreeMap<usize, Outage>,
     /// The number of attempts that have ended, which provides the sequence number of each outcome.
     attempts: u64,
     /// The final outcomes that the runner has not taken yet.
@@ -156,6 +158,27 @@ pub(in crate::replay) struct EarlierAttempts {
 }
 
 impl EarlierAttempts {
+    /// Returns the failed attempts that the version has when it repeats a recorded retry. Only its
+    /// own failures can be faults. The retry period ends where it did in the lane, since that
+    /// depended on pauses and on other records.
+    fn failed_before(&self, retry: &Attempt) -> FailedAttempts {
+        let attempts = retry.number - 1;
+        let since = self.first_attempt_ts.unwrap_or(retry.now);
+        let failures = self.outcome.iter().flat_map(|outcome| outcome.failures.iter().rev());
+        let faults = (0..attempts)
+            .zip(failures)
+            .filter_map(|(_, failed)| (failed.failure.reason != FailureReason::Retry).then_some(1));
+        let count = attempts - faults.sum::<u32>();
+        let is_overdue = retry.recorded.as_ref().is_some_and(|recorded| recorded.is_overdue);
+        FailedAttempts {
+            attempts,
+            first_failed_ts: since,
+            last_failed_ts: retry.now,
+            retry_at: retry.now,
+            requested: (count > 0).then_some(RequestedRetries { count, since, is_overdue }),
+        }
+    }
+
     /// Records the outcome of an inserted attempt. If the attempt has had no effect and the record
     /// also has recorded attempts, the outcome is dropped so that those are repeated.
     fn end_insertion(&mut self, insertion: &Insertion, outcome: ReplayedOutcome) {
@@ -276,6 +299,7 @@ impl CallDriver {
             next_step: 0,
             current: None,
             unfinished,
+            outages: BTreeMap::new(),
             attempts: 0,
             outcomes: VecDeque::new(),
             batch_bytes: 0,
@@ -495,6 +519,13 @@ impl CallDriver {
         }
 
         let Some(call) = self.call_for(attempt, &earlier, matching) else {
+            let has_succeeded = earlier
+                .outcome
+                .as_ref()
+                .is_some_and(|outcome| outcome.is_final() && !is_dead_letter(outcome.decision));
+            if attempt.action == Action::Call && (earlier.is_timer_absent || has_succeeded) {
+                self.state.store.claims.note_omitted(attempt)?;
+            }
             if let Some(timer) = attempt.fired_timer() {
                 self.state.remove_timer(timer)?;
             }
@@ -566,13 +597,7 @@ impl CallDriver {
         };
 
         if attempt.number > 1 {
-            let failed = FailedAttempts {
-                attempts: attempt.number - 1,
-                first_failed_ts: earlier.first_attempt_ts.unwrap_or(now),
-                last_failed_ts: now,
-                retry_at: now,
-            };
-            call.retry(now, failed);
+            call.retry(now, earlier.failed_before(attempt));
         }
         call.history.clone_from(&attempt.calls);
         if let Some(stream) = &mut call.stream {
@@ -793,7 +818,7 @@ impl CallDriver {
         if purpose == Purpose::Single && self.state.store.calls.open().is_some() {
             self.end_test_attempt_with_calls(outcome.decision)?;
         } else if purpose != Purpose::Trial {
-            self.state.store.claims.note_outcome(outcome.decision)?;
+            self.state.store.claims.note_outcome(attempt, outcome.decision)?;
             self.state.settle(outcome.decision)?;
         }
 
@@ -950,6 +975,12 @@ impl CallDriver {
         outcome.is_late = self.is_late();
         outcome.changed_call = self.state.store.calls.changed().map(str::to_owned);
 
+        if !self.outages.is_empty()
+            && matches!(result, CallOutcome::Done(_) | CallOutcome::Dropped(_))
+        {
+            let input = self.call().at.input;
+            self.outages.remove(&input);
+        }
         match result {
             CallOutcome::Done(writes) => self.add_outputs(&mut outcome, writes, compared),
             CallOutcome::Dropped(why) => {
@@ -1025,12 +1056,18 @@ impl CallDriver {
         let reason = failure.reason;
         let before = ParkedRecord { failed: call.failed.clone(), ..ParkedRecord::new(0) };
         let result = AttemptResult::Failed { reason, at: call.now, after_ms };
-        let policy = &self.consumer.inputs[call.at.input].policy;
-        let (failed, is_last) =
-            policy.fail(call.at.offset, Some(&before), result).expect("the attempt failed");
+        let input = call.at.input;
+        let policy = &self.consumer.inputs[input].policy;
+        let (failed, is_last) = policy
+            .fail(call.at.offset, Some(&before), self.outages.get(&input), result)
+            .expect("the attempt failed");
+        if let Some(outage) = policy.outage_after(result, &failed) {
+            self.outages.insert(input, outage);
+        }
 
         if is_last {
-            let dead_letter = self.consumer.dead_letter(call, &failure, &failed, self.reset_ts());
+            let dead_letter =
+                self.consumer.dead_letter(self.call(), &failure, &failed, self.reset_ts());
             outcome.decision = Decision::DeadLettered(reason);
             outcome.timer_value = self.timer_value();
             outcome.dead_letter = Some(Box::new(dead_letter));
