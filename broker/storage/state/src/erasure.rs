@@ -152,27 +152,37 @@ pub async fn begin_removal(db: &Database, erasures: &[Arc<Erasure>]) -> Result<(
     commit(db, &Vec::from_iter(erasures.iter().map(hashed))).await
 }
 
-/// The erased records that one full pass removes: those of all erasures in the phase `removing`.
+/// The hidden records that one full pass removes: those of all erasures in the phase `removing`,
+/// and the [removed dead letters](crate::maintenance::closed_letters).
 #[derive(Debug)]
-pub struct Removal(Erasures);
+pub struct Removal {
+    erasures: Erasures,
+    dead_letters: crate::views::dead_letters::DeadLetterIndex,
+}
 
 impl Removal {
-    /// Takes the erasures that are in the phase `removing` now.
+    /// Takes the erasures that are in the phase `removing` now, and the dead letters that are removed.
     pub fn current(db: &Database) -> Arc<Self> {
-        Arc::new(Self(db.views.erasures().only_in(ErasurePhase::Removing)))
+        let catalog = db.views.catalog();
+        let dead_letters =
+            db.views.dead_letters().only_in(|partition| catalog.forwarded_to(partition).is_none());
+        let erasures = db.views.erasures().only_in(ErasurePhase::Removing);
+        Arc::new(Self { erasures, dead_letters })
     }
 }
 
 impl ErasedRecords for Removal {
     fn may_be_in(&self, partition: PartitionId, since: Csn) -> bool {
-        self.0.may_be_in(partition, since)
+        self.erasures.may_be_in(partition, since)
+            || self.dead_letters.may_have_removed(partition, Offset::ZERO, Offset(u64::MAX))
     }
 
     fn remove_from(
         &self,
         stored: &StoredBatch,
     ) -> Result<Option<StoredBatch>, logmill_model::Error> {
-        self.0.remove_from(stored, |_| true)
+        let rest = self.erasures.remove_from(stored, |_| true)?;
+        Ok(self.dead_letters.without_removed(rest.as_ref().unwrap_or(stored))?.or(rest))
     }
 }
 
@@ -184,7 +194,7 @@ impl ErasedRecords for Removal {
 pub async fn finish_removal(db: &Database, removal: &Removal) -> Result<(), Error> {
     let now = db.clock.now();
     let mut records = Vec::new();
-    for erasure in removal.0.all() {
+    for erasure in removal.erasures.all() {
         // In this order, since an erasure with keys but without a cutoff would hide new records.
         records.push(with_keys(erasure, ErasedKeys::Removed(now)));
         records.push(ErasuresRecord::Cutoff { id: erasure.id, is_set: false });

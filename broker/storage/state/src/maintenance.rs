@@ -5,6 +5,7 @@
 //! partitions.
 
 pub mod aborted;
+pub mod closed_letters;
 pub mod expired;
 mod log_host;
 pub mod processed;

@@ -61,9 +61,7 @@ impl Content {
 
     /// Whether it matches the [`CONDITION`](crate::operation::CONDITION).
     pub(crate) fn meets_condition(&self) -> bool {
-        let value: serde_json::Value = serde_json::from_str(&self.value).unwrap_or_default();
-        let factors = value["price"].as_f64().zip(value["count"].as_f64());
-        self.key.as_str() < "d" || factors.is_some_and(|(price, count)| price * count > 800.0)
+        self.key.as_str() < "d"
     }
 }
 
@@ -100,7 +98,12 @@ pub(crate) struct Topic {
     /// A removal may take effect after the policy has changed again.
     pub(crate) was_compacted: bool,
     pub(crate) had_retention: bool,
+    /// Whether retention may have removed unprocessed records: it did not wait, or was set again after a time
+    /// without any, which is a confirmed shortening.
+    pub(crate) had_dropping: bool,
     pub(crate) removed_processed: bool,
+    /// Whether it has lost a closed dead letter, whose source no longer had the record.
+    pub(crate) removed_letters: bool,
     pub(crate) partitions: Vec<Partition>,
     /// When each idempotency key was last stored, and whether the topic has had a dedupe window since.
     pub(crate) keys: BTreeMap<String, (u64, bool)>,
@@ -119,6 +122,8 @@ pub(crate) struct Partition {
 
 impl Topic {
     pub(crate) fn alter(&mut self, policy: Policy) {
+        let is_shortened = self.had_retention && !self.policy.retention;
+        self.had_dropping |= policy.retention && (!policy.waits || is_shortened);
         self.policy = policy;
         self.was_compacted |= policy.compact;
         self.had_retention |= policy.retention;
@@ -136,7 +141,7 @@ impl Topic {
     }
 
     pub(crate) fn may_remove(&self) -> bool {
-        self.was_compacted || self.had_retention || self.removed_processed
+        self.was_compacted || self.had_retention || self.removed_processed || self.removed_letters
     }
 }
 
@@ -216,8 +221,18 @@ impl Model {
     }
 
     fn observe_removals(&mut self, topic: usize, partition: u32, chunk: &Chunk) -> Checked {
+        let is_open = |offset| {
+            let mut open = self.deployments.values().flat_map(|deployment| &deployment.letters);
+            open.any(|(position, _)| *position == Position { topic, partition, offset })
+        };
         let Topic {
-            was_compacted, had_retention, partitions, removed_processed, committed, ..
+            was_compacted,
+            had_retention,
+            partitions,
+            removed_processed,
+            removed_letters,
+            committed,
+            ..
         } = &mut self.topics[topic];
         let known = &mut partitions[partition as usize];
         let mut removed = Vec::new();
@@ -248,6 +263,13 @@ impl Model {
                 );
                 removed.push((offset, Removal::Processed));
                 self.exercised.mark(topic, Feature::Processed);
+            } else if offset >= chunk.start.max(chunk.from)
+                && stored.content.letter.is_some()
+                && !is_open(offset)
+            {
+                // Like compaction, this leaves a gap that is no loss for any lane.
+                removed.push((offset, Removal::Compaction));
+                *removed_letters = true;
             } else if offset < chunk.start || offset >= chunk.from {
                 ensure!(
                     may_be_compacted(),

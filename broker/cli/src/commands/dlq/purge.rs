@@ -12,7 +12,7 @@ use crate::{Result, Session, terminal};
 /// Purge dead letters
 ///
 /// Purged dead letters are no longer counted or redriven. They stay in their topic, where
-/// `logmill dlq show --all` shows them, until retention removes them.
+/// `logmill dlq show --all` shows them, until retention has removed their records from the source.
 ///
 /// The command is not atomic. If it is interrupted, it reports how many were purged; run it again
 /// for the rest.

@@ -20,7 +20,7 @@ pub(super) const NOT_A_DEAD_LETTER: &str =
 
 impl DeadLetters {
     /// Purges those of a deployment's dead letters at `offsets`, in one partition of its
-    /// dead-letter topic, that are open. Their records stay until retention removes them.
+    /// dead-letter topic, that are open. They stay readable while their sources retain the originals.
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`]; [`Error::LettersRejected`];

@@ -16,7 +16,7 @@ use logmill_log::{Purge, PurgeScope};
 use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch, ShardId, World};
 use logmill_state::erasure::{self, Removal};
 use logmill_state::internal::{FinishedPass, PassRecord, SegmentsRecord, UnfinishedPass};
-use logmill_state::maintenance::retention;
+use logmill_state::maintenance::{closed_letters, retention};
 use logmill_state::{Append, Commit};
 use logmill_wire::{ErasureId, ErasurePhase};
 use tokio::time::{sleep, timeout};
@@ -38,8 +38,8 @@ impl Deletion {
             self.record_progress(pass).await?;
             prepared = self.begin_removal().await;
         }
-        let removal = Removal::current(&self.db);
         prepared = prepared.and(self.delete_expired().await);
+        let removal = Removal::current(&self.db);
         prepared = prepared.and(self.remove_old_state().await);
 
         let purge = Purge::resume(PurgeScope::Everything(removal.clone()), pass.position);
@@ -118,6 +118,7 @@ impl Deletion {
             .await;
 
         retention::apply_now(&self.db).await?;
+        closed_letters::apply_now(&self.db).await?;
         self.reconciler.replays.remove_expired_examples().await?;
         // The indexes may have copies of deleted corrections in temporary files.
         self.reconciler.replays.correction_indexes().clear();

@@ -9,6 +9,8 @@
 //! **It omits erased records.** Their batches keep their offsets, as after compaction. Only replays
 //! and the broker's own work on an erasure use a reader that [shows them](Reader::showing).
 //!
+//! It likewise omits the [removed dead letters](crate::maintenance::closed_letters), for every reader.
+//!
 //! The views know the offsets of each aborted transaction as an *aborted range*. Maintenance
 //! forgets a range once its records are removed from the log. The same goes for an erasure. A read that
 //! overlaps with either is repeated.
@@ -152,7 +154,7 @@ impl Reader {
                 self.cut_at_start(from, &mut batches)?;
             }
             if let Some(batches) = self.without_erased(batches, finished_erasures).await? {
-                return Ok((batches, permit));
+                return Ok((self.without_removed_letters(batches).await?, permit));
             }
         }
         Err(Error::ReadInterrupted)
@@ -170,6 +172,41 @@ impl Reader {
             }
         }
         Ok(())
+    }
+
+    /// Omits the removed dead letters from the batches of one read.
+    async fn without_removed_letters(
+        &self,
+        mut batches: Vec<StoredBatch>,
+    ) -> Result<Vec<StoredBatch>, Error> {
+        let Some((first, last)) = batches.first().zip(batches.last()) else { return Ok(batches) };
+        let partition = first.partition;
+        let statuses = {
+            let statuses = self.views.dead_letters();
+            let (from, to) = (first.envelope.base_offset, last.envelope.end_offset());
+            if !statuses.may_have_removed(partition, from, to) {
+                return Ok(batches);
+            }
+            Arc::clone(&statuses)
+        };
+        // After a split, the statuses that remain here do not describe the records to forward.
+        if self.views.catalog().forwarded_to(partition).is_some() {
+            return Ok(batches);
+        }
+
+        let is_compressed =
+            batches.iter().any(|stored| stored.envelope.compression != Compression::None);
+        let remove = move || {
+            for stored in &mut batches {
+                let base = stored.envelope.base_offset;
+                let rest = statuses.without_removed(stored);
+                if let Some(rest) = rest.map_err(|error| Error::Unreadable { base, error })? {
+                    *stored = rest;
+                }
+            }
+            Ok(batches)
+        };
+        if is_compressed { logmill_task::blocking(remove).await? } else { remove() }
     }
 
     /// Removes the erased records from the batches of one read. `finished` is the view's count of

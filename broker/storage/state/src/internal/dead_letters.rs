@@ -10,7 +10,7 @@
 //! |---:|---:|---|
 //! | 0 | 1 | type, 22 |
 //! | 1 | 1 | version, 1 |
-//! | 2 | up to 1024 | two bits per offset of the block, lowest bits first: 0 open, 1 redriven, 2 purged. Trailing zero bytes are omitted |
+//! | 2 | up to 1024 | two bits per offset of the block, lowest bits first: 0 open, 1 redriven, 2 purged, 3 closed and [removed](crate::maintenance::closed_letters). Trailing zero bytes are omitted |
 
 use std::ops::Range;
 
@@ -26,12 +26,14 @@ const KEY_BYTES: usize = PARTITION_BYTES + 8;
 const STATUSES_PER_BYTE: u64 = 4;
 /// A mask that selects the lower bit of each of the four statuses in a byte.
 const LOWER: u8 = 0b0101_0101;
+/// The two bits of a dead letter that was redriven or purged, and has since been removed.
+const REMOVED: u8 = 0b11;
 
 /// The statuses of the dead letters in one block of a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StatusBlock {
-    /// Two bits for each offset, which are an index into [`DeadLetterStatus::ALL`]. Trailing zero
-    /// bytes are omitted.
+    /// Two bits for each offset, which are [`REMOVED`] or an index into [`DeadLetterStatus::ALL`].
+    /// Trailing zero bytes are omitted.
     packed: Vec<u8>,
 }
 
@@ -58,20 +60,51 @@ impl StatusBlock {
         offset.0 / Self::BLOCK_OFFSETS
     }
 
-    /// Returns the status of the dead letter at `offset`, which must be in this block.
+    /// Returns the offsets of the block with this number.
+    pub fn offsets(block: u64) -> impl Iterator<Item = Offset> {
+        (0..Self::BLOCK_OFFSETS).map(move |index| Offset(block * Self::BLOCK_OFFSETS + index))
+    }
+
+    /// Returns the status of the dead letter at `offset`, which must be in this block. A removed one
+    /// counts as purged.
     pub fn status(&self, offset: Offset) -> DeadLetterStatus {
-        let (byte, shift) = Self::locate(offset);
-        let code = self.packed.get(byte).map_or(0, |byte| (byte >> shift) & 0b11);
-        DeadLetterStatus::ALL[usize::from(code)]
+        match self.code(offset) {
+            REMOVED => DeadLetterStatus::Purged,
+            code => DeadLetterStatus::ALL[usize::from(code)],
+        }
+    }
+
+    /// Whether the dead letter at `offset`, which must be in this block, is removed.
+    pub fn is_removed(&self, offset: Offset) -> bool {
+        self.code(offset) == REMOVED
+    }
+
+    /// Whether any dead letter of the block is removed.
+    pub fn has_removed(&self) -> bool {
+        self.packed.iter().any(|byte| byte & (byte >> 1) & LOWER != 0)
     }
 
     /// Sets the status of the dead letter at `offset`, which must be in this block.
     pub fn set(&mut self, offset: Offset, status: DeadLetterStatus) {
+        self.set_code(offset, status as u8);
+    }
+
+    /// Marks the dead letter at `offset`, which must be in this block, as removed.
+    pub fn remove(&mut self, offset: Offset) {
+        self.set_code(offset, REMOVED);
+    }
+
+    fn code(&self, offset: Offset) -> u8 {
+        let (byte, shift) = Self::locate(offset);
+        self.packed.get(byte).map_or(0, |byte| (byte >> shift) & 0b11)
+    }
+
+    fn set_code(&mut self, offset: Offset, code: u8) {
         let (byte, shift) = Self::locate(offset);
         if self.packed.len() <= byte {
             self.packed.resize(byte + 1, 0);
         }
-        self.packed[byte] = (self.packed[byte] & !(0b11 << shift)) | ((status as u8) << shift);
+        self.packed[byte] = (self.packed[byte] & !(0b11 << shift)) | (code << shift);
         while self.packed.last() == Some(&0) {
             self.packed.pop();
         }
@@ -141,9 +174,6 @@ impl DeadLettersRecord {
         if packed.len() > StatusBlock::BYTES_MAX {
             return Err(STATUSES.bad("too many marks"));
         }
-        if packed.iter().any(|byte| byte & (byte >> 1) & LOWER != 0) {
-            return Err(STATUSES.bad("unknown mark"));
-        }
         if packed.last() == Some(&0) {
             return Err(STATUSES.bad("trailing zero bytes"));
         }
@@ -184,14 +214,29 @@ mod tests {
         assert_eq!(decoded(&dead_letters.encode()), Ok(dead_letters));
         let key = record.key.as_deref();
         let long = [&[22, 1][..], &[1; 1025]].concat();
-        for bad in
-            [&b"\x16"[..], b"\x15\x01", b"\x16\x02", b"\x16\x01\x03", b"\x16\x01\x01\0", &long]
-        {
+        for bad in [&b"\x16"[..], b"\x15\x01", b"\x16\x02", b"\x16\x01\x01\0", &long] {
             assert!(DeadLettersRecord::decode(key, Some(bad)).is_err(), "{bad:?}");
         }
         for bad in [None, Some(&[0; 19][..]), Some(&[0; 21]), Some(&[0xff; 20])] {
             assert!(DeadLettersRecord::decode(bad, None).is_err(), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn a_removed_dead_letter_has_both_bits_and_is_not_open() {
+        let mut statuses = StatusBlock::default();
+        statuses.set(Offset(0), DeadLetterStatus::Redriven);
+        statuses.set(Offset(1), DeadLetterStatus::Purged);
+        assert!(!statuses.has_removed());
+        statuses.remove(Offset(0));
+        assert!(statuses.has_removed() && statuses.is_removed(Offset(0)));
+        assert!(!statuses.is_removed(Offset(1)));
+        assert_eq!(statuses.count_not_open(ALL), 2);
+
+        let partition = PartitionId::new(TopicId(20), 0);
+        let dead_letters = DeadLettersRecord { partition, block: 0, statuses: Some(statuses) };
+        assert_eq!(dead_letters.encode().value.as_deref(), Some(&b"\x16\x01\x0b"[..]));
+        assert_eq!(decoded(&dead_letters.encode()), Ok(dead_letters));
     }
 
     #[test]

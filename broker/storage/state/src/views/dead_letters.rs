@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use logmill_log::StoredBatch;
 use logmill_model::{Offset, PartitionId, Record, RecordBatch, RecordRef};
 use logmill_wire::DeadLetterStatus;
 
@@ -27,6 +28,7 @@ struct Block {
     statuses: StatusBlock,
     /// The number of the block's dead letters that are redriven or purged.
     not_open: u64,
+    has_removed: bool,
 }
 
 /// The part of a commit that changes the statuses of some dead letters.
@@ -45,7 +47,8 @@ impl DeadLetterIndex {
         match &record.statuses {
             Some(statuses) => {
                 let not_open = statuses.count_not_open(0..StatusBlock::BLOCK_OFFSETS);
-                self.blocks.insert(key, Block { statuses: statuses.clone(), not_open })
+                let has_removed = statuses.has_removed();
+                self.blocks.insert(key, Block { statuses: statuses.clone(), not_open, has_removed })
             }
             None => self.blocks.remove(&key),
         };
@@ -79,6 +82,55 @@ impl DeadLetterIndex {
             && self.count_not_open(partition, offsets.start, offsets.end)
                 < offsets.start.distance_to(offsets.end)
     }
+
+    /// Creates a view that has only the partitions for which `keep` returns true.
+    pub(crate) fn only_in(&self, keep: impl Fn(PartitionId) -> bool) -> Self {
+        let kept = self.blocks.iter().filter(|((partition, _), _)| keep(*partition));
+        Self { blocks: kept.map(|(key, block)| (*key, block.clone())).collect() }
+    }
+
+    /// Iterates over the blocks in which a status has changed, each with its partition and number.
+    pub(crate) fn blocks(&self) -> impl Iterator<Item = ((PartitionId, u64), &StatusBlock)> {
+        self.blocks.iter().map(|(key, block)| (*key, &block.statuses))
+    }
+
+    /// Whether a partition may have removed dead letters between two offsets, inclusively.
+    pub(crate) fn may_have_removed(
+        &self,
+        partition: PartitionId,
+        from: Offset,
+        to: Offset,
+    ) -> bool {
+        let [first, last] = [from, to].map(|offset| (partition, StatusBlock::block_of(offset)));
+        self.blocks.range(first..=last).any(|(_, block)| block.has_removed)
+    }
+
+    /// Returns a batch without its removed dead letters, or `None` if it has none.
+    ///
+    /// # Errors
+    /// If the batch may have such dead letters, but cannot be decompressed.
+    pub(crate) fn without_removed(
+        &self,
+        stored: &StoredBatch,
+    ) -> Result<Option<StoredBatch>, logmill_model::Error> {
+        let (partition, base) = (stored.partition, stored.envelope.base_offset);
+        if stored.envelope.records == 0
+            || !self.may_have_removed(partition, base, stored.envelope.end_offset())
+        {
+            return Ok(None);
+        }
+
+        let is_removed = |record: &RecordRef<'_>| {
+            let offset = RecordBatch::offset_at(base, record.offset_delta);
+            let block = self.blocks.get(&key_of(RecordPosition { partition, offset }));
+            block.is_some_and(|block| block.statuses.is_removed(offset))
+        };
+        let records = stored.batch.decompressed()?;
+        if !records.iter().any(|record| is_removed(&record)) {
+            return Ok(None);
+        }
+        Ok(Some(stored.with_records(records.retain(|record| !is_removed(record)))))
+    }
 }
 
 impl ViewCopy<DeadLetterIndex> {
@@ -96,12 +148,30 @@ impl ViewCopy<DeadLetterIndex> {
         &self,
         statuses: impl IntoIterator<Item = (RecordPosition, DeadLetterStatus)>,
     ) -> Result<StatusChange, Error> {
+        self.change_blocks(statuses, StatusBlock::set)
+    }
+
+    /// Plans a change that marks these dead letters as removed.
+    pub(crate) fn remove(
+        &self,
+        dead_letters: impl IntoIterator<Item = RecordPosition>,
+    ) -> Result<StatusChange, Error> {
+        let dead_letters = dead_letters.into_iter().map(|position| (position, ()));
+        self.change_blocks(dead_letters, |block, offset, ()| block.remove(offset))
+    }
+
+    /// Plans a change that calls `apply` with the block, the offset and the value of each item.
+    fn change_blocks<T>(
+        &self,
+        changes: impl IntoIterator<Item = (RecordPosition, T)>,
+        apply: impl Fn(&mut StatusBlock, Offset, T),
+    ) -> Result<StatusChange, Error> {
         let mut changed = BTreeMap::<(PartitionId, u64), StatusBlock>::new();
-        for (position, status) in statuses {
+        for (position, value) in changes {
             let key = key_of(position);
             let known =
                 || self.blocks.get(&key).map(|block| block.statuses.clone()).unwrap_or_default();
-            changed.entry(key).or_insert_with(known).set(position.offset, status);
+            apply(changed.entry(key).or_insert_with(known), position.offset, value);
         }
 
         let record = |((partition, block), statuses)| {
