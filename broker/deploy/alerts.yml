@@ -49,6 +49,38 @@ groups:
           summary: "{{ $labels.deployment }} has not handled a record for {{ $value | humanizeDuration }}"
           runbook_url: broker/docs/operations/troubleshooting.md#logmillconsumerbehind
 
+      - alert: LogmillRecordsLost
+        expr: logmill_deployment_lost_partitions > 0
+        labels: { severity: page }
+        annotations:
+          summary: "Retention has removed records that {{ $labels.deployment }} had not processed"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillrecordslost
+
+      - alert: LogmillRetentionHeld
+        expr: logmill_deployment_held_records > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $value }} records stay beyond their retention until {{ $labels.deployment }} has processed them"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillretentionheld
+
+      # A slow deployment frees some room now and then, so the topic need not be full at every scrape.
+      - alert: LogmillTopicFull
+        expr: avg_over_time(logmill_deployment_full_partitions[5m]) > 0.5
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: "A topic rejects producers until {{ $labels.deployment }} catches up"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmilltopicfull
+
+      - alert: LogmillWatermarkHeld
+        expr: logmill_deployment_stalled_lanes > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The watermark of {{ $labels.deployment }} is held, so its windows do not close"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillwatermarkheld
+
       - alert: LogmillDeadLetters
         expr: logmill_open_dead_letters > 0
         labels: { severity: ticket }

@@ -14,8 +14,8 @@ logmill module deploy examples/order-saga
 logmill module deploy stock examples/order-saga --config initial_stock=1000000 --max-state 256MiB
 logmill module limits charge --max-state 256MiB
 logmill binding create large-orders --on orders --out orders.large --where 'value.amount_cents > 19000'
-logmill topic alter orders --retention-time 7d --yes
-logmill topic alter order.events --retention-time 30d --yes
+logmill topic alter orders --retention-time 7d --on-unprocessed wait --yes
+logmill topic alter order.events --retention-time 30d --on-unprocessed wait --yes
 logmill token create storefront --allow produce --topic orders >/dev/null
 
 orders() {

@@ -355,7 +355,7 @@ async fn sqs_reports_the_retention_of_the_topic() {
         response[0]["Attributes"]["MessageRetentionPeriod"].clone()
     };
     assert_eq!(retention().await, "1209600");
-    broker.run("topic alter jobs --retention-time 1h --yes").await.ok();
+    broker.run("topic alter jobs --retention-time 1h --on-unprocessed drop --yes").await.ok();
     assert_eq!(retention().await, "3600");
 }
 

@@ -211,7 +211,7 @@ async fn a_pending_entry_that_retention_removes_counts_as_lost() {
     redis
         .pipeline(&["XADD s 1-1 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g a STREAMS s >"])
         .await;
-    broker.run("topic alter s --retention-time 1s --yes").await.ok();
+    broker.run("topic alter s --retention-time 1s --on-unprocessed drop --yes").await.ok();
     let group = broker.described("group..s..g", |group| group.counts.lost == 1).await;
     assert_eq!(group.counts.done, 0);
     assert_eq!(redis.call("XPENDING s g").await[0], 0);

@@ -93,7 +93,9 @@ async fn a_lane_that_lost_records_is_halted_until_it_skips_them_while_others_con
     broker.deploy("m", World::Consumer, &component, flags).await;
     broker.produce("short", &["0 done", "1 done", "2 done"]).await;
     broker.produce("long", &["3 done", "4 done"]).await;
-    broker.json::<Value>("topic alter short --retention-time 1ms --yes").await;
+    broker
+        .json::<Value>("topic alter short --retention-time 1ms --on-unprocessed drop --yes")
+        .await;
     broker.starts_at("short", 3).await;
     broker.json::<Value>("topic alter short --retention-time unlimited").await;
     broker.produce("short", &["5 done"]).await;
@@ -132,7 +134,7 @@ async fn a_queue_reports_the_records_that_retention_removed_and_continues() {
     broker.run("queue create q --on t").await.ok();
     broker.produce("t", &["a", "b"]).await;
     let leased: Value = broker.json("queue receive q --wait 10s").await;
-    broker.json::<Value>("topic alter t --retention-time 1ms --yes").await;
+    broker.json::<Value>("topic alter t --retention-time 1ms --on-unprocessed drop --yes").await;
     let described = broker.described("q", |status| status.counts.lost == 1).await;
     assert_eq!(described.lanes[0].state, LaneState::Running);
     let status = broker.run("status").await.stdout;
@@ -245,7 +247,7 @@ async fn an_unfinished_replay_retains_processed_records() {
 
 /// Removes all records of the topic `t`, which ends at this offset.
 async fn remove_all(broker: &Broker, end: u64) {
-    broker.json::<Value>("topic alter t --retention-time 1ms --yes").await;
+    broker.json::<Value>("topic alter t --retention-time 1ms --on-unprocessed drop --yes").await;
     broker.starts_at("t", end).await;
     broker.json::<Value>("topic alter t --retention-time unlimited").await;
 }

@@ -220,7 +220,7 @@ async fn records_that_retention_removed_are_omitted_with_their_attempts() {
         send(&broker, "t", "k", value).await;
     }
     broker.described("m", |module| module.counts.done == 2).await;
-    broker.run("topic alter t --retention-time 1ms --yes").await.ok();
+    broker.run("topic alter t --retention-time 1ms --on-unprocessed drop --yes").await.ok();
     broker.starts_at("t", 2).await;
     broker.run("topic alter t --retention-time unlimited").await.ok();
     send(&broker, "t", "k", "2 none").await;

@@ -293,7 +293,11 @@ impl Life {
     async fn lose_records(&self, deployment: &str, topic: &str) {
         self.put(topic, 0, &["0 done", "1 done"].map(|value| record("k", value))).await;
         let keep = async |limit| {
-            let change = PolicyChange { retention_time_ms: Some(limit), ..PolicyChange::default() };
+            let change = PolicyChange {
+                retention_time_ms: Some(limit),
+                on_unprocessed: Some(logmill_client::OnUnprocessed::Drop),
+                ..PolicyChange::default()
+            };
             let change =
                 TopicChange { policy: change, mode: Mode::Force, ..TopicChange::default() };
             self.admin.alter_topic(topic.parse().unwrap(), change).await.unwrap();

@@ -55,7 +55,7 @@ pub(crate) async fn add_stream_module(broker: &Broker) -> String {
 /// A completed repair, which has moved a timer, corrected an output and closed a dead letter.
 pub(crate) async fn add_repaired_module(broker: &Broker) {
     let module = guest("stream").await;
-    let flags = "--on moved --out moved.out --event-time header:old";
+    let flags = "--on moved --out moved.out --event-time header:old --grace 0s";
     broker.deploy("repaired", World::Consumer, &module, flags).await;
     for script in [
         "old say wrong; new say right; old timer t event +20000 delete t; new timer t event +24000 delete t",
@@ -88,7 +88,7 @@ pub(crate) async fn add_module_with_a_loss(broker: &Broker) {
     broker.deploy("lossy", World::Consumer, &guest("stream").await, flags).await;
     broker.run("module pause lossy").await.ok();
     produce(broker, "brief", "k", &["say lost"]).await;
-    broker.run("topic alter brief --retention-time 1ms --yes").await.ok();
+    broker.run("topic alter brief --retention-time 1ms --on-unprocessed drop --yes").await.ok();
     until("retention removes the record", async || {
         let topic = broker.run("topic describe brief -o json").await.ok();
         let topic: Value = serde_json::from_str(&topic.stdout).unwrap();

@@ -15,8 +15,8 @@ terms such as [lane](glossary.md#lane), [run](glossary.md#run) and [parked](glos
 Counters and histograms restart at zero with the broker. A series with labels may be absent until its first event.
 
 Series that name a deployment, group or topic are returned only for a bearer token that may
-[monitor](../operations/access-control.md#monitoring) the broker. Without one, `logmill_deployment_lag_seconds` is a
-single series with the maximum over all deployments.
+[monitor](../operations/access-control.md#monitoring) the broker. Without one, each of those that an alert uses is a
+single series with the maximum over all deployments or groups.
 ";
 
 #[test]

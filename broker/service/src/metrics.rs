@@ -19,9 +19,10 @@ use metrics::{Counter, Histogram, counter, gauge, histogram};
 use catalog::{
     ACK_SECONDS, ACKED_FRAMES, CONNECTIONS, CONNECTIONS_REFUSED, CONNECTIONS_TOTAL,
     DELAYED_DELIVERED, DROPPED_SPANS, DUPLICATE_BATCHES, DUPLICATE_RECORDS, FAULTS, FORWARDED,
-    FORWARDED_RECORDS, GROUP_LAG, LAG_SECONDS, PUBLIC_LABELS, READY, RECEIVED_BYTES,
-    RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS,
-    TASK_PANICS, TRANSACTIONS, TUNNELS, UNROUTED_RECORDS, WAITING_REQUESTS,
+    FORWARDED_RECORDS, FULL_PARTITIONS, GROUP_LAG, HELD_RECORDS, LAG_SECONDS, LOST_PARTITIONS,
+    PUBLIC_LABELS, READY, RECEIVED_BYTES, RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, SENT_BYTES,
+    SENT_FRAMES, SENT_RECORDS, STALLED_LANES, STREAMS, TASK_PANICS, TRANSACTIONS, TUNNELS,
+    UNROUTED_RECORDS, WAITING_REQUESTS,
 };
 use series::Series;
 
@@ -210,7 +211,15 @@ pub fn without_names(text: &str) -> String {
             .to_owned();
     public.extend(text.lines().filter(is_kept).flat_map(|line| [line, "\n"]));
 
-    for name in [LAG_SECONDS, WAITING_REQUESTS, GROUP_LAG] {
+    for name in [
+        LAG_SECONDS,
+        WAITING_REQUESTS,
+        GROUP_LAG,
+        STALLED_LANES,
+        LOST_PARTITIONS,
+        HELD_RECORDS,
+        FULL_PARTITIONS,
+    ] {
         let series = text.lines().filter(|line| line.starts_with(name));
         let values = series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
         let max = values.fold(0.0, f64::max);

@@ -13,7 +13,7 @@ use super::{ALERTS, alerts, read};
 type Series = &'static [(&'static str, &'static str)];
 
 /// An alert, a situation in which it fires after 90 minutes, and one in which it does not.
-const CASES: [(&str, Series, Series); 19] = [
+const CASES: [(&str, Series, Series); 23] = [
     ("Down", &[("ready", "0x90")], &[("ready", "1x88 0 0")]),
     ("DiskFull", &[("disk_level", "1x90")], &[("disk_level", "0x90")]),
     ("DiskFilling", &[("disk_free_bytes", "1000-1x90")], &[("disk_free_bytes", "100000-1x90")]),
@@ -23,6 +23,26 @@ const CASES: [(&str, Series, Series); 19] = [
         "ConsumerBehind",
         &[("deployment_lag_seconds", "0+60x90")],
         &[("deployment_lag_seconds", "600x90")],
+    ),
+    (
+        "RecordsLost",
+        &[("deployment_lost_partitions", "0x89 1")],
+        &[("deployment_lost_partitions", "1x80 0x9")],
+    ),
+    (
+        "RetentionHeld",
+        &[("deployment_held_records", "0x60 20x29")],
+        &[("deployment_held_records", "0x85 20x4")],
+    ),
+    (
+        "TopicFull",
+        &[("deployment_full_partitions", "0x80 1 1 1 0 1 1 1 0 1 1")],
+        &[("deployment_full_partitions", "0x86 1 0 0 0")],
+    ),
+    (
+        "WatermarkHeld",
+        &[("deployment_stalled_lanes", "0x60 1x29")],
+        &[("deployment_stalled_lanes", "0x85 1x4")],
     ),
     ("DeadLetters", &[("open_dead_letters", "3x90")], &[("open_dead_letters", "3x80 0x9")]),
     (

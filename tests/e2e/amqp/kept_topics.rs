@@ -189,7 +189,9 @@ async fn a_queue_keeps_the_retention_that_an_operator_gave_to_the_topic_of_a_cli
 async fn a_client_neither_takes_over_nor_deletes_the_topic_of_an_operator() {
     let (broker, mut client) = start().await;
     for name in ["q", "native", "declared"] {
-        let create = format!("topic create {name} --remove-processed --retention-time 30d");
+        let create = format!(
+            "topic create {name} --remove-processed --retention-time 30d --on-unprocessed drop"
+        );
         broker.run(&create).await.ok();
     }
     let policy = describe(&broker, "q").await.policy;

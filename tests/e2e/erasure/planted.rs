@@ -117,7 +117,7 @@ impl Planted {
         }
         let flags = format!(
             "--on shop.in --table shop.rows --out shop.out --from earliest --max-attempts 1000 \
-             --event-time create-time --allow-private --allow-http {}",
+             --event-time create-time --grace 0s --allow-private --allow-http {}",
             self.api.address
         );
         deploy_script(broker, "s", &flags).await;
@@ -229,8 +229,12 @@ impl Planted {
         broker.run(&format!("produce temporary {delayed} --delay 1h")).await.ok();
 
         for name in ["forgetful", "removed"] {
-            deploy_script(broker, name, "--on brief --from earliest --event-time create-time")
-                .await;
+            deploy_script(
+                broker,
+                name,
+                "--on brief --from earliest --event-time create-time --grace 0s",
+            )
+            .await;
         }
         let scripts = [
             format!("set a {}", deleted.of("overwritten state")),
@@ -251,7 +255,7 @@ impl Planted {
         broker.settled("forgetful").await;
 
         broker.run("topic delete temporary --yes").await.ok();
-        broker.run("topic alter brief --retention-time 1s --yes").await.ok();
+        broker.run("topic alter brief --retention-time 1s --on-unprocessed drop --yes").await.ok();
         broker.starts_at("brief", 5).await;
     }
 

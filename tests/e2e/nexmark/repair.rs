@@ -115,7 +115,10 @@ async fn long_running_a_repair_on_three_shards_survives_traffic_kills_and_the_lo
     let broker = Broker::start_with(run.program, setup.clone()).await;
     let admin = broker.admin().await;
     for topic in INPUTS {
-        broker.run(&format!("topic alter {topic} --retention-time 20m --yes")).await.ok();
+        broker
+            .run(&format!("topic alter {topic} --retention-time 20m --on-unprocessed drop --yes"))
+            .await
+            .ok();
         until("retention removes records", async || {
             let partitions = admin.topic(topic.parse().unwrap()).await.unwrap().partitions;
             partitions.iter().any(|partition| partition.start.0 > 0).then_some(())

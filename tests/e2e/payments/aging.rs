@@ -55,7 +55,12 @@ async fn long_running_resources_stay_flat_once_retention_applies() {
     Box::pin(pipeline::deploy(&broker, &["events"], "1s", "")).await;
     for topic in ["orders", "payments", "results", "events", "mid", "out"] {
         let time = if topic == "payments" { "3d" } else { "1d" };
-        broker.run(&format!("topic alter {topic} --retention-time {time} --yes")).await.ok();
+        broker
+            .run(&format!(
+                "topic alter {topic} --retention-time {time} --on-unprocessed drop --yes"
+            ))
+            .await
+            .ok();
     }
 
     let mut day = 0;

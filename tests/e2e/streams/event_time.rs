@@ -72,7 +72,9 @@ async fn a_time_in_the_future_does_not_hold_its_batch_back() {
 #[tokio::test]
 async fn the_slowest_partition_closes_windows_after_the_grace() {
     let fixture = Fixture::start(&[("a", 1), ("b", 1)]).await;
-    let flags = format!("--on a b {TIMED} --grace 500ms --max-attempts 2 --backoff fixed:1ms");
+    let flags = format!(
+        "--on a b --event-time header:time --grace 500ms --max-attempts 2 --backoff fixed:1ms"
+    );
     fixture.deploy_script(&flags).await;
     // Each has the topic, the event time, the script and the watermark afterward.
     for (topic, time_ms, script, expected) in [
@@ -213,7 +215,12 @@ async fn a_record_keeps_its_time_through_every_kind_of_module() {
     const YEAR_2023_MS: u64 = 1_672_531_200_000;
     let fixture = Fixture::start(&[]).await;
     for topic in ["in", "routed", "consumed", "streamed"] {
-        fixture.run(&format!("topic create {topic} --ttl 1h --retention-time 1h")).await.ok();
+        fixture
+            .run(&format!(
+                "topic create {topic} --ttl 1h --retention-time 1h --on-unprocessed drop"
+            ))
+            .await
+            .ok();
     }
     fixture.deploy("r", World::Router, &guest("scripted").await, "--on in --out routed").await;
     for (name, flags) in
@@ -221,7 +228,7 @@ async fn a_record_keeps_its_time_through_every_kind_of_module() {
     {
         fixture.deploy(name, World::Consumer, &guest(name).await, flags).await;
     }
-    fixture.deploy_script("--on streamed --event-time create-time").await;
+    fixture.deploy_script("--on streamed --event-time create-time --grace 0s").await;
     let times = || (0..11).map(|minute| YEAR_2023_MS + minute * MINUTE_MS);
     let script = record("k", "0 to routed ; forward k window 60000");
     let records = times().map(|ms| Record { create_ts: Timestamp(ms), ..script.clone() });
@@ -251,7 +258,9 @@ async fn a_module_can_set_the_time_of_its_outputs_and_a_replay_compares_it() {
 #[tokio::test]
 async fn tombstones_pass_json_pointers_and_let_their_partition_become_idle() {
     let fixture = Fixture::start(&[("in", 1)]).await;
-    fixture.deploy_script("--on in --event-time json:/ts --idempotency json:/id --idle 1s").await;
+    fixture
+        .deploy_script("--on in --event-time json:/ts --grace 0s --idempotency json:/id --idle 1s")
+        .await;
     let row = r#"{"id":1,"ts":1000,"script":"; timer t event 1001 say idle ;"}"#;
     fixture.send("in", record("k", row)).await;
     until("the partition is idle", async || {
@@ -274,7 +283,9 @@ async fn a_tombstone_without_a_time_overtakes_no_earlier_commit() {
     {
         fixture.send(topic, record).await;
     }
-    fixture.deploy_script("--on orders rows --event-time json:/ts --from earliest").await;
+    fixture
+        .deploy_script("--on orders rows --event-time json:/ts --grace 0s --from earliest")
+        .await;
     assert_eq!(fixture.outputs(3).await, ["k 20", "k 30", "k 10"]);
 }
 

@@ -80,7 +80,7 @@ async fn lose_rows() -> Fixture {
     assert_eq!(fixture.ask("in", record("k", "count c")).await, "k c=1");
     fixture.run("module pause s").await.ok();
     fixture.send_all("rates", [record("x", "new"), tombstone("y")]).await;
-    fixture.run("topic alter rates --retention-time 1ms --yes").await.ok();
+    fixture.run("topic alter rates --retention-time 1ms --on-unprocessed drop --yes").await.ok();
     fixture.starts_at("rates", 4).await;
     fixture.run("topic alter rates --retention-time unlimited").await.ok();
     fixture.send("rates", record("z", "new")).await;
@@ -134,7 +134,7 @@ async fn a_lane_that_lost_records_of_a_source_has_the_same_advice() {
     fixture.deploy_script("--on in --on other").await;
     fixture.run("module pause s").await.ok();
     fixture.send("other", record("k", "say lost")).await;
-    fixture.run("topic alter other --retention-time 1ms --yes").await.ok();
+    fixture.run("topic alter other --retention-time 1ms --on-unprocessed drop --yes").await.ok();
     fixture.starts_at("other", 1).await;
     fixture.run("module resume s").await.ok();
     let has_halted =

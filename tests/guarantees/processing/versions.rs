@@ -111,7 +111,7 @@ async fn a_deploy_that_would_change_outcomes_is_rejected_when_it_is_checked() {
 #[tokio::test]
 async fn a_check_fails_if_its_records_were_removed_but_not_if_there_were_none() {
     let broker = two_versions().await;
-    broker.run("topic alter in --retention-time 1ms --yes").await.ok();
+    broker.run("topic alter in --retention-time 1ms --on-unprocessed drop --yes").await.ok();
     broker.starts_at("in", 4).await;
     broker.run("topic alter in --retention-time unlimited").await.ok();
     let (_, _, data) = broker.terminate().await;
@@ -176,7 +176,7 @@ async fn a_check_tries_each_record_alone_on_the_state_of_a_quiet_consumer() {
     deploy("--config max=2 --check-last 1ms").await.rejected(3, "fails on the current state");
     deploy("--config max=3 --check-last 1ms").await.ok();
 
-    broker.run("topic alter in --retention-time 1ms --yes").await.ok();
+    broker.run("topic alter in --retention-time 1ms --on-unprocessed drop --yes").await.ok();
     broker.starts_at("in", 2).await;
     deploy("--config max=2 --check-last 1ms").await.rejected(3, "nothing was compared");
 }

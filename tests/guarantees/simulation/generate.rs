@@ -234,6 +234,7 @@ impl Generator {
             ttl: self.uses(Feature::Ttl, 2),
             dead_letter_expired: self.uses(Feature::Ttl, 2),
             retention: self.uses(Feature::Retention, 2),
+            waits: topic % 2 == 1,
             compact,
             full: false,
             processed,

@@ -29,8 +29,8 @@ pub(crate) const EXPIRES_MS: u64 = 12_050;
 /// The number of keys that a lane's state can have under the tight limit.
 pub(crate) const STATE_KEYS: usize = 2;
 
-/// The expression of a queue or binding that selects. It fails on other keys unless the value is JSON.
-pub(crate) const CONDITION: &str = "key < 'd' || value.price * value.count > 800";
+/// The expression of a queue or binding that selects. It can be decided for any value, JSON or not.
+pub(crate) const CONDITION: &str = "key < 'd' || value == null";
 
 /// The filter policy of a binding, for the value. It matches no value that is not JSON.
 pub(crate) const FILTER_POLICY: &str = r#"{"price":[{"numeric":[">",400]}],"count":[2]}"#;
@@ -416,6 +416,9 @@ pub(crate) struct Policy {
     pub(crate) dead_letter_expired: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) retention: bool,
+    /// Whether the retention waits for deployments.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) waits: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) compact: bool,
     /// Whether a partition that has a record rejects more.

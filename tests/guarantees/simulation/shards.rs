@@ -184,7 +184,7 @@ fn deployment(name: &str) -> DeploymentName {
 }
 
 fn retention(ms: u64) -> TopicPolicy {
-    TopicPolicy { retention_time_ms: Some(ms), ..TopicPolicy::default() }
+    TopicPolicy { retention_time_ms: Some(ms), ..TopicPolicy::default() }.or_dropping()
 }
 
 fn consumer(name: &str, out: &str, digest: ModuleDigest, revision: usize) -> DeployRequest {

@@ -33,6 +33,11 @@ pub struct TopicPolicy {
     pub route_only: bool,
     /// The policy for a partition that reaches `retention_bytes`.
     pub on_full: OnFull,
+    /// Whether the limits wait for the deployments that read the topic, or `None` if nobody has
+    /// chosen. The limits then do not wait, so a request that gives the topic both a limit and
+    /// such a deployment must choose.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_unprocessed: Option<OnUnprocessed>,
     /// Whether to also remove the records that all deployments and consumer groups of the topic have
     /// processed. A topic without such readers keeps its records.
     #[serde(skip_serializing_if = "crate::is_default")]
@@ -141,6 +146,18 @@ named_enum! {
     }
 }
 
+named_enum! {
+    /// What retention does with a record that is beyond a limit of its topic, but that a deployment
+    /// has not processed.
+    OnUnprocessed as "on-unprocessed" {
+        /// Keep the record until it is processed. A partition whose unprocessed records reach the
+        /// size limit rejects new ones.
+        Wait = "wait",
+        /// Remove the record, so that the deployment loses it.
+        Drop = "drop",
+    }
+}
+
 impl std::str::FromStr for OnFull {
     type Err = Error;
 
@@ -168,6 +185,39 @@ impl TopicPolicy {
         if self.route_only { Some(ROUTE_ONLY_RETENTION_MS) } else { self.retention_time_ms }
     }
 
+    /// Returns the size in bytes beyond which retention removes the oldest records of a partition,
+    /// or `None` if size removes none.
+    pub fn removed_beyond_bytes(&self) -> Option<u64> {
+        self.retention_bytes.filter(|_| self.on_full == OnFull::DropOldest)
+    }
+
+    /// Returns whether the topic has a limit of age or size that removes records.
+    pub fn removes_oldest(&self) -> bool {
+        self.retention_time_ms.is_some() || self.removed_beyond_bytes().is_some()
+    }
+
+    /// Returns whether the limits of age and size spare the records that a deployment has not
+    /// processed.
+    pub fn waits_for_deployments(&self) -> bool {
+        self.on_unprocessed == Some(OnUnprocessed::Wait)
+    }
+
+    /// Returns whether a limit would remove unprocessed records although nobody has chosen that.
+    pub fn lacks_choice(&self) -> bool {
+        self.removes_oldest() && self.on_unprocessed.is_none()
+    }
+
+    /// Returns this policy with [`OnUnprocessed::Drop`] if it [lacks a choice](Self::lacks_choice).
+    /// That is how the limits of other systems behave, whose clients cannot choose.
+    #[must_use]
+    pub fn or_dropping(self) -> Self {
+        if self.lacks_choice() {
+            Self { on_unprocessed: Some(OnUnprocessed::Drop), ..self }
+        } else {
+            self
+        }
+    }
+
     /// Returns whether the progress of the topic's readers decides which records the topic keeps.
     pub fn follows_readers(&self) -> bool {
         self.remove_processed || self.allow_discards
@@ -184,13 +234,11 @@ impl TopicPolicy {
         self.dedupe_window_ms.is_some() && self.dedupe_scope == IdempotencyScope::Key
     }
 
-    /// Returns the size in bytes at which a partition rejects new records, or `None` if it never
-    /// does.
+    /// Returns the size in bytes at which a partition rejects new records unless retention can make
+    /// room, or `None` if it never rejects any.
     pub fn full_at_bytes(&self) -> Option<u64> {
-        match self.on_full {
-            OnFull::Reject => self.retention_bytes,
-            OnFull::DropOldest => None,
-        }
+        let rejects = self.on_full == OnFull::Reject || self.waits_for_deployments();
+        self.retention_bytes.filter(|_| rejects)
     }
 
     /// Returns the maximum size of a record's value that producers may send, in bytes.
@@ -290,12 +338,13 @@ impl TopicPolicy {
             || change.retention_bytes.is_some();
         let kept_cleanup = if changes_cleanup { None } else { self.kafka_cleanup };
 
-        Self {
+        let mut changed = Self {
             retention_time_ms: limit(change.retention_time_ms, self.retention_time_ms),
             retention_bytes: limit(change.retention_bytes, self.retention_bytes),
             compact: change.compact.unwrap_or(self.compact),
             route_only: change.route_only.unwrap_or(self.route_only),
             on_full: change.on_full.unwrap_or(self.on_full),
+            on_unprocessed: change.on_unprocessed.or(self.on_unprocessed),
             remove_processed: change.remove_processed.unwrap_or(self.remove_processed),
             allow_discards: change.allow_discards.unwrap_or(self.allow_discards),
             dedupe_window_ms: change
@@ -308,10 +357,16 @@ impl TopicPolicy {
                 .max_record_bytes
                 .map_or(self.max_record_bytes, RecordSize::value),
             kafka_cleanup: change.kafka_cleanup.or(kept_cleanup),
+        };
+        // The consent to lose records ends with the last limit, so that a later one asks again.
+        if self.removes_oldest() && !changed.removes_oldest() && !changed.waits_for_deployments() {
+            changed.on_unprocessed = change.on_unprocessed;
         }
+        changed
     }
 
-    /// Returns a change that sets every setting to its value in this policy.
+    /// Returns a change that sets every setting to its value in this policy. If this policy has no
+    /// choice for unprocessed records, the change keeps the current one.
     pub fn as_change(self) -> PolicyChange {
         let limit =
             |limit: Option<u64>| limit.map_or(RetentionLimit::Unlimited, RetentionLimit::Of);
@@ -321,6 +376,7 @@ impl TopicPolicy {
             compact: Some(self.compact),
             route_only: Some(self.route_only),
             on_full: Some(self.on_full),
+            on_unprocessed: self.on_unprocessed,
             remove_processed: Some(self.remove_processed),
             allow_discards: Some(self.allow_discards),
             dedupe_window_ms: Some(
@@ -356,6 +412,8 @@ pub struct PolicyChange {
     pub route_only: Option<bool>,
     /// The new policy for a partition that reaches its size limit.
     pub on_full: Option<OnFull>,
+    /// Whether the limits are to wait for the deployments that read the topic.
+    pub on_unprocessed: Option<OnUnprocessed>,
     /// Whether the topic is to remove the records that all of its readers have processed.
     pub remove_processed: Option<bool>,
     /// Whether producers are to be allowed to [discard](TopicPolicy::allow_discards) records.
@@ -381,6 +439,7 @@ impl PolicyChange {
         self.retention_time_ms.is_some()
             || self.retention_bytes.is_some()
             || self.on_full.is_some()
+            || self.on_unprocessed.is_some()
             || self.compact.is_some()
             || self.remove_processed.is_some()
             || self.allow_discards.is_some()
@@ -440,6 +499,7 @@ mod tests {
         compact: false,
         route_only: false,
         on_full: OnFull::DropOldest,
+        on_unprocessed: None,
         remove_processed: false,
         allow_discards: false,
         dedupe_window_ms: None,
@@ -461,6 +521,17 @@ mod tests {
         let changed = TopicPolicy { retention_time_ms: None, ..LIMITED };
         assert_eq!(LIMITED.changed(&off), Ok(changed));
         assert_eq!(LIMITED.changed(&PolicyChange::default()), Ok(LIMITED));
+    }
+
+    #[test]
+    fn only_the_choice_to_wait_outlasts_the_limits() {
+        let lifted = TopicPolicy::default().as_change();
+        assert_eq!(LIMITED.or_dropping().changed(&lifted), Ok(TopicPolicy::default()));
+        let waiting = TopicPolicy { on_unprocessed: Some(OnUnprocessed::Wait), ..LIMITED };
+        assert!(waiting.changed(&lifted).unwrap().waits_for_deployments());
+        for chosen in [waiting, LIMITED.or_dropping()] {
+            assert_eq!(chosen.changed(&LIMITED.as_change()), Ok(chosen));
+        }
     }
 
     #[test]
@@ -534,7 +605,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_topic_that_rejects_is_ever_full() {
+    fn only_a_topic_that_rejects_or_waits_is_ever_full() {
+        let waiting = TopicPolicy { on_unprocessed: Some(OnUnprocessed::Wait), ..LIMITED };
+        assert_eq!(waiting.full_at_bytes(), Some(1 << 20));
         let reject = TopicPolicy { on_full: OnFull::Reject, ..LIMITED };
         assert_eq!((LIMITED.full_at_bytes(), reject.full_at_bytes()), (None, Some(1 << 20)));
     }

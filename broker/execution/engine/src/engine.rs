@@ -23,7 +23,7 @@ use logmill_runtime::rules::wait::{FormatReason, WaitReason};
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::{Database, Started};
 use logmill_state::maintenance::snapshots::SnapshotTask;
-use logmill_state::maintenance::{expired, processed, retention};
+use logmill_state::maintenance::{closed_letters, expired, processed, retention};
 use logmill_state::recovery::recover;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::store::StateTask;
@@ -280,6 +280,9 @@ impl Engine {
         self.supervise("retention", move |db, stop| {
             retention::run(db, Arc::clone(&subscriptions), interval, stop)
         });
+        self.supervise("closed dead letters", move |db, stop| {
+            closed_letters::run(db, interval, stop)
+        });
         self.supervise("expiry", move |db, stop| expired::run(db, interval, stop));
         self.supervise("shard contents", logmill_state::database::contents::run);
 
@@ -288,6 +291,10 @@ impl Engine {
         if directory.shard_count() > 1 {
             let shards = self.shards().clone();
             self.supervise_cancelable("table copies", move || shards.clone().copy_tables());
+            let shards = self.shards().clone();
+            self.supervise_cancelable("table readers", move || {
+                shards.clone().follow_table_readers()
+            });
         }
         if directory.is_controller() {
             let executor = self.executor().clone();
@@ -329,6 +336,11 @@ impl Engine {
 
         let maintain = maintenance.attach(self.0.db.clone());
         self.supervise("log maintenance", move |_, stop| maintain(stop));
+
+        let (executor, rules) = (self.executor().clone(), Arc::clone(&self.0.supervisor.rules));
+        self.supervise_cancelable("dead-letter topics", move || {
+            crate::executor::binding_dlqs::run(executor.clone(), Arc::clone(&rules))
+        });
 
         self.0.state_task.start(self.0.stop.token());
         let (executor, pauses) =
@@ -724,6 +736,7 @@ impl Engine {
             stalled_shards: Vec::from_iter(self.shards().stall()),
             waiting_replays: self.replays().waiting(format),
             history_holds: self.replays().holds(),
+            retention_holds: self.0.db.waiting_topics.holds(&self.0.db.views.catalog()),
             panics: Vec::from_iter(
                 self.0.db.tasks.recent_failures().into_iter().map(describe_failure),
             ),

@@ -14,7 +14,7 @@ mod receive;
 mod replication;
 mod room;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use logmill_catalog::{Catalog, DeploymentSet, Measure};
@@ -142,14 +142,24 @@ impl Shards {
             let running = catalog.deployments_in(DeploymentSet::Modules).filter(|(_, record)| {
                 record.state == DesiredState::Running && self.topics.supervisor.has_lanes_of(record)
             });
-            let versions =
-                Vec::from_iter(running.filter_map(|(name, _)| catalog.active_version(name)));
-            for version in versions {
-                if let Err(error) = self.db.table_copies.update(version.settings.tables()).await {
+            let settings = running.filter_map(|(name, _)| catalog.settings(name));
+            let mut tables = BTreeSet::from_iter(settings.flat_map(|used| used.tables()).cloned());
+            tables.extend(self.db.table_copies.compacted());
+            for table in tables {
+                if let Err(error) = self.db.table_copies.update(&[table]).await {
                     // A lane that needs the rows reports this.
                     tracing::debug!(%error, "failed to copy the rows of a table");
                 }
             }
+        }
+    }
+
+    /// Periodically fetches how far the lanes in other shards have copied this shard's tables, for
+    /// which retention and compaction wait.
+    pub(crate) async fn follow_table_readers(self) {
+        loop {
+            self.db.readers.fetch_remote(&self.db.peers).await;
+            tokio::time::sleep(TABLE_DELAY).await;
         }
     }
 
@@ -218,6 +228,14 @@ impl PeerHandler for Shards {
         Ok(self.db.table_copies.read_for_peer(&topic, &from, bytes_max, erased).await?)
     }
 
+    async fn table_positions(
+        &self,
+        deployment: logmill_model::DeploymentId,
+        partitions: Vec<PartitionId>,
+    ) -> Result<Vec<Option<Offset>>, Error> {
+        Ok(self.db.readers.in_copies(deployment, &partitions))
+    }
+
     async fn definitions(
         &self,
         since: Option<Offset>,
@@ -243,6 +261,10 @@ impl PeerHandler for Shards {
 
     async fn pause(&self, name: DeploymentName, version: u32, reason: String) -> Result<(), Error> {
         self.topics.executor.pause_version(name, version, reason).await
+    }
+
+    async fn add_dead_letter_topic(&self, name: DeploymentName) -> Result<(), Error> {
+        self.topics.executor.add_binding_dlq(name).await
     }
 
     async fn lanes(&self, name: DeploymentName, report: LaneReport) -> Result<LaneReport, Error> {

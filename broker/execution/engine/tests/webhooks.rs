@@ -618,6 +618,7 @@ async fn a_webhook_continues_after_retention_has_removed_its_records() {
     bench.described(|found| (found.counts.retried == 1).then_some(())).await;
     let keep = |ms| PolicyChange {
         retention_time_ms: Some(RetentionLimit::Of(ms)),
+        on_unprocessed: Some(logmill_model::OnUnprocessed::Drop),
         ..PolicyChange::default()
     };
     bench.engine.alter_topic(&topic(), &keep(1)).await.unwrap();

@@ -18,7 +18,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::catalog::{
-    LAG_RECORDS, LAG_SECONDS, PARKED, RUNS, TIMER_LAG, WAITING_REQUESTS, WATERMARK_LAG,
+    FULL_PARTITIONS, HELD_RECORDS, LAG_RECORDS, LAG_SECONDS, LOST_PARTITIONS, PARKED, RUNS,
+    STALLED_LANES, TIMER_LAG, WAITING_REQUESTS, WATERMARK_LAG,
 };
 use super::groups::GroupLags;
 use crate::shard::Shard;
@@ -95,6 +96,10 @@ fn set_gauges(lags: BTreeMap<DeploymentName, Lag>) {
             (LAG_RECORDS, Some(lag.records as f64)),
             (PARKED, Some(lag.parked as f64)),
             (WAITING_REQUESTS, Some(lag.requests as f64)),
+            (STALLED_LANES, Some(lag.stalled_lanes as f64)),
+            (LOST_PARTITIONS, Some(lag.lost_partitions as f64)),
+            (HELD_RECORDS, Some(lag.held_records as f64)),
+            (FULL_PARTITIONS, Some(lag.full_partitions as f64)),
             (LAG_SECONDS, seconds(lag.age_ms)),
             (WATERMARK_LAG, seconds(lag.watermark_ms)),
             (TIMER_LAG, seconds(lag.timers_ms)),

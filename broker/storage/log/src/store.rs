@@ -14,7 +14,8 @@ use std::sync::Arc;
 
 use logmill_model::internal::SegmentsRecord;
 use logmill_model::{
-    ClusterId, Csn, DiskUsage, Epoch, PartitionId, ShardId, Timestamp, TopicId, TransactionIndex,
+    ClusterId, Csn, DiskUsage, Epoch, Offset, PartitionId, ShardId, Timestamp, TopicId,
+    TransactionIndex,
 };
 use logmill_task::TaskFuture;
 use tokio::sync::watch;
@@ -147,6 +148,9 @@ pub struct CompactionRules {
     pub state_since: StateHistory,
     /// The compaction settings of the topics that override the defaults.
     pub topics: BTreeMap<TopicId, CompactionTimes>,
+    /// For each partition that has readers whom compaction waits for, the first offset that one of
+    /// them has yet to process. Tombstones from there on are retained, whatever their age.
+    pub first_unprocessed: BTreeMap<PartitionId, Offset>,
     /// The open and the aborted transactions.
     pub transactions: TransactionIndex,
     /// The CSN of the newest entry that `transactions` reflects. Batches of later entries may be in
@@ -155,6 +159,11 @@ pub struct CompactionRules {
 }
 
 impl CompactionRules {
+    /// Whether the readers of a partition have processed all offsets before `end`.
+    pub(crate) fn is_processed(&self, partition: PartitionId, end: Offset) -> bool {
+        self.first_unprocessed.get(&partition).is_none_or(|first| end <= *first)
+    }
+
     /// Returns the compaction settings of a topic.
     pub(crate) fn times_of(&self, topic: TopicId) -> CompactionTimes {
         self.topics.get(&topic).copied().unwrap_or_default()
@@ -168,6 +177,7 @@ impl From<Timestamp> for CompactionRules {
         Self {
             state_since: state_since.into(),
             topics: BTreeMap::new(),
+            first_unprocessed: BTreeMap::new(),
             transactions: TransactionIndex::default(),
             transactions_csn: Csn(u64::MAX),
         }

@@ -418,6 +418,28 @@ fn offsets(broker: &Broker) -> Vec<u64> {
     broker.found(partition(0)).keys().map(|offset| offset.0).collect()
 }
 
+#[test]
+fn an_expired_tombstone_stays_until_the_readers_have_processed_it() {
+    let storage = FaultyStorage::new();
+    let mut broker = Broker::open(&storage, settings(), compacted(&[0])).unwrap();
+    broker.history.times =
+        CompactionTimes { max_lag_ms: Some(HOUR / 4), ..CompactionTimes::default() };
+    set(&mut broker, Some(b"1"));
+    set(&mut broker, None);
+
+    broker.history.first_unprocessed.insert(partition(0), Offset(1));
+    broker.history.now += 2 * HOUR;
+    broker.clean().unwrap();
+    assert_eq!(offsets(&broker), [1], "only the superseded value is gone");
+    broker.history.now += HOUR;
+    assert_eq!(broker.clean().unwrap(), 0, "the tombstone causes no further work");
+
+    broker.history.first_unprocessed.insert(partition(0), Offset(2));
+    broker.clean().unwrap();
+    broker.check().unwrap();
+    assert_eq!(broker.count(partition(0)), 0);
+}
+
 /// The records are a tiny part of their files, and still in memory. The last are in the active file.
 #[test]
 fn the_maximum_lag_removes_values_and_tombstones_from_an_idle_log() {

@@ -54,6 +54,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use crate::clock::Clock;
+use crate::database::WaitingTopics;
 use crate::internal::CopyPlan;
 use crate::keys::KeyWindow;
 use crate::limits::{
@@ -97,7 +98,8 @@ impl Sequencer {
     pub fn new(
         validator: CommitValidator,
         journal: Box<dyn LogWriter>,
-        views: Arc<Views>,
+        views: &Arc<Views>,
+        waiting_topics: &Arc<WaitingTopics>,
         epoch: Epoch,
         clock: Clock,
     ) -> Self {
@@ -106,7 +108,8 @@ impl Sequencer {
             capacity: Capacity::new(Arc::clone(views.log())),
             validator,
             journal,
-            views,
+            views: Arc::clone(views),
+            waiting_topics: Arc::clone(waiting_topics),
             epoch,
             clock,
             reservations_changed: watch::Sender::new(()),
@@ -271,7 +274,7 @@ impl Sequencer {
     pub fn room(&self, partition: PartitionId) -> Result<Result<u64, Rejection>, Error> {
         self.with_state(|state| {
             state.check_queue_room(partition)?;
-            state.capacity.room(state.validator.catalog(), partition)
+            state.capacity.room(state.validator.catalog(), &state.waiting_topics, partition)
         })
     }
 
@@ -380,6 +383,7 @@ struct SequencerState {
     held: Arc<HeldRejections>,
     /// The size limits of partitions whose topics reject records when they are full.
     capacity: Capacity,
+    waiting_topics: Arc<WaitingTopics>,
     /// Wakes the commits that wait for a partition which is reserved for deferred copies, so that
     /// they check again.
     reservations_changed: watch::Sender<()>,
@@ -483,7 +487,7 @@ impl SequencerState {
         if !self.journal.disk_level().admits(commit.class) {
             return Err(Rejection::DiskFull);
         }
-        self.capacity.check(self.validator.catalog(), commit)?;
+        self.capacity.check(self.validator.catalog(), &self.waiting_topics, commit)?;
         self.limit_queues(&mut commit.appends)
     }
 

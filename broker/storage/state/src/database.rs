@@ -18,12 +18,14 @@ pub mod lanes;
 mod meter;
 pub mod peers;
 mod read;
+mod readers;
 pub mod repairs;
 mod state_history;
 mod table_copies;
 mod topics;
 pub mod transactions;
 mod trim;
+mod waiting;
 pub mod watermarks;
 
 use std::collections::BTreeMap;
@@ -62,10 +64,12 @@ pub use discards::{Discard, Discarder, Extent, JointDiscards};
 pub use holds::{StartHold, StartHolds};
 pub use meter::DeliveryMeter;
 pub use read::{Isolation, Reader};
+pub use readers::ReaderPositions;
 pub use state_history::StateRetention;
 pub use table_copies::TableCopies;
 pub use topics::TopicLookup;
 pub use trim::Trimmer;
+pub use waiting::WaitingTopics;
 
 /// The durable state of one shard, as a set of parts that all features of the engine share.
 pub struct Database {
@@ -98,6 +102,8 @@ pub struct Database {
 
     pub trimmer: Trimmer,
     pub holds: StartHolds,
+    pub readers: Arc<ReaderPositions>,
+    pub waiting_topics: Arc<WaitingTopics>,
     pub discards: Discarder,
 
     pub state_history: StateRetention,
@@ -159,12 +165,15 @@ impl Database {
         let schedule_ids = ScheduleIds::new(shard, epoch).after(views.schedules().ids());
         let keys = Arc::clone(&validator.keys);
         let validator = validator.in_shard(shard);
-        let sequencer = Sequencer::new(validator, writer, Arc::clone(&views), epoch, clock.clone());
+        let quarantine = Arc::new(quarantine);
+        let readers = Arc::new(ReaderPositions::new(&views, &quarantine, shard));
+        let waiting_topics = Arc::new(WaitingTopics::new(&log, &readers));
+        let sequencer =
+            Sequencer::new(validator, writer, &views, &waiting_topics, epoch, clock.clone());
         for plan in plans {
             sequencer.write_copies(|| plan, None);
         }
 
-        let quarantine = Arc::new(quarantine);
         let peers = Arc::new(Peers::new(shard));
         let reader = Reader {
             log: Arc::clone(&log),
@@ -211,6 +220,8 @@ impl Database {
             schedule_ids,
             delivery_meter,
             trimmer,
+            readers,
+            waiting_topics,
             peers,
         });
         Started { db, recovered, maintenance }

@@ -106,7 +106,7 @@ pub enum Error {
     },
     /// The partition is full and rejects new records. Nothing was written.
     #[error(
-        "topic full: partition {partition} of {topic} has {bytes} bytes, and its limit is {max}; {wait}raise the limit with `logmill topic alter {topic} --retention-bytes SIZE`, or remove the oldest records with `logmill topic alter {topic} --on-full drop-oldest`",
+        "topic full: partition {partition} of {topic} has {bytes} bytes, and its limit is {max}; {wait}raise the limit with `logmill topic alter {topic} --retention-bytes SIZE`, or remove the oldest records with `logmill topic alter {topic} --on-full drop-oldest --on-unprocessed drop`",
         wait = advice_when_full(.frees_space)
     )]
     TopicFull {
@@ -117,7 +117,7 @@ pub enum Error {
         bytes: u64,
         /// The partition's size limit, in bytes.
         max: u64,
-        /// Whether waiting may free space: the topic has a retention time, or removes processed records.
+        /// Whether waiting may free space: the topic removes old records, or processed ones.
         frees_space: bool,
     },
     /// A queue on the topic has reached the length at which it rejects records. Nothing was written.
@@ -204,7 +204,7 @@ fn removal_hint(asked: &Offset, start: &Offset) -> &'static str {
 
 fn advice_when_full(frees_space: &bool) -> &'static str {
     if *frees_space {
-        "produce again after retention has removed records, "
+        "produce again once its oldest records are processed or have expired, "
     } else {
         "it has no retention time, so it stays full: "
     }

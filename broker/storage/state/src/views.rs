@@ -191,7 +191,7 @@ impl Views {
 
         if let Rejection::Full { bytes, .. } = rejection {
             let policy = catalog.topic(&topic).map(|record| record.policy).unwrap_or_default();
-            let frees_space = policy.retention_time_ms.is_some() || policy.follows_readers();
+            let frees_space = policy.removes_oldest() || policy.follows_readers();
             Error::TopicFull { topic, partition: partition.index, bytes, max, frees_space }
         } else {
             Error::QueueFull { topic, max }

@@ -164,6 +164,7 @@ fn status() -> BrokerStatus {
         backups: None,
         panics: Vec::new(),
         waiting_replays: Vec::new(),
+        retention_holds: Vec::new(),
         history_holds: Vec::new(),
         deletion: Vec::new(),
         stalled_shards: Vec::new(),

@@ -48,7 +48,7 @@ async fn a_second_repair_corrects_the_results_of_the_first() {
 #[tokio::test]
 async fn a_retraction_says_that_its_content_is_gone() {
     let broker = with_faults().await;
-    broker.run("topic alter out --retention-time 1ms --yes").await.ok();
+    broker.run("topic alter out --retention-time 1ms --on-unprocessed drop --yes").await.ok();
     broker.starts_at("out", 2).await;
     assert_eq!(broker.repair("r --from earliest").await.counts.without_content, 1);
     assert_eq!(broker.corrections("out").await, ["retract ?", "add a 1", "add a 2"]);

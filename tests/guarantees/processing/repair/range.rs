@@ -82,7 +82,7 @@ async fn only_a_start_at_the_beginning_needs_no_state_history() {
 async fn a_repair_starts_with_the_state_that_removed_records_have_left() {
     let broker = half_an_hour_later(counted_once("").await).await;
     produce(&broker, "0", &["1 count a"]).await;
-    broker.run("topic alter in --retention-time 15m --yes").await.ok();
+    broker.run("topic alter in --retention-time 15m --on-unprocessed drop --yes").await.ok();
     broker.starts_at("in", 1).await;
     deploy(&broker, "--config step=1").await;
     repair_from_named_start(&broker, "-1h").await;
@@ -185,7 +185,10 @@ async fn an_unfinished_repair_holds_its_history_through_an_outage() {
     produce(&broker, "0", &["1 count a", "2 count a"]).await;
     fill_files(&broker).await;
     for topic in ["in", "out"] {
-        broker.run(&format!("topic alter {topic} --retention-time 15m --yes")).await.ok();
+        broker
+            .run(&format!("topic alter {topic} --retention-time 15m --on-unprocessed drop --yes"))
+            .await
+            .ok();
     }
     broker.run("topic create unheld --retention-time 15m").await.ok();
     broker.produce("unheld", &["a"]).await;

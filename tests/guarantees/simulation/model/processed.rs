@@ -18,8 +18,10 @@ impl Deployment {
 }
 
 impl Model {
-    /// Checks that no record without an outcome was removed as processed. That includes redriven dead letters.
+    /// Checks that no record without an outcome was removed as processed, which includes redriven dead letters, or
+    /// by a retention that waits.
     pub(super) fn check_held(&mut self, name: &str) -> Checked {
+        let waits = !self.topics[self.deployments[name].spec.on].had_dropping;
         let lanes = self.deployments.get_mut(name).unwrap().lanes.iter_mut();
         // The outcomes of requests are observed later.
         for (id, lane) in lanes.filter(|(id, _)| **id != LaneId::Requests) {
@@ -27,6 +29,13 @@ impl Model {
                 ensure!(
                     !entry.is_held || entry.removed != Some(Removal::Processed),
                     "a record stays until it has an outcome",
+                    "{name} {id:?}@{offset}: {entry:?}"
+                );
+                let is_dropped =
+                    entry.removed == Some(Removal::Retention) && entry.redriven.is_none();
+                ensure!(
+                    !(waits && entry.is_held && is_dropped),
+                    "retention waits for a record's outcome",
                     "{name} {id:?}@{offset}: {entry:?}"
                 );
                 entry.is_held = entry.removed.is_none();

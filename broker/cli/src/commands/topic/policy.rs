@@ -39,6 +39,9 @@ pub(super) fn show_policy(output: &mut Output, policy: &TopicPolicy) -> Result<(
         output.text(format_args!("  {name:<17}{value}"))?;
     }
 
+    if let Some(choice) = policy.on_unprocessed {
+        output.text(format_args!("  on-unprocessed   {choice}"))?;
+    }
     if policy.dedupe_scope != IdempotencyScope::Topic {
         output.text(format_args!("  dedupe-scope     {}", policy.dedupe_scope))?;
     }

@@ -18,8 +18,8 @@ use logmill_model::internal::{
     CatalogRecord, DeploymentRecord, ResourceName, TopicRecord, VersionRecord,
 };
 use logmill_model::{
-    DeploymentId, DeploymentName, DeploymentSpec, ExchangeRef, OnFull, PrivateName,
-    SubscriptionState, TopicId, TopicName, World,
+    DeploymentId, DeploymentName, DeploymentSpec, ExchangeRef, PrivateName, SubscriptionState,
+    TopicId, TopicName, World,
 };
 
 use super::Catalog;
@@ -190,8 +190,7 @@ impl Catalog {
         }
 
         let policy = &topic.policy;
-        let is_limited = policy.removed_after_ms().is_some()
-            || (policy.retention_bytes.is_some() && policy.on_full == OnFull::DropOldest);
+        let is_limited = policy.route_only || policy.removes_oldest();
         let memberships = [
             (TopicSet::Limited, is_limited),
             (TopicSet::RemovingProcessed, policy.follows_readers()),

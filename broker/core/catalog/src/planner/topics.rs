@@ -1,6 +1,7 @@
 //! Creates and changes topics. An `owner` in a request is the project that sends it, if any.
 
 pub(super) mod placement;
+mod retention;
 
 use std::collections::BTreeMap;
 
@@ -49,6 +50,7 @@ impl Planner<'_> {
     pub(super) fn create_topic(&mut self, request: &ops::TopicCreate) -> Result<(), Error> {
         let name = &request.topic;
         let policy = request.policy.check()?;
+        let policy = if request.gateway.is_some() { policy.or_dropping() } else { policy };
         check_count(request.partitions)?;
         let placement =
             placement::choose(name, &policy, request.placement, self.environment.shard_count)?;
@@ -155,6 +157,7 @@ impl Planner<'_> {
         }
 
         placement::check(name, &after)?;
+        after.confirmed_starts = self.confirmed_starts(name, &before, &after.policy);
         self.report().changed = changes(&by_name(&before), &by_name(&after));
         self.assess_topic(name, &before, &after);
         self.replace_topic(name, after)
@@ -197,7 +200,8 @@ impl Planner<'_> {
             retention_time_ms: policy.as_change().retention_time_ms,
             ..PolicyChange::default()
         };
-        self.replace_topic(name, TopicRecord { policy: topic.policy.changed(&change)?, ..topic })
+        let policy = topic.policy.changed(&change)?.or_dropping();
+        self.replace_topic(name, TopicRecord { policy, ..topic })
     }
 
     /// Creates a topic with the complete specification from a project file, or changes the existing
@@ -340,6 +344,7 @@ fn by_name(topic: &TopicRecord) -> BTreeMap<String, String> {
         compact,
         route_only,
         on_full,
+        on_unprocessed,
         remove_processed,
         allow_discards,
         dedupe_window_ms,
@@ -358,6 +363,7 @@ fn by_name(topic: &TopicRecord) -> BTreeMap<String, String> {
         ("compact", Some(compact.to_string())),
         ("route_only", Some(route_only.to_string())),
         ("on_full", Some(on_full.as_str().to_owned())),
+        ("on_unprocessed", on_unprocessed.map(|choice| choice.to_string())),
         ("remove_processed", Some(remove_processed.to_string())),
         ("allow_discards", Some(allow_discards.to_string())),
         ("dedupe_window_ms", text(dedupe_window_ms)),

@@ -20,6 +20,9 @@ use crate::{
 };
 
 const TOPIC: Kind = Kind(1, "topic");
+/// A topic whose policy [lacks a choice](TopicPolicy::lacks_choice). In a record of the kind
+/// [`TOPIC`], such a policy was stored before there was a choice, and drops.
+const UNCHOSEN_TOPIC: Kind = Kind(4, "topic");
 const DEPLOYMENT: Kind = Kind(2, "deployment");
 const VERSION: Kind = Kind(3, "version");
 
@@ -39,6 +42,10 @@ pub struct TopicRecord {
     /// The settings that decide which records the topic stores, and for how long.
     #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
     pub policy: TopicPolicy,
+    /// For each partition, the offset before which retention does not wait for deployments, because
+    /// a client has confirmed that a shorter limit deletes those records.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub confirmed_starts: Vec<crate::Offset>,
     /// The signature scheme and secret with which senders of incoming webhooks may produce to the
     /// topic, if it accepts them.
     pub webhook: Option<WebhookRecord>,
@@ -104,6 +111,7 @@ impl TopicRecord {
             partitions,
             created_ts,
             policy: TopicPolicy::default(),
+            confirmed_starts: Vec::new(),
             webhook: None,
             webhook_key: None,
             earlier_partitions: Vec::new(),
@@ -386,7 +394,11 @@ impl CatalogRecord {
     /// Encodes the record for appending to `_catalog`.
     pub fn encode(&self) -> Record {
         match self {
-            Self::Topic(name, topic) => TOPIC.record(format!("topic/{name}"), topic.as_ref()),
+            Self::Topic(name, topic) => {
+                let lacks_choice = topic.as_ref().is_some_and(|topic| topic.policy.lacks_choice());
+                let kind = if lacks_choice { UNCHOSEN_TOPIC } else { TOPIC };
+                kind.record(format!("topic/{name}"), topic.as_ref())
+            }
             Self::Deployment(name, deployment) => {
                 DEPLOYMENT.record(format!("deployment/{name}"), deployment.as_ref())
             }
@@ -403,7 +415,7 @@ impl CatalogRecord {
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let bad = || Error::Layout { noun: "catalog record", what: "unknown key".to_owned() };
         Ok(match key_parts(key, 3)[..] {
-            ["topic", name] => Self::Topic(name.parse().map_err(|_| bad())?, TOPIC.decode(value)?),
+            ["topic", name] => Self::Topic(name.parse().map_err(|_| bad())?, decode_topic(value)?),
             ["deployment", name] => {
                 let deployment = DEPLOYMENT.decode(value)?;
                 Self::Deployment(name.parse().map_err(|_| bad())?, deployment)
@@ -415,6 +427,15 @@ impl CatalogRecord {
             _ => return Err(bad()),
         })
     }
+}
+
+/// Decodes the value of a topic's record, of either kind.
+fn decode_topic(value: Option<&[u8]>) -> Result<Option<TopicRecord>, Error> {
+    if value.is_some_and(|value| value.starts_with(&[UNCHOSEN_TOPIC.0])) {
+        return UNCHOSEN_TOPIC.decode(value);
+    }
+    let topic: Option<TopicRecord> = TOPIC.decode(value)?;
+    Ok(topic.map(|topic| TopicRecord { policy: topic.policy.or_dropping(), ..topic }))
 }
 
 #[cfg(test)]
@@ -450,6 +471,7 @@ mod tests {
             compact: true,
             route_only: false,
             on_full: OnFull::Reject,
+            on_unprocessed: None,
             remove_processed: false,
             allow_discards: false,
             max_record_bytes: None,
@@ -464,11 +486,18 @@ mod tests {
         assert_eq!(
             record.value.as_deref(),
             Some(
-                &b"\x01\x01\xa4\x62id\x10\x6apartitions\x03\x6acreated_ts\x01\x66policy\xa4\
+                &b"\x04\x01\xa4\x62id\x10\x6apartitions\x03\x6acreated_ts\x01\x66policy\xa4\
                    \x71retention_time_ms\x19\x03\xe8\x6fretention_bytes\xf6\x67compact\xf5\
                    \x67on_full\x66reject"[..]
             )
         );
+
+        // The same policy, as it was stored before there was a choice for unprocessed records.
+        let earlier = [b"\x01", &record.value.unwrap()[1..]].concat();
+        let earlier = CatalogRecord::decode(record.key.as_deref(), Some(&earlier)).unwrap();
+        round_trip(&earlier);
+        let CatalogRecord::Topic(_, Some(earlier)) = earlier else { panic!("not a topic") };
+        assert_eq!(earlier.policy.on_unprocessed, Some(crate::OnUnprocessed::Drop));
     }
 
     #[test]

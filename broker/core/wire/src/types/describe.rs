@@ -518,6 +518,10 @@ pub struct LaneDescription {
     /// The offsets of this partition that retention removed, if the lane is halted for that reason.
     /// For a table, see [`StreamLaneDescription::lost_table`].
     pub lost: Option<LostOffsets>,
+    /// The number of offsets that retention has removed before the lane processed them, and that
+    /// it has not passed yet.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub removed: u64,
     /// When a queue or webhook last skipped records that retention had removed, if that was within
     /// a day. The deployment counts them as `lost`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -665,6 +669,35 @@ pub struct HistoryHold {
     pub name: DeploymentName,
     /// The time of the oldest record that is held.
     pub since: Timestamp,
+}
+
+/// The records that a topic keeps beyond its limits, because it waits for a deployment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetentionHold {
+    /// The deployment that has not processed the records.
+    pub name: DeploymentName,
+    /// The topic, which the deployment reads as a source or as a table.
+    pub topic: TopicName,
+    /// The number of records that retention would otherwise have removed.
+    pub records: u64,
+    /// The number of partitions that reject new records, because those that the deployment has not
+    /// processed have reached the size limit.
+    pub full_partitions: u32,
+}
+
+impl RetentionHold {
+    /// Sorts `holds`, and adds up those of the same deployment and topic.
+    pub fn merge(holds: &mut Vec<Self>) {
+        holds.sort_by(|one, other| (&one.name, &one.topic).cmp(&(&other.name, &other.topic)));
+        holds.dedup_by(|next, kept| {
+            let is_same = next.name == kept.name && next.topic == kept.topic;
+            if is_same {
+                kept.records += next.records;
+                kept.full_partitions += next.full_partitions;
+            }
+            is_same
+        });
+    }
 }
 
 /// The recent panics of a task in the broker. Each is a bug in Logmill.
@@ -827,6 +860,9 @@ pub struct BrokerStatus {
     /// The unfinished repairs that protect old records from retention and compaction.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub history_holds: Vec<HistoryHold>,
+    /// The deployments for which the retention of a topic is waiting.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retention_holds: Vec<RetentionHold>,
     /// The shards that accept no records because they fail to fetch or apply the definitions of
     /// topics and deployments, each with the error.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

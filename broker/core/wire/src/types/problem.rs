@@ -13,7 +13,8 @@ use logmill_model::{
 
 use crate::{
     BrokerStatus, BudgetUsage, DeletionStatus, DeploymentDescription, DeploymentStatus,
-    ForwardingQueue, LaneDescription, LaneState, OpenTransaction, TaskPanics, WaitingReplay,
+    ForwardingQueue, LaneDescription, LaneState, OpenTransaction, RetentionHold, TaskPanics,
+    WaitingReplay,
 };
 
 /// The number of failed tries of a deployment's oldest HTTP call at which that is reported as a
@@ -40,6 +41,9 @@ named_enum! {
         Failed = "failed",
         /// A task of the broker has panicked within the last hour.
         Panicked = "panicked",
+        /// A topic rejects new records, because those that a deployment has not processed have
+        /// reached its size limit.
+        TopicFull = "topic full",
         /// A deployment is stopped until it is resumed.
         Paused = "paused",
         /// Retention has removed records that a lane had not handled.
@@ -52,7 +56,8 @@ named_enum! {
         Dropping = "dropping",
         /// The system clock has jumped, and the broker does not trust it.
         Clock = "clock",
-        /// Time-based retention is suspended until the clock is confirmed.
+        /// Records stay beyond their topic's limits: retention waits for a deployment, or for the
+        /// clock to be confirmed.
         Retention = "retention",
         /// Deleted data may stay in storage beyond the deletion deadline.
         Deletion = "deletion",
@@ -164,6 +169,7 @@ impl BrokerStatus {
         }
 
         problems.extend(self.open_transactions.iter().filter_map(OpenTransaction::problem));
+        problems.extend(self.retention_holds.iter().map(RetentionHold::problem));
         problems.extend(self.budgets.iter().map(BudgetUsage::problem));
         problems.extend(self.secret_problems());
         problems.extend(self.dead_letter_problems());
@@ -230,6 +236,25 @@ impl DeploymentDescription {
             "its results lack the corrections of {topics}; repeat the `logmill replay --apply` that has corrected that input, or run `logmill replay {} --from POSITION --apply`",
             self.name
         ))
+    }
+}
+
+impl RetentionHold {
+    /// Describes what the wait for the deployment does to the topic, with the remedies.
+    fn problem(&self) -> Problem {
+        let Self { name, topic, records, full_partitions } = self;
+        let (kind, effect) = if *full_partitions > 0 {
+            (
+                ProblemKind::TopicFull,
+                format!("rejects producers in {full_partitions} of its partitions"),
+            )
+        } else {
+            (ProblemKind::Retention, format!("keeps records beyond its limit ({records})"))
+        };
+        let text = format!(
+            "topic {topic} {effect} until this deployment catches up; let it, raise the limit, or give up its backlog with `logmill topic alter {topic} --on-unprocessed drop`"
+        );
+        Problem { kind, deployment: Some(name.clone()), text }
     }
 }
 
@@ -324,7 +349,14 @@ impl DeploymentDescription {
             problems.push(new(ProblemKind::Waiting, text));
         }
 
-        if let Some(time) = self.lanes.iter().filter_map(|lane| lane.removed_ts).max() {
+        // A module's lane reports its loss as the reason for which it has halted.
+        let skipping = self.lanes.iter().filter(|lane| lane.lost.is_none());
+        if let removed @ 1.. = skipping.map(|lane| lane.removed).sum::<u64>() {
+            let text = format!(
+                "retention removed unprocessed records ({removed}), which delivery will skip; keep records longer, or make the topic wait with `--on-unprocessed wait`"
+            );
+            problems.push(new(ProblemKind::Lost, text));
+        } else if let Some(time) = self.lanes.iter().filter_map(|lane| lane.removed_ts).max() {
             let text = format!(
                 "retention removed unprocessed records ({} so far), most recently at {}; delivery continues with the rest; keep records longer, or process them sooner",
                 self.counts.lost,

@@ -5,6 +5,7 @@
 
 use std::time::Instant;
 
+use itertools::Itertools as _;
 use logmill_model::{
     Counts, DeploymentName, DeploymentSpec, DesiredState, LaneId, Offset, PartitionId, RecordBatch,
     Timestamp, expiry,
@@ -16,7 +17,7 @@ use logmill_wire::{DeploymentDescription, DeploymentStatus, LaneDescription};
 
 use crate::deployments::Reports;
 use crate::deployments::stream_lanes::partition_status;
-use crate::limits::{LAG_WARNING_INTERVAL, QUEUE_DELAY_SAMPLE_BYTES};
+use crate::limits::{LAG_WARNING_INTERVAL, QUEUE_DELAY_SAMPLE_BYTES, QUEUE_REMOVAL_REPORTED_MS};
 use crate::{Error, StateError};
 
 /// The lag of a deployment, over all its lanes.
@@ -45,6 +46,16 @@ pub struct Lag {
     /// How long the most overdue timer of any lane has been due, in milliseconds. `None` unless the
     /// deployment is a stream module.
     pub timers_ms: Option<u64>,
+    /// The number of lanes whose watermark is held until an operator acts, or a quiet partition
+    /// gets a record.
+    pub stalled_lanes: u64,
+    /// The number of partitions in which retention has removed unprocessed records: records that a
+    /// lane has not passed yet, or that a queue or webhook has recently skipped.
+    pub lost_partitions: u64,
+    /// The number of records that topics keep beyond their limits for the deployment.
+    pub held_records: u64,
+    /// The number of partitions that reject new records until the deployment catches up.
+    pub full_partitions: u64,
 }
 
 impl Lag {
@@ -57,6 +68,10 @@ impl Lag {
         self.age_ms = self.age_ms.zip(part.age_ms).map(|(own, other)| own.max(other));
         self.watermark_ms = self.watermark_ms.max(part.watermark_ms);
         self.timers_ms = self.timers_ms.max(part.timers_ms);
+        self.stalled_lanes += part.stalled_lanes;
+        self.lost_partitions += part.lost_partitions;
+        self.held_records += part.held_records;
+        self.full_partitions += part.full_partitions;
     }
 }
 
@@ -180,6 +195,8 @@ impl Reports {
     pub async fn lags(&self, lookup: Lookup) -> Vec<Lag> {
         let catalog = self.db.views.catalog();
         let now = self.db.clock.now();
+        let holds = self.db.waiting_topics.holds(&catalog);
+        let holds = holds.iter().into_group_map_by(|hold| &hold.name);
         let mut lags = Vec::new();
         for (name, record) in catalog.deployments() {
             let settings = catalog.active_version(name).map(|version| &version.settings);
@@ -200,6 +217,8 @@ impl Reports {
                 Some(watermarks.min()?.ms_until(now))
             });
             let requests_lane = self.db.views.requests_lane(record.id);
+            let holds = holds.get(name).map_or(&[][..], Vec::as_slice);
+            let lost_tables = stream_lanes.iter().filter(|lane| lane.lost_table.is_some());
             let mut lag = Lag {
                 name: name.clone(),
                 runs: record.state == DesiredState::Running,
@@ -210,6 +229,10 @@ impl Reports {
                 age_ms: Some(0),
                 watermark_ms,
                 timers_ms: stream_lanes.iter().map(|lane| lane.timer_lag_ms).max(),
+                stalled_lanes: stream_lanes.iter().filter(|lane| lane.is_stalled).count() as u64,
+                lost_partitions: lost_tables.count() as u64,
+                held_records: holds.iter().map(|hold| hold.records).sum(),
+                full_partitions: holds.iter().map(|hold| u64::from(hold.full_partitions)).sum(),
             };
             for (lane, cursor) in self.db.views.lanes_of(record.id) {
                 self.add_lane_lag(&mut lag, settings, lane, &cursor, lookup, now).await;
@@ -231,6 +254,12 @@ impl Reports {
     ) {
         lag.parked += cursor.parked();
         lag.requests += cursor.parked_records.calling() as u64;
+        let has_skipped = cursor
+            .record
+            .removed_ts
+            .is_some_and(|time| time.ms_until(now) < QUEUE_REMOVAL_REPORTED_MS);
+        lag.lost_partitions +=
+            u64::from(has_skipped || self.db.lanes.removed(lane, cursor).is_some());
 
         // This offset excludes redriven records, whose age does not indicate lag.
         let from = cursor.low_watermark();

@@ -23,6 +23,7 @@ use logmill_wire::StreamLaneDescription;
 
 use crate::deployments::Reports;
 use crate::deployments::lost::describe_loss;
+use crate::limits::WATERMARK_HELD_REPORTED_MS;
 
 /// The partition or upstream module that keeps a lane's watermark from advancing.
 #[derive(Clone)]
@@ -86,8 +87,9 @@ impl Reports {
         }
 
         // Explains why a source partition holds back a watermark. `writers` caches that per topic.
+        // `delays_timers` says that the partition has long been quiet while timers wait.
         let mut writers = BTreeMap::<TopicId, Straggler>::new();
-        let mut straggler = |source: PartitionId| {
+        let mut straggler = |source: PartitionId, delays_timers: bool| {
             let cursor = cursors.get(&LaneId { deployment: record.id, source })?;
             let topic = catalog.topic_name(source.topic)?;
             let partition = format!("{topic}/{}", source.index);
@@ -100,7 +102,7 @@ impl Reports {
                 writers.entry(source.topic).or_insert_with(find).clone()
             } else {
                 let others_have_time = timed_lanes.contains(&stream.lane_of(source.index));
-                quiet_straggler(&partition, cursor, stream, others_have_time)
+                quiet_straggler(&partition, cursor, stream, others_have_time, delays_timers)
             })
         };
 
@@ -130,7 +132,11 @@ impl Reports {
                 Some(status.next_due[domain as usize]?.ms_until(clocks.get(domain)))
             });
 
-            let held = status.watermark_straggler.and_then(&mut straggler);
+            let quiet_ms = status.straggler_active_ts.map_or(0, |active| active.ms_until(now));
+            let delays_timers = quiet_ms >= WATERMARK_HELD_REPORTED_MS
+                && status.next_due[TimeDomain::Event as usize].is_some();
+            let held =
+                status.watermark_straggler.and_then(|source| straggler(source, delays_timers));
             let lost = cursors.get(&home).and_then(|cursor| {
                 let lost = self.db.lanes.lost_tables(catalog, &stream.tables, home, &cursor.record);
                 lost.first().copied()
@@ -188,13 +194,14 @@ impl Reports {
 }
 
 /// Describes a straggler that is a partition without unread records. The lane counts as stalled if
-/// that partition has never had a record while others of the lane have (`others_have_time`), and
-/// the module does not ignore idle partitions.
+/// the module does not ignore idle partitions, and that partition either `delays_timers`, or has
+/// never had a record while others of the lane have (`others_have_time`).
 fn quiet_straggler(
     partition: &str,
     cursor: &LaneCursor,
     stream: &StreamSpec,
     others_have_time: bool,
+    delays_timers: bool,
 ) -> Straggler {
     let is_empty = cursor.record.event_ts.is_none();
     let state = if is_empty { "has had no records" } else { "has no newer records" };
@@ -202,6 +209,6 @@ fn quiet_straggler(
         0 => "produce to it, or deploy with --idle to ignore quiet partitions".to_owned(),
         ms => format!("it is ignored after {} without any", format_duration(ms)),
     };
-    let is_stalled = is_empty && others_have_time && stream.idle_ms == 0;
+    let is_stalled = stream.idle_ms == 0 && (delays_timers || (is_empty && others_have_time));
     Straggler { cause: format!("{partition}, which {state}; {remedy}"), is_stalled }
 }

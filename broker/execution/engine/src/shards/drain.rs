@@ -114,7 +114,7 @@ impl Shards {
     async fn finish_table_copies(&self, scope: &ErasureScope) -> Result<(), Error> {
         let catalog = self.db.views.catalog();
         let has_lanes_here = |id: &DeploymentId| !self.db.views.lanes_of(*id).is_empty();
-        let mut tables = Vec::new();
+        let mut tables = self.db.table_copies.compacted();
         for id in scope.deployments().filter(has_lanes_here) {
             let settings = catalog.deployment_name(id).and_then(|name| catalog.settings(name));
             tables.extend(settings.into_iter().flat_map(|settings| settings.tables()).cloned());

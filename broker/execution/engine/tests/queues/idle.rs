@@ -42,7 +42,7 @@ async fn a_backlog_sleeps_until_a_trim_a_new_policy_or_a_jump_of_the_clock() {
     });
     let bench = Bench { engine: engine.await.unwrap(), storage, modules, mock_clock };
     let policy = TopicPolicy { retention_time_ms: Some(2 * TTL_MS), ..TopicPolicy::default() };
-    bench.engine.topics().create(&topic(), 1, policy).await.unwrap();
+    bench.engine.topics().create(&topic(), 1, policy.or_dropping()).await.unwrap();
     bench.engine.deploy(settings()).await.unwrap();
     let cursor = || bench.engine.reports().describe(&queue()).unwrap().lanes[0].cursor;
 

@@ -76,6 +76,7 @@ async fn removed_records_are_counted_unless_their_worker_acks_them() {
     let leased = bench.receive(3).await;
     let change = PolicyChange {
         retention_time_ms: Some(RetentionLimit::Of(1000)),
+        on_unprocessed: Some(logmill_model::OnUnprocessed::Drop),
         ..PolicyChange::default()
     };
     bench.mock_clock.advance(2000);

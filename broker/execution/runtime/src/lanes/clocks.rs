@@ -127,6 +127,7 @@ impl Lane {
             status.idle_watermark = Some(idle);
         }
         let straggler = watermarks.lowest(&self.drivers);
+        status.straggler_active_ts = straggler.map(|(_, input)| watermarks.active_ts(input));
         status.watermark_straggler = straggler.map(|(_, input)| self.drivers[input].id.source);
     }
 
@@ -210,10 +211,10 @@ impl Lane {
         }
     }
 
-    /// Whether the lane may handle new records and timers: it has room to park them, and not too
-    /// many records wait for HTTP calls.
+    /// Whether the lane may handle new records and timers: it has room to park them, not too many
+    /// records wait for HTTP calls, and its module is not failing on every record.
     pub(super) fn accepts_new(&self) -> bool {
-        self.drivers.has_room() && !self.http_calls.is_saturated
+        self.drivers.has_room() && !self.http_calls.is_saturated && !self.is_held_by_breaker
     }
 
     /// Returns the earliest due time that is measured by the wall clock: of a processing-time

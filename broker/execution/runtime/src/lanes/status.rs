@@ -45,6 +45,9 @@ pub struct StreamStatus {
     /// The source partition with the lowest watermark, which holds back the lane's. `None` if all
     /// are idle or there is no event time.
     pub watermark_straggler: Option<PartitionId>,
+    /// When the lane last read a record of that partition that can advance the watermark, or when it
+    /// started.
+    pub straggler_active_ts: Option<Timestamp>,
     /// The watermark that advances with the wall clock while all lanes of the deployment, or all
     /// modules that write its sources, receive no records; `None` otherwise. It is committed only
     /// when the lane has work.

@@ -432,6 +432,10 @@ fn policy_change(
     if sets_bytes {
         change.retention_bytes = all.retention_bytes;
     }
+    // As in Kafka, a limit waits for no reader, unless an operator has chosen that.
+    if (sets_time || sets_bytes) && after.lacks_choice() {
+        change.on_unprocessed = Some(logmill_model::OnUnprocessed::Drop);
+    }
     if sets_cleanup {
         change.compact = all.compact;
     }
@@ -476,7 +480,8 @@ mod tests {
 
     #[test]
     fn a_change_from_an_outdated_policy_keeps_concurrent_changes() {
-        let outdated = TopicPolicy { retention_time_ms: Some(5), ..TopicPolicy::default() };
+        let outdated =
+            TopicPolicy { retention_time_ms: Some(5), ..TopicPolicy::default() }.or_dropping();
         let current = TopicPolicy {
             retention_time_ms: Some(6),
             retention_bytes: Some(7),

@@ -161,7 +161,7 @@ async fn create(
     let configs =
         topic.configs.iter().map(|config| (&config.name[..], SET, config.value.as_deref()));
     let mut kafka_settings = KafkaChange::new();
-    let policy = apply_configs(TopicPolicy::default(), &mut kafka_settings, configs)?;
+    let policy = apply_configs(TopicPolicy::default(), &mut kafka_settings, configs)?.or_dropping();
     let settings = KafkaSettings::default().changed(&kafka_settings).map_err(invalid_config)?;
     let partitions = partition_count(session, topic)?;
 

@@ -3,8 +3,8 @@
 //! A record is *superseded*, and is removed, when a newer record has the same key. A reader that
 //! starts at the beginning therefore always ends up with the last value of each key, regardless of
 //! cleaning progress. Records without a key are retained. A tombstone is removed once its retention
-//! has expired, recovery no longer needs its commit to rebuild the state of producers, and no older
-//! record of its key remains that could reappear.
+//! has expired, the partition's readers have processed it, recovery no longer needs its commit to
+//! rebuild the state of producers, and no older record of its key remains that could reappear.
 //!
 //! A batch is *held* while it is younger than its topic's minimum compaction lag, or at or after
 //! the first offset of an open transaction. It then stays as it is, and supersedes nothing. The
@@ -160,10 +160,11 @@ impl Horizon {
         envelope.transaction.is_some() && self.rules.transactions.is_aborted(partition, envelope)
     }
 
-    /// Whether the tombstones in a batch are old enough to be removed, and recovery no longer needs
-    /// the batch's commit to rebuild the state of producers.
+    /// Whether the tombstones in a batch are old enough to be removed, no reader would miss them,
+    /// and recovery no longer needs the batch's commit to rebuild the state of producers.
     fn have_tombstones_expired(&self, partition: PartitionId, envelope: &Envelope) -> bool {
         self.has_reached(self.cutoffs(partition).tombstones, envelope.csn, envelope.append_ts)
+            && self.rules.is_processed(partition, envelope.end_offset())
             && envelope.csn <= self.synced
     }
 

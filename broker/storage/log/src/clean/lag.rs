@@ -48,7 +48,9 @@ impl LagTracker {
         // A record can be compacted only after the minimum lag.
         let interval_ms = max_lag_ms.saturating_sub(topic.min_lag_ms).max(max_lag_ms / 4);
         let kept_ms = topic.tombstones_kept_ms.unwrap_or_else(|| as_ms(tombstones_kept));
-        let has_expired = |time: Timestamp| time.0.saturating_add(kept_ms) <= now.0;
+        let has_expired = |time: Timestamp| {
+            time.0.saturating_add(kept_ms) <= now.0 && rules.is_processed(partition, checked.end)
+        };
         let has_work = ends.end > checked.end || checked.tombstone.is_some_and(has_expired);
         // The time may have been set back since the last compaction.
         let elapsed_ms = now.0.abs_diff(checked.time.0);

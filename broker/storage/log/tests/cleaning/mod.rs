@@ -72,6 +72,7 @@ pub(crate) struct History {
     pub(crate) state_since_of: BTreeMap<PartitionId, Timestamp>,
     /// The settings of the topic of [`partition`].
     pub(crate) times: CompactionTimes,
+    pub(crate) first_unprocessed: BTreeMap<PartitionId, Offset>,
     /// The transactions, and the newest entry that they include; `None` if there are none.
     pub(crate) transactions: Option<(Csn, TransactionIndex)>,
     written: Records,
@@ -231,6 +232,7 @@ impl Broker {
                     by_partition: self.history.state_since_of.clone(),
                 },
                 topics: BTreeMap::from([(partition(0).topic, self.history.times)]),
+                first_unprocessed: self.history.first_unprocessed.clone(),
                 transactions,
                 transactions_csn,
             },

@@ -14,6 +14,7 @@ use logmill_log::{Log, NewEntry, StoredBatch};
 use logmill_model::{CommitClass, Offset, PartitionId};
 use parking_lot::Mutex;
 
+use crate::database::WaitingTopics;
 use crate::limits::{FORWARDING_BYTES_MAX, FORWARDING_RECORDS_MAX};
 use crate::{Commit, Rejection};
 
@@ -79,7 +80,12 @@ impl Capacity {
 
     /// Rejects a commit that appends to a full partition, or that produces to a full forwarding
     /// queue.
-    pub(super) fn check(&self, catalog: &Catalog, commit: &Commit) -> Result<(), Rejection> {
+    pub(super) fn check(
+        &self,
+        catalog: &Catalog,
+        waiting: &WaitingTopics,
+        commit: &Commit,
+    ) -> Result<(), Rejection> {
         for append in &commit.appends {
             let partition = append.partition;
             if let Some(shard) = catalog.forwarded_to(partition) {
@@ -90,20 +96,28 @@ impl Capacity {
                 }
                 continue;
             }
-            self.room(catalog, partition)?;
+            self.room(catalog, waiting, partition)?;
         }
         Ok(())
     }
 
-    /// Returns how many bytes a partition is below its size limit; `u64::MAX` if it has no limit.
-    /// Fails if the partition is full.
-    pub(super) fn room(&self, catalog: &Catalog, partition: PartitionId) -> Result<u64, Rejection> {
+    /// Returns how many bytes a partition is below its size limit; `u64::MAX` if it has no limit,
+    /// or retention can make room. Fails if the partition is full.
+    pub(super) fn room(
+        &self,
+        catalog: &Catalog,
+        waiting: &WaitingTopics,
+        partition: PartitionId,
+    ) -> Result<u64, Rejection> {
         let Some(max) = catalog.full_at_bytes(partition.topic) else { return Ok(u64::MAX) };
         let bytes = self.bytes(partition);
-        if bytes >= max {
-            return Err(Rejection::Full { partition, bytes, max });
+        if bytes < max {
+            Ok(max - bytes)
+        } else if waiting.can_make_room(catalog, partition) {
+            Ok(u64::MAX)
+        } else {
+            Err(Rejection::Full { partition, bytes, max })
         }
-        Ok(max - bytes)
     }
 
     /// Returns the size of a partition or forwarding queue, in bytes. If its topic has a size

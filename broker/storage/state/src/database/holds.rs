@@ -15,7 +15,7 @@ use logmill_model::TopicName;
 use crate::commit::Sequencer;
 
 /// A guard that keeps retention from removing the processed records of some topics, until it is
-/// dropped. Limits of age and size still apply.
+/// dropped. Limits of age and size still apply, unless the topic waits for its deployments.
 #[must_use]
 pub struct StartHold {
     _topics: Arc<Vec<TopicName>>,

@@ -90,6 +90,9 @@ logmill_wire::request_table! {
     /// the number and the first offset of each partition. A single batch may exceed `bytes_max`.
     /// A replay also reads its deployment's outputs this way, with the `erased` records that it needs.
     Table: table(topic: TopicName, from: Vec<(u32, Offset)>, bytes_max: usize, erased: ShowErased) -> Vec<TableChunk>;
+    /// Returns, for each of these partitions of a stream module's tables, the first offset that one of the receiver's
+    /// lanes has yet to copy; `None` if the module has no lane there.
+    TablePositions: table_positions(deployment: logmill_model::DeploymentId, partitions: Vec<PartitionId>) -> Vec<Option<Offset>>;
     /// Returns the changes of the controller shard's catalog since a revision. A sender that includes a `report` of its
     /// progress is polling, so the receiver waits a few seconds for a change.
     Definitions: definitions(since: Option<Offset>, report: Option<Replication>) -> Definitions;
@@ -105,6 +108,8 @@ logmill_wire::request_table! {
     Compile: compile(digest: ModuleDigest) -> bool;
     /// Makes the controller shard pause a deployment in all shards, if this version is still the active one.
     Pause: pause(name: DeploymentName, version: u32, reason: String) -> ();
+    /// Asks the controller shard to give a binding the dead-letter topic that it lacks.
+    AddDeadLetterTopic: add_dead_letter_topic(name: DeploymentName) -> ();
     /// Reports to the shard that has lane 0 of a stream module whether the sender's lanes are busy
     /// or idle, and what they know about the partitioner of the input. Returns the merged reports
     /// of all shards.

@@ -105,6 +105,18 @@ impl TableCopies {
         Ok(chunks)
     }
 
+    /// Returns the compacted topics of which this shard has copied rows. They must be updated even
+    /// while no module reads them: a copy that missed a tombstone would give its next reader the
+    /// deleted row.
+    pub fn compacted(&self) -> Vec<TopicName> {
+        let catalog = self.reader.views.catalog();
+        let has_rows = |partition: PartitionId| !self.reader.log.ends(partition).is_empty();
+        let copied = catalog.distributed().filter(|(_, topic)| {
+            topic.policy.compact && topic.queues().any(|(id, _)| has_rows(id.table_copy()))
+        });
+        copied.map(|(name, _)| name.clone()).collect()
+    }
+
     /// Updates the copies of these tables up to the stable ends that their remote partitions have
     /// now. Concurrent calls share an update if it began after both of them.
     ///

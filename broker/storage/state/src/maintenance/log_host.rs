@@ -82,7 +82,8 @@ impl LogHost for Database {
         let is_intact = self.quarantine.require_transactions().is_ok();
         let transactions_csn = if is_intact { csn } else { Csn::ZERO };
         let state_since = retained_state(self);
-        CompactionRules { state_since, topics, transactions, transactions_csn }
+        let first_unprocessed = first_unprocessed(self);
+        CompactionRules { state_since, topics, first_unprocessed, transactions, transactions_csn }
     }
 
     fn policies(&self) -> watch::Receiver<()> {
@@ -108,6 +109,17 @@ fn retained_state(db: &Database) -> StateHistory {
         history.by_partition.insert(partition, since);
     }
     history
+}
+
+/// Returns the first offset that a deployment has yet to process, for each compacted partition that
+/// has such a reader. One that missed a tombstone would keep the deleted value forever.
+fn first_unprocessed(db: &Database) -> BTreeMap<PartitionId, Offset> {
+    let catalog = db.views.catalog();
+    let compacted = catalog.topics().filter(|(_, topic)| topic.policy.compact);
+    compacted
+        .flat_map(|(_, topic)| topic.table_partitions())
+        .filter_map(|id| Some((id, db.readers.first_unprocessed(&catalog, id)?)))
+        .collect()
 }
 
 fn rejected(why: impl ToString) -> NotCommitted {

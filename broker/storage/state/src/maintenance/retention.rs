@@ -9,7 +9,8 @@
 //!
 //! **Retention removes whole batches, and never a record that is younger than the time limit or
 //! within the size limit.** It stops at the first open transaction, since no reader can get past
-//! that yet, and at the records that an unfinished repair [holds](history_holds).
+//! that yet, at the records that an unfinished repair [holds](history_holds), and at the unprocessed
+//! records of a topic that [waits](WaitingTopics) for its deployments.
 //!
 //! A deployment's *history* is what replays and traces need: its partitions of `_decisions` and
 //! `_repairs`, and its timers.
@@ -25,8 +26,8 @@ use std::time::Duration;
 use logmill_catalog::{Catalog, DeploymentSet, TopicSet};
 use logmill_log::Log;
 use logmill_model::{
-    CommitClass, DeploymentId, DeploymentName, LaneId, Offset, OnFull, PartitionId, Record,
-    RecordBatch, Timestamp, TopicId, TopicName, TopicPolicy,
+    CommitClass, DeploymentId, DeploymentName, LaneId, Offset, PartitionId, Record, RecordBatch,
+    Timestamp, TopicId, TopicName, TopicPolicy,
 };
 use logmill_wire::ReplayMode;
 use tokio_util::sync::CancellationToken;
@@ -34,8 +35,8 @@ use tokio_util::sync::CancellationToken;
 use super::Pass;
 use super::processed::{self, Subscriptions};
 use crate::database::repairs::{HeldHistory, history_holds};
-use crate::database::{Database, Reader};
-use crate::internal::{DeploymentRecord, RepairPhase, ReplaysRecord, TopicRecord};
+use crate::database::{Database, Reader, Trimmer, WaitingTopics};
+use crate::internal::{DeploymentRecord, RepairPhase, ReplaysRecord, StartRecord, TopicRecord};
 use crate::limits::{
     AGE_CHECK_MS_MAX, AUDIT_BYTES, CORRECTIONS_KEPT_MS_MIN, SENT_REQUESTS_BYTES, STARTS_MAX,
 };
@@ -168,21 +169,35 @@ impl Retention {
         let is_changed = std::mem::replace(&mut self.revision, catalog.end()) != catalog.end();
         let all_rules;
         let rules = if is_changed || self.is_age_due(now) {
+            db.waiting_topics.forget_changed(&catalog);
             all_rules = self.rules(db, &catalog, now);
             &all_rules
         } else {
             &self.by_size
         };
 
-        let starts = starts(&db.reader, &catalog, rules, &self.read_failure).await;
+        let starts = starts(db, &catalog, rules, &self.read_failure).await;
         let forgotten = RecordBatch::pack(repairs_without_pages(&db.views, &starts))?;
         if starts.is_empty() && forgotten.is_empty() {
             return Ok(Pass::Complete);
         }
-        let mut commit = if starts.is_empty() {
+        // This may read from disk, so it precedes the lock, for which changes of the catalog wait.
+        let mut records = db.trimmer.start_records(&starts).await;
+        let _removal = spare_new_readers(db, &catalog, &mut records).await;
+        let is_held = records.len() < starts.len();
+        if is_held {
+            // Some expired records remain: check all ages again in the next pass.
+            self.last_checked.clear();
+            self.quiet = now..now;
+        }
+        if records.is_empty() && forgotten.is_empty() {
+            return Ok(Pass::Held);
+        }
+
+        let mut commit = if records.is_empty() {
             Commit { class: CommitClass::Housekeeping, ..Commit::default() }
         } else {
-            db.trimmer.trim_commit(&starts).await?
+            Trimmer::starts_commit(records)?
         };
         commit
             .appends
@@ -195,6 +210,7 @@ impl Retention {
         }
         match committed {
             Ok(_) if starts.len() == STARTS_MAX => Ok(Pass::Partial),
+            Ok(_) if is_held => Ok(Pass::Held),
             // A topic was deleted in the meantime.
             Ok(_) | Err(Error::Rejected(Rejection::NoSuchPartition(_))) => Ok(Pass::Complete),
             Err(error) => Err(error),
@@ -241,10 +257,8 @@ impl Retention {
             self.decisions_checked = Some(now);
             for (name, topic) in catalog.topics() {
                 rules.extend(Self::corrections_rules(&db.views, catalog, name, now));
-                if let Some(pages) = PartitionId::keys_of_topic(topic.id)
-                    && !db.log.ends(pages).is_empty()
-                {
-                    let cutoff = now.minus_ms(topic.policy.dedupe_window_ms.unwrap_or(0));
+                for pages in topic.key_partitions().filter(|id| !db.log.ends(*id).is_empty()) {
+                    let cutoff = now.minus_ms(topic.keys_kept_ms());
                     rules.push(RetentionRule::by_age(pages, Some(cutoff)));
                 }
             }
@@ -436,11 +450,12 @@ struct HistorySources {
 /// Applies the rules, and returns the partitions to trim with their new starts; at most as many as
 /// fit one commit.
 async fn starts(
-    reader: &Reader,
+    db: &Database,
     catalog: &Catalog,
     rules: &[RetentionRule],
     failure: &ReadFailure,
 ) -> Vec<(PartitionId, Offset)> {
+    let reader = &db.reader;
     let log = &*reader.log;
     let holds = history_holds(&reader.views);
     let mut starts = Vec::new();
@@ -459,7 +474,10 @@ async fn starts(
                 && let Ok(first_held) =
                     first_held(log, &holds, partition).await.inspect_err(report(partition, failure))
             {
-                let start = start.min(first_held).min(reader.views.stable_end(partition));
+                db.waiting_topics.note_limit_start(catalog, partition, start);
+                let kept_from = db.waiting_topics.kept_from(catalog, partition).unwrap_or(start);
+                let start =
+                    start.min(kept_from).min(first_held).min(reader.views.stable_end(partition));
                 if start > log.start_offset(partition) {
                     starts.push((partition, start));
                 }
@@ -470,6 +488,28 @@ async fn starts(
         }
     }
     starts
+}
+
+/// Drops those of the new starts of waiting topics that a deployment would be left behind, because it
+/// was created or reset since the start was planned, or is being positioned now. Returns a guard that
+/// prevents such changes until the remaining `records` are committed.
+async fn spare_new_readers<'a>(
+    db: &'a Database,
+    planned_with: &Catalog,
+    records: &mut Vec<(PartitionId, StartRecord)>,
+) -> Option<impl Send + use<'a>> {
+    if !records.iter().any(|(id, _)| WaitingTopics::includes(planned_with, id.topic)) {
+        return None;
+    }
+    let (guard, held) = db.holds.begin_removal().await;
+    let catalog = db.views.catalog();
+    records.retain(|(id, start)| {
+        let is_positioning = WaitingTopics::includes(&catalog, id.topic)
+            && catalog.topic_name(id.topic).is_some_and(|name| held.contains(name));
+        let kept_from = db.waiting_topics.kept_from(&catalog, *id);
+        !is_positioning && kept_from.is_none_or(|kept| start.offset <= kept)
+    });
+    Some(guard)
 }
 
 /// Returns the first offset of a partition that an unfinished repair still needs; the partition's
@@ -487,23 +527,28 @@ async fn first_held(
 
 /// Counts the records that a topic's current policy keeps, but that `policy` would remove now.
 pub async fn removed_by(db: &Database, topic: &TopicRecord, policy: &TopicPolicy) -> u64 {
-    let log = &*db.log;
-    let now = db.clock.now();
-    let current = RetentionRule::new(topic, &topic.policy, now);
-    let proposed = RetentionRule::new(topic, policy, now);
-    let failure = ReadFailure::new();
     let mut records = 0;
     for partition in topic.local_partitions() {
-        let Some(end) = proposed.start(&db.reader, partition, None, &failure).await else {
-            continue;
-        };
-        let start = current
-            .start(&db.reader, partition, None, &failure)
-            .await
-            .unwrap_or_else(|| log.start_offset(partition));
+        let start = first_kept(db, topic, &topic.policy, partition).await;
+        let end = first_kept(db, topic, policy, partition).await;
         records += end.0.saturating_sub(start.0);
     }
     records
+}
+
+/// Returns the first offset of one of a topic's local partitions that `policy` would keep now.
+pub async fn first_kept(
+    db: &Database,
+    topic: &TopicRecord,
+    policy: &TopicPolicy,
+    partition: PartitionId,
+) -> Offset {
+    let rule = RetentionRule::new(topic, policy, db.clock.now());
+    let by_limits = rule.start(&db.reader, partition, None, &ReadFailure::new()).await;
+    let needed = db.readers.first_unprocessed(&db.views.catalog(), partition);
+    let needed = needed.filter(|_| policy.waits_for_deployments());
+    let start = by_limits.map(|start| needed.map_or(start, |needed| needed.min(start)));
+    start.unwrap_or_default().max(db.log.start_offset(partition))
 }
 
 impl RetentionRule {
@@ -513,7 +558,7 @@ impl RetentionRule {
             topic: topic.id,
             partitions: 0..topic.partitions,
             cutoff: policy.removed_after_ms().map(|ms| now.minus_ms(ms)),
-            bytes: if policy.on_full == OnFull::DropOldest { policy.retention_bytes } else { None },
+            bytes: policy.removed_beyond_bytes(),
             sources: None,
             reader: None,
         }

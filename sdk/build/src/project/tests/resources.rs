@@ -13,6 +13,7 @@ fn a_topic_has_a_whole_policy() {
         retention_time_ms: Some(7 * 86_400_000),
         retention_bytes: Some(10 << 30),
         on_full: OnFull::Reject,
+        on_unprocessed: Some(logmill_model::OnUnprocessed::Wait),
         dedupe_window_ms: Some(300_000),
         dedupe_scope: logmill_model::IdempotencyScope::Key,
         ttl_ms: Some(90_000),

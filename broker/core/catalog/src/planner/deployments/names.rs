@@ -50,7 +50,7 @@ impl Planner<'_> {
     }
 
     /// Returns whether a name has a form that another protocol gives to its resources.
-    fn is_reserved(&self, name: &DeploymentName) -> bool {
+    pub(in crate::planner) fn is_reserved(&self, name: &DeploymentName) -> bool {
         ForeignName::is_reserved(name) || self.reader_naming(name).is_some()
     }
 

@@ -141,6 +141,11 @@ impl Watermarks {
         self.inputs[input].active_ts = now;
     }
 
+    /// Returns when an input was last [active](Self::note_active), or else when the lane started.
+    pub(crate) fn active_ts(&self, input: usize) -> Timestamp {
+        self.inputs[input].active_ts
+    }
+
     /// Whether the lane has read an input to its end, and it has not been active for the idle time.
     fn is_idle(&self, input: usize, delivery: &Delivery) -> bool {
         let InputTime { end, observed_ts, active_ts, .. } = self.inputs[input];

@@ -43,6 +43,7 @@ fn check_room(db: &Database, catalog: &Catalog, name: &TopicName) -> Result<(), 
     let is_full = |id: PartitionId| {
         let max = catalog.full_at_bytes(id.topic);
         max.is_some_and(|max| db.log.partition_bytes(id) >= max)
+            && !db.waiting_topics.can_make_room(catalog, id)
     };
     if topic.local_partitions().any(is_full) {
         let text = format!(

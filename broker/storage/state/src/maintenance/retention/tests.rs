@@ -4,8 +4,8 @@ use futures_util::FutureExt as _;
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{MemoryStore, StoredBatch};
 use logmill_model::{
-    DeploymentId, DeploymentName, DeploymentSpec, Idempotency, ModuleDigest, PolicyChange, Record,
-    RecordBatch, TopicPolicy, World,
+    DeploymentId, DeploymentName, DeploymentSpec, Idempotency, ModuleDigest, OnFull, PolicyChange,
+    Record, RecordBatch, TopicPolicy, World,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
