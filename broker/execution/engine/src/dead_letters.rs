@@ -13,6 +13,7 @@ use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use parking_lot::Mutex;
 
+mod binding;
 mod consent;
 mod edit;
 mod find;
@@ -20,6 +21,7 @@ mod purge;
 mod redrive;
 mod scan;
 mod shared;
+mod window;
 
 pub(crate) use purge::purge_open;
 pub use redrive::RedriveOptions;

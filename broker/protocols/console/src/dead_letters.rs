@@ -185,7 +185,7 @@ async fn show(
     let until = entries.iter().map(|entry| entry.cause.last_failed_ts).max().unwrap_or_default();
     let oldest = format_bounds(&entries, Offset::min);
     let newest = format_bounds(&entries, Offset::max);
-    let risks = Risks::of(&selected.reason, entries.iter().map(|entry| &entry.cause));
+    let risks = Risks::of(&selected.reason, entries.iter().any(|entry| entry.is_duplicate));
     let keys = entries.iter().map(|entry| entry.key_hash).collect::<HashSet<_>>().len() as u64;
 
     let all = (older == 0).then_some(&entries[..]);

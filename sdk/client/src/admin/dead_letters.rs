@@ -3,13 +3,15 @@
 //! A dead letter is *open* until it is redriven, which sends it back to its deployment, or purged,
 //! which gives up on it.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_model::{DeploymentName, Offset};
 use logmill_wire::{
-    DeadLetterEdit, DeadLettersMarked, DeadLettersPage, ErrorCode, Mode, Response, Upload, ops,
+    DeadLetterEdit, DeadLettersMarked, DeadLettersPage, ErrorCode, Mode, RepairImpact, Response,
+    Upload, ops,
 };
 
 use super::{Admin, Control, unexpected_response};
@@ -19,6 +21,20 @@ use crate::Error;
 const CONFLICT_ATTEMPTS: usize = 100;
 /// The delay between two attempts at a redrive or purge that conflicts with other such requests.
 const CONFLICT_WAIT: Duration = Duration::from_millis(50);
+
+/// Returns the request for a redrive without any option.
+fn plain_redrive(name: DeploymentName, partition: u32, offsets: Vec<Offset>) -> ops::DlqRedrive {
+    ops::DlqRedrive {
+        name,
+        partition,
+        offsets,
+        mode: Mode::default(),
+        force: false,
+        reason: None,
+        accept: BTreeSet::new(),
+        changed_calls: None,
+    }
+}
 
 impl Admin {
     /// Lists a deployment's dead letters, without their records, in an offset range of one
@@ -41,7 +57,8 @@ impl Admin {
 
     /// Sends open dead letters back to their deployment, as far as its lanes have room; at most 256
     /// per call. A `dry_run` only reports what would change. Dead letters whose records were processed again
-    /// after a reset are purged instead, and counted in [`DeadLettersMarked::superseded`].
+    /// after a reset are purged instead, and counted in [`DeadLettersMarked::superseded`]. Probable
+    /// duplicates are skipped; see [`redrive_accepting`](Self::redrive_accepting).
     ///
     /// # Errors
     /// [`Error::Rejected`] if the deployment or the partition does not exist, if the disk is full,
@@ -54,21 +71,32 @@ impl Admin {
         dry_run: bool,
     ) -> Result<DeadLettersMarked, Error> {
         let mode = if dry_run { Mode::DryRun } else { Mode::default() };
+        self.mark_dead_letters(ops::DlqRedrive { mode, ..plain_redrive(name, partition, offsets) })
+            .await
+    }
+
+    /// Like [`redrive`](Self::redrive), but accepts these impacts. A dead letter that is older than
+    /// its module's idempotency window needs [`RepairImpact::ProbableDuplicates`], because it counts
+    /// twice if its event was sent again.
+    ///
+    /// # Errors
+    /// The same as for [`redrive`](Self::redrive).
+    pub async fn redrive_accepting(
+        &self,
+        name: DeploymentName,
+        partition: u32,
+        offsets: Vec<Offset>,
+        accept: BTreeSet<RepairImpact>,
+    ) -> Result<DeadLettersMarked, Error> {
         self.mark_dead_letters(ops::DlqRedrive {
-            name,
-            partition,
-            offsets,
-            mode,
-            force: false,
-            reason: None,
-            accept: Default::default(),
-            changed_calls: None,
+            accept,
+            ..plain_redrive(name, partition, offsets)
         })
         .await
     }
 
     /// Purges open dead letters, at most 256 per call, so that they are no longer open. Their
-    /// records stay in the dead-letter topic.
+    /// records stay in the dead-letter topic as long as their sources retain the originals.
     ///
     /// # Errors
     /// The same as for [`redrive`](Self::redrive).

@@ -177,7 +177,8 @@ impl Driver {
             mode: Mode::Force,
             force,
             reason: None,
-            accept: Default::default(),
+            // The model knows which claims have expired, and so what such a redrive does.
+            accept: [logmill_wire::RepairImpact::ProbableDuplicates].into(),
             changed_calls: None,
         };
         let mut marked = self.broker.call(redrive(false)).await?;

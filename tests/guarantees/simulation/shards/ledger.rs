@@ -573,7 +573,8 @@ impl Run<'_> {
             _ => {
                 let payment = self.ledger.take_failed(letter.payment_id());
                 self.ledger.handle(payment);
-                self.expect_redriven(letter, None, &[]).await?;
+                // The model knows which claims have expired since the failure.
+                self.expect_redriven(letter, None, &[RepairImpact::ProbableDuplicates]).await?;
                 return self.settle().await;
             }
         }

@@ -43,7 +43,11 @@ const ROOM_WAIT: Duration = Duration::from_millis(100);
 /// broker cannot tell whether it was processed again.
 ///
 /// An HTTP request that a repair has withheld is redriven only with --reason unsent or --reason
-/// conflicting. A conflicting request and a probable duplicate also need consent.
+/// conflicting. A conflicting request also needs consent.
+///
+/// So does a probable duplicate, such as a record that has failed longer ago than the module's
+/// idempotency window: if its event was sent again since, it would count twice. Without --accept
+/// probable-duplicates, it is skipped and stays open.
 ///
 /// A record keeps the responses to its unsafe HTTP calls, so a redrive never sends those twice. If
 /// the module now makes such a call differently, the record becomes the dead letter call-changed.
@@ -191,28 +195,30 @@ impl Work {
     /// Without a terminal, a missing `--accept` is a usage error, except that probable duplicates
     /// are merely skipped.
     fn ask_for_consent(&mut self, dead_letter: &DeadLetterSummary) -> Result<()> {
-        let latest_reason = dead_letter.latest_reason.as_deref();
-        let (impact, risk) = if self.reason == Some(FailureReason::Conflicting) {
-            (
-                RepairImpact::ConflictingRequests,
-                "has the record key of a wrong request that may have succeeded",
-            )
-        } else if latest_reason == Some(FailureReason::ProbableDuplicate.as_str()) {
-            (RepairImpact::ProbableDuplicates, "may have had its effects already")
-        } else if self.changed_calls == Some(ChangedCalls::Forget) {
-            (RepairImpact::RepeatedCalls, "has sent a call whose effect may be repeated")
-        } else {
-            return Ok(());
-        };
+        if self.reason == Some(FailureReason::Conflicting) {
+            let risk = "has the record key of a wrong request that may have succeeded";
+            self.ask_about(RepairImpact::ConflictingRequests, risk, dead_letter.offset)?;
+        }
+        if dead_letter.probable_duplicate {
+            let risk = "may count twice, since the broker cannot tell whether its event has had its effects already";
+            self.ask_about(RepairImpact::ProbableDuplicates, risk, dead_letter.offset)?;
+        }
+        if self.changed_calls == Some(ChangedCalls::Forget) {
+            let risk = "has sent a call whose effect may be repeated";
+            self.ask_about(RepairImpact::RepeatedCalls, risk, dead_letter.offset)?;
+        }
+        Ok(())
+    }
+
+    /// Prompts for consent to one `impact` of the dead letter at `offset`, unless that is settled.
+    fn ask_about(&mut self, impact: RepairImpact, risk: &str, offset: Offset) -> Result<()> {
         if self.accepted.contains(&impact) || self.report.dry_run || !self.asked.insert(impact) {
             return Ok(());
         }
 
-        let offset = dead_letter.offset;
         let name = &self.name;
-        let risk = format!(
-            "the dead letter at offset {offset} {risk}, as `logmill dlq show {name}` shows"
-        );
+        let risk =
+            format!("the dead letter at offset {offset} (see `logmill dlq show {name}`) {risk}");
         if terminal::is_interactive() {
             let question = format!("Warning: {risk}. Redrive it and those like it?");
             if self.progress.suspend(|| terminal::ask(&question))? {

@@ -35,6 +35,10 @@ pub struct DeadLetterSummary {
     /// The reason for the record's failure after its last redrive, if that differs from `reason`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_reason: Option<String>,
+    /// Whether the dead letter is open, and a redrive must accept `probable-duplicates`: it has
+    /// outlasted the idempotency window, or a repair has found that it may have had its effects.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub probable_duplicate: bool,
     /// The topic, partition and offset of the original record.
     pub source: RecordSource,
     /// The event time of the record, if the deployment is a stream module with event time.

@@ -16,6 +16,7 @@ use logmill_model::{
 use logmill_state::database::Reader;
 use logmill_state::internal::{DeploymentRecord, RepairPhase};
 
+use super::window::ClaimExpiry;
 use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
 
@@ -25,10 +26,12 @@ pub(super) struct Dlq {
     /// The name of the deployment.
     pub(super) name: DeploymentName,
     pub(super) deployment: Arc<DeploymentRecord>,
-    pub(super) delivery: DeliverySpec,
+    /// `None` for a binding, which has no lanes.
+    pub(super) delivery: Option<DeliverySpec>,
     /// How a stream module extracts the event time of a record; the default for any other
     /// deployment.
     pub(super) event_time: EventTime,
+    pub(super) claim_expiry: ClaimExpiry,
     pub(super) topic: TopicName,
     pub(super) partition: PartitionId,
 }
@@ -60,15 +63,11 @@ impl DeadLetters {
         let unknown = || self.db.quarantine.no_deployment(name);
         let deployment = catalog.deployment(name).cloned().ok_or_else(unknown)?;
         let version = catalog.active_version(name).cloned().ok_or_else(unknown)?;
-        let Some(delivery) = version.settings.delivery().cloned() else {
-            let world = deployment.world.as_str();
-            let what = format!(
-                "deployment {name} is a {world}, and only consumers and queues have dead letters"
-            );
-            return Err(Error::LettersRejected(what));
-        };
+        let delivery = version.settings.delivery().cloned();
         let Some(topic) = version.settings.dlq().cloned() else {
-            let why = if version.settings.drops_failed() {
+            let why = if delivery.is_none() {
+                format!("{} {name} has no dead-letter topic", deployment.world)
+            } else if version.settings.drops_failed() {
                 format!(
                     "queue {name} drops failed records, so it has no dead letters; change that with `logmill queue create {name} --on-failure dead-letter`"
                 )
@@ -83,7 +82,9 @@ impl DeadLetters {
         let partition = self.db.topics.partition(&topic, partition)?;
         let stream = version.settings.stream();
         let event_time = stream.map(|stream| stream.event_time.clone()).unwrap_or_default();
-        Ok(Dlq { name: name.clone(), deployment, delivery, event_time, topic, partition })
+        let claim_expiry = ClaimExpiry::of(&self.db, &catalog, name);
+        let name = name.clone();
+        Ok(Dlq { name, deployment, delivery, event_time, claim_expiry, topic, partition })
     }
 
     /// Looks up a partition of a deployment's dead-letter topic, for a request that changes dead

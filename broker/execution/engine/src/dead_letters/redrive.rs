@@ -42,6 +42,9 @@ const SUPERSEDED_WITH_CALLS: &str = "a reset has passed its record again, but it
 /// superseded.
 const UNCERTAIN: &str = "its record or timer may have been processed again after a reset or a change of sources; if so, purge the dead letter, or else use `logmill dlq redrive --force`";
 
+/// The reason that is reported for skipping a dead letter that has outlasted the idempotency window.
+const PAST_WINDOW: &str = "it has failed longer ago than the idempotency window, so it would count twice if its event was sent again; to redrive it anyway, pass --accept probable-duplicates";
+
 /// The options of a request to redrive dead letters.
 #[derive(Debug, Default)]
 pub struct RedriveOptions {
@@ -98,10 +101,15 @@ impl DeadLetters {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
         let _hold = self.db.holds.hold_starts(vec![dlq.topic.clone()]).await;
+        if !dlq.deployment.world.has_lanes() {
+            return Box::pin(self.redrive_to_binding(&dlq, wanted, options)).await;
+        }
         let found = dlq.find(&self.db.reader, wanted, RedriveInfo::from).await?;
 
         let mut report = DeadLettersMarked::default();
         let mut by_lane = BTreeMap::<_, Vec<_>>::new();
+        let mut past_window = BTreeMap::<_, Vec<_>>::new();
+        let accepts_duplicates = options.accepted.contains(&RepairImpact::ProbableDuplicates);
         for (offset, found) in found {
             let has_pinned_calls = matches!(&found, Lookup::Letter(info) if info.has_pinned_calls);
             if has_pinned_calls && !options.force && self.would_be_purged(&dlq, offset, &found) {
@@ -109,11 +117,30 @@ impl DeadLetters {
                 continue;
             }
             let are_calls_lost = self.are_calls_lost(&dlq, &found).await?;
+            let is_past_window = matches!(&found, Lookup::Letter(info) if dlq.claim_expiry.affects(&info.provenance));
             match self.candidate(&dlq, offset, &found, are_calls_lost, options) {
+                Ok((lane, candidate)) if is_past_window && !accepts_duplicates => {
+                    past_window.entry(lane).or_default().push(candidate);
+                }
                 Ok((lane, candidate)) => by_lane.entry(lane).or_default().push(candidate),
                 Err(Skip::NotOpen) => report.not_open += 1,
                 Err(Skip::Reason(why)) => {
                     SkippedDeadLetters::add(&mut report.skipped, &why, offset)
+                }
+            }
+        }
+
+        // Purging a superseded dead letter repeats nothing, and so needs no consent.
+        for (lane, candidates) in past_window {
+            let outcomes = self.preview_lane(&dlq, lane, &candidates);
+            for (candidate, outcome) in candidates.into_iter().zip(outcomes) {
+                let offset = candidate.position.offset;
+                match outcome {
+                    RedriveOutcome::Superseded => by_lane.entry(lane).or_default().push(candidate),
+                    RedriveOutcome::Accepted => {
+                        SkippedDeadLetters::add(&mut report.skipped, PAST_WINDOW, offset);
+                    }
+                    outcome => add_outcome(&mut report, offset, outcome),
                 }
             }
         }
@@ -314,7 +341,7 @@ impl DeadLetters {
     /// longer exists.
     fn load_delivery(&self, dlq: &Dlq, lane: LaneId) -> Option<Delivery> {
         let cursor = self.db.views.cursor(lane)?;
-        let policy = DeliveryPolicy::new(&dlq.delivery, 0);
+        let policy = DeliveryPolicy::new(dlq.delivery.as_ref()?, 0);
         Some(Delivery::stopped(policy, &cursor))
     }
 

@@ -12,7 +12,7 @@ use logmill_model::{
 };
 use logmill_runtime::limits::READ_BYTES_MAX;
 use logmill_state::database::Reader;
-use logmill_wire::{DeadLetterSummary, DeadLettersPage};
+use logmill_wire::{DeadLetterStatus, DeadLetterSummary, DeadLettersPage};
 
 use super::find::{DeadLetterEntry, Dlq, Lookup};
 #[cfg(doc)]
@@ -172,6 +172,8 @@ impl Dlq {
 
             let status = reader.views.dead_letters().status(self.position(offset));
             let reason = provenance.reason.clone();
+            let probable_duplicate = status == DeadLetterStatus::Open
+                && (provenance.is_probable_duplicate() || self.claim_expiry.affects(&provenance));
             let latest = provenance.latest();
             let latest_reason = (latest.reason != reason).then_some(latest.reason);
             into.push(DeadLetterSummary {
@@ -179,6 +181,7 @@ impl Dlq {
                 status,
                 reason,
                 latest_reason,
+                probable_duplicate,
                 source: latest.source,
                 event_ts: self.event_time.extract(&record).ok().flatten(),
             });

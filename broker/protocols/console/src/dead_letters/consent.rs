@@ -1,5 +1,5 @@
-//! The risks of a redrive that the user must accept: a repair or a changed module can leave dead
-//! letters whose redrive may repeat an effect.
+//! The risks of a redrive that the user must accept: a repair, a changed module or the end of the
+//! idempotency window can leave dead letters whose redrive may repeat an effect.
 
 use std::collections::BTreeSet;
 
@@ -22,18 +22,18 @@ pub(super) struct Risks {
 
 impl Risks {
     /// Finds the risks of dead letters that the user has selected by this `reason`, which is empty
-    /// if they have selected all.
-    pub(super) fn of<'a>(reason: &str, mut selected: impl Iterator<Item = &'a DeadLetter>) -> Self {
+    /// if they have selected all. `has_duplicates` tells whether any is a probable duplicate.
+    pub(super) fn of(reason: &str, has_duplicates: bool) -> Self {
         Self {
             is_conflicting: reason == FailureReason::Conflicting.as_str(),
-            has_duplicates: selected.any(DeadLetter::is_probable_duplicate),
+            has_duplicates,
             has_calls: reason == FailureReason::CallChanged.as_str(),
         }
     }
 
     /// Finds the risks of one dead letter, whose record has made these HTTP calls.
-    pub(super) fn of_one(cause: &DeadLetter, calls: &[String]) -> Self {
-        let risks = Self::of(&cause.reason, [cause].into_iter());
+    pub(super) fn of_one(cause: &DeadLetter, calls: &[String], is_duplicate: bool) -> Self {
+        let risks = Self::of(&cause.reason, is_duplicate);
         let has_pinned = calls.iter().any(|call| call.contains(DeadLetter::PINNED_LABEL));
         Self { has_calls: risks.has_calls || has_pinned, ..risks }
     }

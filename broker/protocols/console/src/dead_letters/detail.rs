@@ -68,6 +68,8 @@ struct Show {
     status: DeadLetterStatus,
     /// Whether the failed record's event time is behind the watermark.
     is_late: bool,
+    /// Whether a redrive must accept that the record is a probable duplicate.
+    is_duplicate: bool,
     /// The latest attempt since the dead letter was redriven, if there is one.
     outcome: Option<TracedAttempt>,
     /// The offset of the dead letter that has taken this one's place: its edited copy if it is purged,
@@ -79,7 +81,7 @@ struct Show {
 
 impl Show {
     fn risks(&self) -> Risks {
-        Risks::of_one(&self.cause, &self.calls)
+        Risks::of_one(&self.cause, &self.calls, self.is_duplicate)
     }
 }
 
@@ -105,8 +107,10 @@ async fn show(
     let topic = describe_source(&*broker, &cause.source).await?;
     // The position of a record in a deleted topic means nothing in a later one of the same name.
     let is_recreated = topic.as_ref().is_some_and(|topic| cause.predates(topic.created_ts));
+    // A binding records no attempts.
+    let has_attempts = !is_recreated && deployment.world.has_lanes();
     let good = match topic {
-        Some(topic) if !is_recreated => {
+        Some(topic) if has_attempts => {
             last_good(&*broker, &deployment, topic, &cause.source, &record).await?
         }
         _ => None,
@@ -127,12 +131,13 @@ async fn show(
     let page = broker.call(request).await?;
     let status = page.dead_letters.first().map_or(DeadLetterStatus::Open, |summary| summary.status);
     let is_late = page.dead_letters.iter().any(|summary| deployment.is_late(summary));
+    let is_duplicate = page.dead_letters.iter().any(|summary| summary.probable_duplicate);
 
     let frame = Frame::new(&*broker, "/dead-letters", format!("{name} failed on {key}"));
     let earlier = earlier_failures(&cause);
     let cause = cause.latest();
     let outcome = match status {
-        DeadLetterStatus::Redriven if !is_recreated => {
+        DeadLetterStatus::Redriven if has_attempts => {
             outcome(&*broker, &deployment, &cause.source, append_ts).await?
         }
         _ => None,
@@ -169,6 +174,7 @@ async fn show(
         earlier,
         status,
         is_late,
+        is_duplicate,
         outcome,
         replaced_by,
         good,

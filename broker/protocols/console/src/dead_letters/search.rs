@@ -45,6 +45,9 @@ pub(super) struct Entry {
     /// Whether the failed record's event time is behind the watermark, so that it would be late if
     /// it were redriven now. Always false unless the search has found this dead letter.
     pub(super) is_late: bool,
+    /// Whether a redrive must accept that the record is a probable duplicate. Always false unless
+    /// the search has found this dead letter.
+    pub(super) is_duplicate: bool,
 }
 
 /// Finds the newest open dead letters of a deployment, newest first.
@@ -94,9 +97,11 @@ pub(super) async fn search(
         let visit = |stored: &ReadRecord| {
             if let Some(summary) = open.get(&stored.offset) {
                 let entry = Entry::from_record(partition, stored.offset, &stored.record);
-                found.extend(
-                    entry.map(|entry| Entry { is_late: deployment.is_late(summary), ..entry }),
-                );
+                found.extend(entry.map(|entry| Entry {
+                    is_late: deployment.is_late(summary),
+                    is_duplicate: summary.probable_duplicate,
+                    ..entry
+                }));
             }
         };
         broker.scan(&deployment.dlq(), partition, first..to, visit).await?;
@@ -126,6 +131,7 @@ impl Entry {
             key_hash: BuildHasherDefault::<DefaultHasher>::new().hash_one(&record.key),
             value: value::preview(record.value.as_deref()),
             is_late: false,
+            is_duplicate: false,
         })
     }
 }

@@ -5,13 +5,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::stream::try_unfold;
 use logmill_client::model::limits::DEAD_LETTERS_MAX;
 use logmill_client::{
-    Admin, Client, DeadLetterEntry, DeadLettersMarked, DeploymentName, Error, Offset,
+    Admin, Client, DeadLetterEntry, DeadLettersMarked, DeploymentName, Error, Offset, RepairImpact,
 };
 use serde::Deserialize;
 
 use crate::cursor::Cursor;
 use crate::value::map;
 use crate::{Result, Value};
+
+/// The arguments of a redrive.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Redrive {
+    name: DeploymentName,
+    /// The partition and offset of each dead letter in the dead-letter topic.
+    positions: BTreeSet<(u32, Offset)>,
+    #[serde(default)]
+    accept: Vec<Risk>,
+}
+
+/// An impact of a redrive that the caller can accept. The others need options that only the command
+/// line has.
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Risk {
+    ProbableDuplicates,
+}
 
 /// The dead letters of one deployment that a redrive or purge applies to.
 #[derive(Deserialize)]
@@ -48,12 +67,20 @@ fn to_value(topic: &str, DeadLetterEntry { consumed, cause, status }: DeadLetter
     }
 }
 
-impl Selection {
-    pub(super) async fn redrive(&self, admin: &Admin) -> Result {
-        self.apply(|partition, offsets| admin.redrive(self.name.clone(), partition, offsets, false))
-            .await
+impl Redrive {
+    pub(super) async fn run(self, admin: &Admin) -> Result {
+        let Self { name, positions, accept } = self;
+        let accept = accept.iter().map(|Risk::ProbableDuplicates| RepairImpact::ProbableDuplicates);
+        let accept: BTreeSet<_> = accept.collect();
+        let selection = Selection { name, positions };
+        let redrive = |partition, offsets| {
+            admin.redrive_accepting(selection.name.clone(), partition, offsets, accept.clone())
+        };
+        selection.apply(redrive).await
     }
+}
 
+impl Selection {
     pub(super) async fn purge(&self, admin: &Admin) -> Result {
         self.apply(|partition, offsets| {
             admin.purge_dead_letters(self.name.clone(), partition, offsets)
