@@ -51,8 +51,9 @@ pub struct Position {
 /// made an [unsafe call](crate::http::Request::fetch) that may have had an effect. Claiming a key
 /// again for the same record returns [`Claim::First`] again.
 ///
-/// All topics and partitions of the deployment share the keys. With `idempotency_scope = "key"`,
-/// only the records with the same record key share them.
+/// All partitions of a topic share the keys, and a deployment with several sources must choose
+/// with `idempotency_keys` whether its topics do. With `idempotency_scope = "key"`, only the records
+/// with the same record key share them.
 ///
 /// If another record that has no outcome yet has claimed the same key, this function does not
 /// return. The broker aborts the handler without counting an attempt, and calls it again once the

@@ -4,9 +4,11 @@
 //! filter), a queue, a binding or a webhook. A *lane* is one deployment on one partition.
 //! [`DeploymentSpec`] holds the settings of one version, and [`DeploymentPatch`] changes them.
 
+mod idempotency_keys;
 mod patch;
 mod queue;
 mod references;
+mod retry_period;
 mod route;
 mod spec;
 
@@ -20,6 +22,7 @@ use serde_with::{DeserializeFromStr, SerializeDisplay};
 use crate::duration::{format_duration, parse_duration};
 use crate::{Error, TopicName, named_enum};
 
+pub use idempotency_keys::IdempotencyKeys;
 pub use patch::{DeploymentPatch, InapplicableSetting, Update};
 pub use queue::{DedupeScope, Overflow, QueueLifetime, QueueSpec};
 pub use references::Reference;
@@ -211,7 +214,7 @@ pub enum Backoff {
 
 impl Default for Backoff {
     fn default() -> Self {
-        Self::Exponential { first_ms: 100, max_ms: 30_000 }
+        Self::Exponential { first_ms: 100, max_ms: 180_000 }
     }
 }
 
@@ -393,7 +396,7 @@ mod tests {
     fn waits_double_up_to_the_longest_and_stay_within_a_tenth() {
         let backoff = Backoff::default();
         for (failed, wait) in
-            [(1, 100), (2, 200), (3, 400), (9, 25_600), (10, 30_000), (4_000_000, 30_000)]
+            [(1, 100), (2, 200), (3, 400), (9, 25_600), (12, 180_000), (4_000_000, 180_000)]
         {
             for jitter in 0..300 {
                 let got = backoff.wait_ms(failed, jitter);

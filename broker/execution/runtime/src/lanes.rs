@@ -23,6 +23,7 @@ mod commits;
 pub mod deployment_store;
 pub mod driver;
 pub(crate) mod http_calls;
+pub mod key_rule;
 pub(crate) mod pipeline;
 mod poison;
 mod read;
@@ -115,6 +116,8 @@ pub(crate) struct Lane {
     /// process. The next run settles it with this failure, without invoking the module.
     failed: Option<(InputOffset, Failure)>,
     poison: PoisonCheck,
+    /// Whether the deployment's circuit breaker made new records wait when this step began.
+    is_held_by_breaker: bool,
     /// How many times in a row the lane has waited for an idempotency key that another lane held.
     claim_waits: u32,
 }
@@ -178,6 +181,7 @@ impl Lane {
             poison: PoisonCheck::new(
                 drivers.iter().map(|driver| context.in_flight.take(driver.id)),
             ),
+            is_held_by_breaker: false,
             claim_waits: 0,
             drivers,
             context: Arc::new(context),
@@ -227,6 +231,7 @@ impl Lane {
     /// redrive or waits, in this order of priority. Breaks when the lane must exit.
     async fn step(&mut self) -> ControlFlow<()> {
         self.collect_results();
+        self.is_held_by_breaker = self.context.breaker.holds_new_records();
         align_keys(&mut self.drivers);
         self.drivers[0].account.held_bytes = self.store.due.charge_held();
         self.drivers.iter_mut().for_each(LaneDriver::charge);
@@ -398,7 +403,10 @@ impl Lane {
     /// Waits for new records, if the lane has room to park more, or until there may be other work,
     /// such as a due retry, a timer or the result of an HTTP call.
     async fn wait_for_records(&mut self) {
-        if let Some(why) = self.drivers.describe_limit() {
+        let breaker = Arc::clone(&self.context.breaker);
+        let is_held = self.is_held_by_breaker;
+        let hold = is_held.then(|| breaker.describe_hold());
+        if let Some(why) = hold.or_else(|| self.drivers.describe_limit()) {
             self.home().status.report(Some(why.into()));
         }
 
@@ -416,10 +424,15 @@ impl Lane {
                 () = tables => {}
                 () = inbox.wait() => {}
                 () = changes.wait() => {}
+                () = breaker.wait_for_release(), if is_held => {}
             }
         };
         self.wait_for_event(self.accepts_new(), timer, own).await;
         self.changes = changes;
+        // An idle lane may have no run that would clear the reason.
+        if is_held && !breaker.holds_new_records() {
+            self.home().status.report(None);
+        }
     }
 
     /// Waits until `own` completes, the `timer` elapses, a redrive is requested or the lane is
@@ -575,7 +588,7 @@ impl Lane {
             Some(
                 why @ (Blocker::StateFull { .. }
                 | Blocker::MisplacedKey { .. }
-                | Blocker::State(ReadError::SpreadClaims)),
+                | Blocker::State(ReadError::SpreadClaims | ReadError::UnchosenKeys)),
             ) => Break(Interrupt::Halt(why.to_string())),
             Some(Blocker::State(why)) => Break(Interrupt::Recover(why)),
             Some(blocker) => Break(Interrupt::Wait(blocker.to_string().into())),

@@ -52,6 +52,8 @@ pub(crate) struct Row {
     /// Whether the deployment has lanes. Routers, filters and bindings have none, and so no rate,
     /// lag or dead letters.
     pub(crate) has_lanes: bool,
+    /// Whether the deployment has a dead-letter topic.
+    pub(crate) has_dlq: bool,
     pub(crate) state: String,
     /// The CSS class that colors the deployment's state.
     pub(crate) class: &'static str,
@@ -81,6 +83,7 @@ impl Row {
             waiting_requests: deployment.waiting_requests(),
             dead_letters: deployment.open_dead_letters,
             has_lanes: deployment.world.has_lanes(),
+            has_dlq: deployment.settings.dlq().is_some(),
             state: deployment.display_state(),
             class,
             is_linked: true,
@@ -185,6 +188,10 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
 
     if let Some(delivery) = settings.delivery() {
         let attempts = DeliverySpec::format_count(delivery.max_attempts);
+        let attempts = match delivery.retry_period_ms() {
+            0 => attempts,
+            ms => format!("{attempts}, retry for {}", logmill_model::format_duration(ms)),
+        };
         let dlq = match &delivery.on_failure {
             OnFailure::DeadLetter { dlq } => dlq.as_str(),
             OnFailure::Route { route } => &format!("none, failed records are routed to {route}"),
@@ -200,6 +207,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     if let Some(consumer) = settings.consumer().filter(|consumer| !consumer.idempotency.is_none()) {
         all.push(("idempotency", consumer.idempotency.to_string()));
     }
+    all.extend(settings.idempotency_keys().map(|keys| ("idempotency keys", keys.to_string())));
     if settings
         .consumer()
         .is_some_and(|consumer| consumer.idempotency_scope == IdempotencyScope::Key)

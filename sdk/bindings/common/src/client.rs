@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use logmill_client::{
     Bytes, Client, Compression, ConnectOptions, ConnectTarget, DeployRequest, Deployed,
-    DeploymentName, DeploymentPatch, ModuleDigest, OutputGrant, ProducerOptions, ReplayId,
-    ReplayState, StartPosition, TopicDescription, TopicName, TopicPolicy, WorkerOptions,
+    DeploymentName, DeploymentPatch, IdempotencyKeys, ModuleDigest, OutputGrant, ProducerOptions,
+    ReplayId, ReplayState, StartPosition, TopicDescription, TopicName, TopicPolicy, WorkerOptions,
 };
 use serde::Deserialize;
 
@@ -97,7 +97,7 @@ pub(crate) enum Request {
     DeadLetters {
         name: DeploymentName,
     },
-    Redrive(dead_letters::Selection),
+    Redrive(dead_letters::Redrive),
     Purge(dead_letters::Selection),
     Replay(replays::Start),
     /// Waits until a replay has ended, is paused, or is a repair that awaits confirmation.
@@ -141,6 +141,7 @@ pub(crate) struct Deploy {
     /// The position in the sources at which a new deployment starts.
     start: Option<StartPosition>,
     max_attempts: Option<u32>,
+    idempotency_keys: Option<IdempotencyKeys>,
 }
 
 /// Connects to a broker, and returns the handle of the new client.
@@ -208,7 +209,7 @@ pub(crate) async fn call(
         }
         Request::Deploy(deploy) => deployed(admin.deploy(deploy.try_into()?).await?),
         Request::DeadLetters { name } => dead_letters::open(&client, name).await?,
-        Request::Redrive(selection) => selection.redrive(&admin).await?,
+        Request::Redrive(redrive) => redrive.run(&admin).await?,
         Request::Purge(selection) => selection.purge(&admin).await?,
         Request::Replay(start) => replays::describe(admin.replay(start.into()).await?),
         Request::WaitForReplay { id } => replays::wait(&admin, id).await?,
@@ -256,11 +257,20 @@ impl TryFrom<Deploy> for DeployRequest {
     type Error = Failure;
 
     fn try_from(deploy: Deploy) -> Result<Self> {
-        let Deploy { name, digest, on, out, config, start: from, max_attempts } = deploy;
+        let Deploy { name, digest, on, out, config, start: from, max_attempts, idempotency_keys } =
+            deploy;
         let parse = |grant: &String| grant.parse::<OutputGrant>().map_err(Failure::invalid);
         let out = out.map(|grants| grants.iter().map(parse).collect()).transpose()?;
         let config = config.map(Vec::from_iter);
-        let patch = DeploymentPatch { on, out, config, from, max_attempts, ..Default::default() };
+        let patch = DeploymentPatch {
+            on,
+            out,
+            config,
+            from,
+            max_attempts,
+            idempotency_keys,
+            ..Default::default()
+        };
         Ok(Self { patch, ..Self::new(name, digest) })
     }
 }

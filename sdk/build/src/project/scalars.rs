@@ -14,9 +14,10 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
     Backoff, CronName, DedupeScope, DedupeWindow, DeliverySpec, DeploymentName, EventTime,
     ExchangeKind, FailureAction, FanOutSubscriber, FilterPolicyScope, Grant, Idempotency,
-    IdempotencyScope, KafkaChange, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order,
-    OutputGrant, Overflow, Pointer, ProjectName, Rate, RecordSize, RetentionLimit, StartPosition,
-    TokenName, TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
+    IdempotencyKeys, IdempotencyScope, KafkaChange, KafkaSettings, MisplacedKeys, MissedRuns,
+    OnExpired, OnFull, OnUnprocessed, Order, OutputGrant, Overflow, Pointer, ProjectName, Rate,
+    RecordSize, RetentionLimit, StartPosition, TokenName, TopicName, Unrouted, WebhookScheme,
+    World, format_duration, limits,
 };
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
@@ -80,6 +81,8 @@ scalars! {
     World, TEXT, "consumer, router or filter";
     Order, TEXT, "partition, key or none";
     OnFull, TEXT, "drop-oldest or reject";
+    MissedRuns, TEXT, "all or latest";
+    OnUnprocessed, TEXT, "wait or drop";
     OnExpired, TEXT, "drop or dead-letter";
     Overflow, TEXT, "drop-head, reject-publish or reject-publish-dlx";
     DedupeScope, TEXT, "queue or key";
@@ -94,6 +97,7 @@ scalars! {
     Rate, TEXT, "a rate such as 100/m";
     Grant, TEXT, "RIGHT:KIND:PATTERN";
     Idempotency, TEXT, "header:NAME, key, json:/pointer or none";
+    IdempotencyKeys, TEXT, "per-topic or shared";
     IdempotencyScope, TEXT, "topic or key";
     EventTime, TEXT, "create-time, header:NAME, json:/pointer, upstream or none";
     MisplacedKeys, TEXT, "halt, dead-letter or allow";

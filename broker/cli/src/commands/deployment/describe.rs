@@ -183,8 +183,10 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             }
             order => order.to_string(),
         };
+        let retry_for_ms = delivery.retry_for_ms.filter(|ms| *ms > 0);
+        all.push(("max-attempts", DeliverySpec::format_count(delivery.max_attempts)));
+        all.extend(retry_for_ms.map(|ms| ("retry-for", format_duration(ms))));
         all.extend([
-            ("max-attempts", DeliverySpec::format_count(delivery.max_attempts)),
             ("backoff", format!("{:#}", delivery.backoff)),
             ("order", order),
             match &delivery.on_failure {
@@ -212,12 +214,19 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
                 let window = format_duration(consumer.idempotency_window_ms);
                 all.push(("idempotency", format!("{} within {window}", consumer.idempotency)));
             }
+            all.extend(
+                settings.idempotency_keys().map(|keys| ("idempotency-keys", keys.to_string())),
+            );
             if consumer.idempotency_scope == IdempotencyScope::Key {
                 all.push(("claims", "per record key".to_owned()));
             }
         }
         DeploymentKind::Queue(queue) => all.extend(queue.summary()),
-        DeploymentKind::Binding { conditions, .. } => all.push(("copies", conditions.to_string())),
+        DeploymentKind::Binding { conditions, dlq, .. } => {
+            all.push(("copies", conditions.to_string()));
+            let open = deployment.open_dead_letters;
+            all.extend(dlq.as_ref().map(|dlq| ("dlq", format!("{dlq}, {open} open"))));
+        }
         DeploymentKind::Webhook { target, limits, .. } => {
             all.push(("url", target.url.clone()));
             all.push(("limits", limits.summary()));

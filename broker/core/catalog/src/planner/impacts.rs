@@ -10,8 +10,8 @@ use std::fmt::Display;
 use itertools::Itertools as _;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Idempotency, ModuleLimits, OnExpired, OnFull, StartPosition,
-    TopicName, TopicPolicy, Unrouted, WebhookSettings, World,
+    DeploymentName, DeploymentSpec, Idempotency, ModuleLimits, OnExpired, StartPosition, TopicName,
+    TopicPolicy, Unrouted, WebhookSettings, World, counted,
 };
 use logmill_wire::Impact;
 use logmill_wire::ImpactKind::{
@@ -116,10 +116,12 @@ impl Planner<'_> {
             before.policy.dedupe_window_ms.and(after.policy.dedupe_window_ms).is_some();
         let moves_keys = !before.keeps_shards_with(after.partitions)
             && (was_per_key
+                || self.measure_topic(name, TopicMeasure::WithExplicitKeys) > 0
                 || self.catalog.readers_of(name).any(|(_, reader)| reader.claims_per_key()));
         for (applies, change) in [
             (
-                has_window && before.policy.dedupe_scope != after.policy.dedupe_scope,
+                before.policy.dedupe_scope != after.policy.dedupe_scope
+                    && (has_window || self.measure_topic(name, TopicMeasure::WithExplicitKeys) > 0),
                 "change the dedupe scope",
             ),
             (
@@ -140,35 +142,7 @@ impl Planner<'_> {
 
     /// Reports the impacts of changing a topic's retention, compaction, TTL or dedupe window.
     fn assess_policy(&mut self, name: &TopicName, before: &TopicPolicy, after: &TopicPolicy) {
-        // A size limit deletes records only if a full topic drops its oldest ones.
-        let kept_bytes = |policy: &TopicPolicy| match policy.on_full {
-            OnFull::DropOldest => policy.retention_bytes,
-            OnFull::Reject => None,
-        };
-        let time_ms = after.retention_time_ms;
-        let bytes = kept_bytes(after);
-        let is_shorter = is_lower(time_ms, before.retention_time_ms);
-        let is_smaller = is_lower(bytes, kept_bytes(before));
-        if is_shorter {
-            self.impact(
-                DeletesRecords,
-                name,
-                format!("shorten the retention time of topic {name}"),
-            );
-        }
-        if is_smaller {
-            self.impact(DeletesRecords, name, format!("retain fewer bytes of topic {name}"));
-        }
-        if (is_shorter || is_smaller)
-            && let records @ 1.. = self.measure_topic(name, TopicMeasure::Beyond { time_ms, bytes })
-        {
-            self.impact(
-                DeletesRecords,
-                name,
-                format!("delete the oldest records of topic {name} ({records})"),
-            );
-        }
-
+        self.assess_retention(name, before, after);
         if after.remove_processed && !before.remove_processed {
             self.impact(
                 DeletesRecords,
@@ -396,6 +370,12 @@ impl Planner<'_> {
             self.impact(DisablesIdempotency, name, format!("move keys between the shards of {name}, and miss duplicates of its earlier records"));
         }
 
+        let forgotten = after.sources_with_other_keys(before).join(", ");
+        if !forgotten.is_empty() && self.measure_deployment(name, DeploymentMeasure::WithClaims) > 0
+        {
+            self.impact(DisablesIdempotency, name, format!("change whether the sources of {name} share their idempotency keys, and miss duplicates of the earlier records of {forgotten}"));
+        }
+
         let Some((before, after)) = before.consumer().zip(after.consumer()) else { return };
         let history = after.state_history_ms;
         if history != before.state_history_ms
@@ -476,8 +456,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Reports the impacts of rolling a webhook back from its `active` settings to those of version
-    /// `to`. A rollback also restores the URL and the secrets, which its request does not name.
+    /// Reports the impacts of rolling a deployment back from its `active` settings to those of
+    /// version `to`. A rollback restores what its request does not name: earlier sources, and the
+    /// URL and the secrets of a webhook.
     pub(super) fn assess_rollback(
         &mut self,
         name: &DeploymentName,
@@ -485,6 +466,16 @@ impl Planner<'_> {
         active: &DeploymentSpec,
         target: &DeploymentSpec,
     ) {
+        for source in target.added_sources(Some(active)).filter(|_| target.world().has_lanes()) {
+            if let records @ 1.. = self.measure_topic(source, TopicMeasure::Records) {
+                let text = format!(
+                    "make {name} read {source} again only from its end, after its {}",
+                    counted(records, "record")
+                );
+                self.impact(SkipsRecords, source, text);
+            }
+        }
+
         let Some((active, target)) = active.webhook().zip(target.webhook()) else { return };
         if active.url != target.url {
             self.impact(

@@ -5,14 +5,17 @@
 //! independent. A new rule needs a row here; end-to-end tests only show that a command reaches
 //! the planner.
 
+mod choices;
 mod deletions;
 mod erasures;
 mod fixture;
+mod idempotency_keys;
 mod impacts;
 mod ownership;
 mod placement;
 mod references;
 mod requests;
+mod retention;
 mod rights;
 mod settings;
 mod webhooks;

@@ -121,6 +121,7 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     if let Some(consumer) = settings.consumer() {
         let HttpLimits { rate, concurrency, timeout_ms } = consumer.http_limits;
         named.extend(present([
+            ("idempotency_keys", settings.idempotency_keys().map(|keys| keys.to_string())),
             ("http_rate", rate.map(|rate| rate.to_string())),
             ("http_concurrency", concurrency.map(|concurrency| concurrency.to_string())),
             ("http_timeout_ms", timeout_ms.map(|ms| ms.to_string())),
@@ -132,6 +133,9 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
 
     for nested in ["annotations", "config", "http_limits", "stream", "timers"] {
         named.remove(nested);
+    }
+    for derived in ["needs_idempotency_keys", "unprefixed_source"] {
+        named.remove(derived);
     }
     let annotations = settings.annotations.iter();
     named.extend(annotations.map(|(name, value)| (format!("annotations.{name}"), value.clone())));

@@ -31,6 +31,7 @@ use tokio::sync::Semaphore;
 use super::blocker::Blocker;
 use super::breaker::CircuitBreaker;
 use super::http_calls::HttpCallsLoader;
+use super::key_rule::{KeyRule, prefixed};
 use super::spec::LaneSpec;
 use super::store::{Buffered, CallClaims, CallRules, ClaimCheck, RunEnd};
 use super::stream::transit::Transit;
@@ -69,10 +70,8 @@ pub struct Consumer {
     pub(crate) handlers: Arc<dyn HandlerFactory>,
     /// A hook that runs before each invocation of the module, and may replace it.
     pub(crate) before_call: Option<BeforeCall>,
-    /// Where the broker finds the idempotency key of a record.
-    pub(crate) idempotency: Idempotency,
-    /// Whether idempotency keys are unique across the deployment, or only per record key.
-    pub(crate) scope: IdempotencyScope,
+    /// Where the idempotency key of a record is, and among which records it is unique.
+    pub(crate) keys: KeyRule,
     /// The maximum size of the lane's module state, in bytes.
     pub max_state_bytes: u64,
     /// The secret from which the module's random seeds are derived.
@@ -270,14 +269,13 @@ impl Consumer {
         };
         Self {
             inputs,
-            stream,
+            stream: stream.map(|stream| StreamContext { version_hash: guest.hash(), ..stream }),
             created_ts: version.created_ts,
             grants,
             call_rules: Arc::new(call_rules),
             handlers: Arc::new(guest.clone()),
             before_call: None,
-            idempotency: settings.idempotency.clone(),
-            scope: settings.idempotency_scope,
+            keys: KeyRule::new(settings, &version.settings.on),
             max_state_bytes: guest.limits.max_state_bytes,
             seed_key: guest.seed_key,
         }
@@ -310,7 +308,7 @@ impl Consumer {
             timer: call.timer(),
             append_ts: call.append_ts,
             number: call.attempt(),
-            is_last: call.attempt() >= spec.policy.max_attempts,
+            is_last: spec.policy.may_be_last(call.failed.as_deref()),
             first_failed_ts: call.failed.as_ref().map(|failed| failed.first_failed_ts),
             now: call.history.as_ref().map_or(call.now, |history| history.visible_time(call.now)),
             event_ts,
@@ -471,52 +469,38 @@ impl Consumer {
         self.fail(call, Failure { reason: FailureReason::Hops, detail, instance_lost: false })
     }
 
-    /// If idempotency is per record key, confines the invocation's claims to that key. Returns the
-    /// idempotency key that the broker claims for the record, or `None` if there is none.
+    /// Confines the invocation's claims to its topic and its record key, as far as the settings
+    /// require. Returns the idempotency key that the broker claims for the record, or `None` if
+    /// there is none.
     #[inline]
     fn prepare_claims(
         &self,
         store: &mut Buffered<impl CallClaims>,
         call: &Call,
     ) -> Result<Option<Bytes>, Failure> {
-        let scope = (self.scope == IdempotencyScope::Key)
+        let keys = &self.keys;
+        let topic = keys.prefix_of(&self.inputs[call.at.input].topic);
+        store.set_key_topic(topic, keys.needs_choice);
+        let scope = (keys.scope == IdempotencyScope::Key)
             .then(|| self.placed_key(store, call).map(fingerprints::from_key));
         if let Some(scope) = &scope {
             store.set_scope(scope.clone());
         }
 
-        if self.idempotency.is_none() || call.timer().is_some() {
+        if !keys.declares_keys() || call.timer().is_some() {
             return Ok(None);
         }
-        let key = self.idempotency.key_of(&call.record).map_err(|no_key| key_failure(&no_key))?;
+        let key = keys.idempotency.key_of(&call.record).map_err(|no_key| key_failure(&no_key))?;
         let Some(key) = key else { return Ok(None) };
 
-        match scope.transpose()? {
-            Some(record_key) if self.scopes_declared_keys() => {
-                Ok(Some(fingerprints::scoped(record_key, &key).into()))
-            }
-            None if self.idempotency == Idempotency::Key && store.is_spread() => {
-                self.placed_key(store, call).map(|_| Some(key))
-            }
-            _ => Ok(Some(key)),
+        let scope = scope.transpose()?;
+        if scope.is_none() && keys.idempotency == Idempotency::Key && store.is_spread() {
+            self.placed_key(store, call)?;
         }
-    }
-
-    /// Returns the idempotency key that the broker has claimed for a record that took effect;
-    /// `None` if the record has none.
-    pub fn claimed_key(&self, record: &EncodedRecord) -> Option<Bytes> {
-        let key = self.idempotency.key_of(record).ok()??;
-        if !self.scopes_declared_keys() {
-            return Some(key);
-        }
-        let record_key = fingerprints::from_key(record.key()?);
-        Some(fingerprints::scoped(record_key, &key).into())
-    }
-
-    /// Whether the broker combines a record's idempotency key with its record key before claiming
-    /// it. It does so if idempotency is scoped to the record key, unless the two keys are the same.
-    pub(crate) fn scopes_declared_keys(&self) -> bool {
-        self.scope == IdempotencyScope::Key && self.idempotency != Idempotency::Key
+        Ok(Some(match (topic, scope.filter(|_| keys.scopes_declared_keys())) {
+            (None, None) => key,
+            (topic, scope) => prefixed(topic, scope, &key).into_owned().into(),
+        }))
     }
 
     /// Returns the record key for a claim that is scoped to it. Fails if the record has no key, or

@@ -14,6 +14,7 @@ mod backend;
 mod claims;
 mod due;
 mod http_calls;
+mod layouts;
 mod read_ahead;
 mod rearmed;
 mod state;
@@ -121,6 +122,10 @@ pub struct Buffered<C> {
     /// combined with each key that the module claims, or why the record cannot claim any. Otherwise
     /// `None`.
     scope: Option<Result<u128, Failure>>,
+    /// The topic whose name precedes each key that the module claims for the current record, if any.
+    key_topic: Option<TopicName>,
+    /// Whether the module may claim no key, since nobody has chosen if its sources share them.
+    needs_keys_choice: bool,
 }
 
 /// The effect of one invocation on the idempotency keys that are reserved for its record.
@@ -220,6 +225,16 @@ impl<C: CallClaims> Buffered<C> {
     pub(crate) fn is_misplaced(&self, topic: &TopicName, partition: u32, key: &[u8]) -> bool {
         let topic = self.catalog.as_ref().and_then(|catalog| catalog.topic(topic));
         topic.is_some_and(|topic| !topic.has_placed(key, partition))
+    }
+
+    /// Confines the module's claims for the current record to `topic`, if there is one. With
+    /// `needs_choice`, each claim blocks the lane instead.
+    #[inline]
+    pub(crate) fn set_key_topic(&mut self, topic: Option<&TopicName>, needs_choice: bool) {
+        if self.key_topic.as_ref() != topic {
+            self.key_topic = topic.cloned();
+        }
+        self.needs_keys_choice = needs_choice;
     }
 
     /// Confines the module's claims for the current record to its record key, whose fingerprint is
@@ -366,6 +381,8 @@ impl<C> Buffered<C> {
             is_spread: false,
             catalog: None,
             scope: None,
+            key_topic: None,
+            needs_keys_choice: false,
         }
     }
 

@@ -315,8 +315,7 @@ impl Bench {
             call_rules: Arc::new(call_rules),
             handlers,
             before_call: None,
-            scope: logmill_model::IdempotencyScope::Topic,
-            idempotency: self.idempotency.clone(),
+            keys: key_rule::KeyRule { idempotency: self.idempotency.clone(), ..Default::default() },
             max_state_bytes: ModuleLimits::default().max_state_bytes,
             seed_key: crate::modules::seed::SeedKey::FIXED,
         };

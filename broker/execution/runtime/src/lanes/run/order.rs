@@ -12,7 +12,6 @@
 //! A *suspect* is a record that was in flight when the process crashed. The run parks it, to be
 //! handled in isolation.
 
-use std::borrow::Cow;
 use std::collections::VecDeque;
 
 use itertools::Itertools as _;
@@ -21,7 +20,6 @@ use logmill_model::{Clocks, LaneId, Offset, Timestamp};
 use logmill_state::delivery::{
     Admission, AttemptResult, InputOffset, LaneDelivery as _, Settlement, align_keys,
 };
-use logmill_state::fingerprints;
 use logmill_state::internal::ParkedRecord;
 
 use super::records::OpenBatch;
@@ -265,7 +263,7 @@ impl Run {
     /// invocation. A record that has to wait for its key is parked instead.
     #[inline]
     fn step_new(&mut self, next: &mut Option<Call>) -> Result<(), Blocker> {
-        if self.is_at_http_call_limit() {
+        if self.is_at_http_call_limit() || self.result.streak.holds_new_records() {
             self.order.is_over = true;
             return Ok(());
         }
@@ -406,6 +404,7 @@ impl Run {
     /// Gives up a parked record that no longer exists. Logs it as lost if it was redriven and its
     /// dead letter is gone.
     fn remove_missing(&mut self, at: InputOffset) {
+        self.result.streak.forget(self.context.position(at));
         if let Some(dead_letter) = self.deliveries[at.input].remove_missing(at.offset) {
             self.context.inputs[at.input].report_lost(at.offset, dead_letter, self.order.now);
         }
@@ -454,15 +453,11 @@ impl Run {
         let records = open.last_and_rest().chain(later.flatten());
         self.store.read_ahead(records.filter_map(|record| record.key));
 
-        let idempotency = &self.context.idempotency;
-        if !idempotency.is_none() {
+        let rule = &self.context.keys;
+        if rule.declares_keys() {
+            let source = &self.context.inputs[*input].topic;
             let keys = open.last_and_rest().take(IN_FLIGHT_RECORDS_MAX).filter_map(|record| {
-                let key = idempotency.plain_key_of(&record)?;
-                if !self.context.scopes_declared_keys() {
-                    return Some(Cow::Borrowed(key));
-                }
-                let record_key = fingerprints::from_key(record.key?);
-                Some(Cow::Owned(fingerprints::scoped(record_key, key)))
+                rule.with_prefixes(source, record.key, rule.idempotency.plain_key_of(&record)?)
             });
             self.store.look_ahead(keys);
         }

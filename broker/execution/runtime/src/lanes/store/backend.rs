@@ -13,13 +13,13 @@ use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
 use logmill_model::{
     Clocks, Due, Entry, Failure, FailureReason, HttpCall, Timer, Timestamp, TopicId, TopicName,
 };
-use logmill_state::fingerprints;
 use logmill_state::internal::{StateKey, StoredEntry};
-use logmill_wasm::{CallProgress, Claim, StateBackend, StateError, StateLimitExceeded};
+use logmill_wasm::{CallProgress, Claim, Declared, StateBackend, StateError, StateLimitExceeded};
 
 use super::state::ReadError;
 use super::table::SlotId;
-use super::{Buffered, CallClaims};
+use super::{Buffered, CallClaims, layouts};
+use crate::lanes::key_rule::prefixed;
 use crate::lanes::stream::{StreamCall, StreamContext};
 use crate::limits::{
     SCAN_PAGE_BYTES, STATE_CALL_BYTES_MAX, STATE_CALL_DISK_READS_MAX, TIMER_CATCH_UP_MAX,
@@ -55,6 +55,9 @@ pub(super) struct StreamScope {
     /// The timer that the invocation handles; `None` if it handles a record.
     timer: Option<Arc<Timer>>,
     tables: Arc<[(TopicName, TopicId)]>,
+    version_hash: u64,
+    /// Whether the invocation has changed a declared layout, which is undone unless it is done.
+    has_changed_layout: bool,
 }
 
 impl StreamScope {
@@ -80,6 +83,8 @@ impl StreamScope {
         self.clocks = call.clocks;
         self.visible_clocks = call.visible_clocks();
         self.timer.clone_from(&call.timer);
+        self.version_hash = context.version_hash;
+        self.has_changed_layout = false;
         if !Arc::ptr_eq(&self.tables, &context.tables) {
             self.tables = Arc::clone(&context.tables);
         }
@@ -216,15 +221,14 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
         match &self.scope {
             Some(Err(why)) => Err(fail(why.reason, &why.detail)),
             None if self.is_spread => self.checked(Err(ReadError::SpreadClaims)),
+            _ if self.needs_keys_choice => self.checked(Err(ReadError::UnchosenKeys)),
             Some(Ok(_)) | None => Ok(()),
         }
     }
 
     fn claim(&mut self, key: &[u8]) -> Result<Claim, StateLimitExceeded> {
-        self.claims.claim(match self.scope {
-            Some(Ok(record_key)) => fingerprints::scoped(record_key, key).into(),
-            Some(Err(_)) | None => Bytes::copy_from_slice(key),
-        })
+        let record_key = self.scope.as_ref().and_then(|scope| scope.as_ref().ok().copied());
+        self.claims.claim(prefixed(self.key_topic.as_ref(), record_key, key).into_owned().into())
     }
 
     fn get_entry(&mut self, name: &str) -> Result<Option<&[u8]>, StateError> {
@@ -271,6 +275,23 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
         };
         let found = self.state.page(first, after.as_deref(), max as usize, SCAN_PAGE_BYTES);
         self.checked(found.and_then(|found| found.entries().map(entry).collect()))
+    }
+
+    fn declare(&mut self, name: &str, layout: &str) -> Result<Declared, StateError> {
+        let version_hash = self.stream()?.version_hash;
+        let Some(aspects) = layouts::parse(layout) else {
+            let detail = "each line of a declared layout must have the form `ASPECT: WORD, WORD`";
+            return Err(fail(FailureReason::Trap, detail));
+        };
+        let result = self.state.declare(name, aspects, version_hash);
+        let declared = self.checked(result)?;
+
+        let scope = self.stream.as_mut().expect("the module is a stream module");
+        scope.has_changed_layout |= declared == Declared::Provisional;
+        if declared == Declared::Settled && scope.has_changed_layout {
+            return Ok(Declared::Provisional);
+        }
+        Ok(declared)
     }
 
     fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<&[u8]>, StateError> {

@@ -44,6 +44,12 @@ pub enum ReadError {
         "the module claims idempotency keys, but its sources are spread over shards, which cannot see each other's claims; deploy it with --idempotency-scope key if duplicates have the same record key, or use sources that are in one shard, from `logmill topic create NAME --no-spread`"
     )]
     SpreadClaims,
+    /// The module claims a key, but nobody has chosen whether its sources share their keys.
+    #[error(
+        "the module claims idempotency keys and has several sources; deploy it again, and {}",
+        logmill_model::IdempotencyKeys::ADVICE
+    )]
+    UnchosenKeys,
 }
 
 /// The state changes of the runs that are not durable yet, oldest first, each with the resulting
