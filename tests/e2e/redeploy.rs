@@ -33,6 +33,7 @@ async fn a_deploy_changes_only_the_given_settings() {
     let changed = [
         change("config.tag", Some("eu"), Some("us")),
         change("max_attempts", Some("5"), Some("3")),
+        change("retry_for_ms", Some("3600000"), Some("0")),
     ];
     assert_eq!(second.changed, changed);
     assert_eq!(config(&broker).await, ["tag=us", "region=north"]);

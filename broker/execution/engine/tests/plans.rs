@@ -103,7 +103,8 @@ async fn a_complete_deploy_restores_defaults_and_keeps_the_pause() {
 
     let request = queue(DeploymentPatch { from: Some(StartPosition::Earliest), ..reading("t") });
     let plan = bench.plan(&request).await.unwrap();
-    assert_eq!(changed(&plan), ["annotations.sqs.tag.team", "lease_ms", "max_attempts"]);
+    let restored = ["annotations.sqs.tag.team", "lease_ms", "max_attempts", "retry_for_ms"];
+    assert_eq!(changed(&plan), restored);
     assert_eq!(plan.impacts, []);
     assert_eq!(bench.deploy(&request).await.unwrap().changed, plan.changed);
     assert!(bench.plan(&request).await.unwrap().is_unchanged());

@@ -176,7 +176,7 @@ impl Delivery {
     pub(crate) fn retries(&self) -> Result<(u32, Backoff), Error> {
         let delays = self.healthy_retry_policy.unwrap_or_default().delays_ms()?;
         let attempts = u32::try_from(delays.len() + 1).unwrap_or(1);
-        Ok((attempts, if delays.is_empty() { Backoff::default() } else { Backoff::List(delays) }))
+        Ok((attempts, if delays.is_empty() { Backoff::SHORT } else { Backoff::List(delays) }))
     }
 
     /// Returns this policy, changed to describe the webhook with these `settings` wherever the two

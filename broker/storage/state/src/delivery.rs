@@ -33,6 +33,7 @@ mod leases;
 mod parked;
 mod passes;
 mod redrive;
+mod retries;
 mod skip;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -42,7 +43,9 @@ use logmill_model::{
     Backoff, DeliverySpec, FailureAction, FailureReason, Offset, OnFailure, Order, Timestamp,
 };
 
-use crate::internal::{CursorRecord, LeasePart, ParkedCalls, ParkedRecord, Requeued};
+use crate::internal::{
+    CursorRecord, FailedAttempts, LeasePart, ParkedCalls, ParkedRecord, Requeued,
+};
 use crate::limits::{OPEN_RECORD_BYTES, PROBE_CANDIDATES_MAX};
 use crate::views::cursors::{LaneCursor, first_in_source};
 use attempt::postponed;
@@ -63,6 +66,9 @@ pub use redrive::{RedriveCandidate, RedriveOutcome};
 pub struct DeliveryPolicy {
     /// The number of failed attempts after which a record is given up.
     pub max_attempts: u32,
+    /// How long a record is retried while its module or worker asks for that, in milliseconds. With
+    /// 0, those attempts count toward `max_attempts` instead.
+    pub retry_for_ms: u64,
     /// Whether a record that is given up is dead-lettered or dropped.
     pub on_failure: FailureAction,
     pub backoff: Backoff,
@@ -117,6 +123,8 @@ pub struct Delivery {
     leases: LeaseQueue,
     /// How many parked and leased records the memory budget allows.
     capacity: u64,
+    /// The highest offset whose record was done or dropped since this value was loaded, or zero.
+    last_success: Offset,
     /// How many lease IDs have been allocated for the next commit.
     granted: u64,
     /// The records of `_cursors` that the next commit writes or deletes, besides the cursor.
@@ -150,7 +158,9 @@ impl DeliveryPolicy {
             OnFailure::Drop => FailureAction::Drop,
             OnFailure::DeadLetter { .. } | OnFailure::Route { .. } => FailureAction::DeadLetter,
         };
-        Self { max_attempts, on_failure, backoff: backoff.clone(), seed, order, max_parked }
+        let retry_for_ms = spec.retry_period_ms();
+        let backoff = backoff.clone();
+        Self { max_attempts, retry_for_ms, on_failure, backoff, seed, order, max_parked }
     }
 
     /// Whether a record that has failed its last attempt is dropped instead of dead-lettered.
@@ -181,6 +191,7 @@ impl Delivery {
             cursor: durable.record.clone(),
             committed: durable.record.clone(),
             capacity: u64::MAX,
+            last_success: Offset::ZERO,
             granted: 0,
             changed: BTreeSet::new(),
             changed_records: 0,
@@ -260,6 +271,10 @@ impl Delivery {
         if result == AttemptResult::Expired {
             self.note_skipped(offset);
         }
+        if result.is_success() {
+            self.cursor.outage = None;
+            self.last_success = self.last_success.max(offset);
+        }
 
         let is_new = offset >= self.cursor.next;
         if is_new {
@@ -284,7 +299,10 @@ impl Delivery {
         mut record: ParkedRecord,
         result: AttemptResult,
     ) -> Settlement {
-        if let Some((failed, is_last)) = self.policy.fail(offset, Some(&record), result) {
+        if let Some((failed, is_last)) = self.fail(offset, Some(&record), result) {
+            if let Some(outage) = self.policy.outage_after(result, &failed) {
+                self.cursor.outage = Some(Box::new(outage));
+            }
             if is_last && self.policy.drops_failed() {
                 let is_expired =
                     matches!(result, AttemptResult::Failed { reason: FailureReason::Expired, .. });
@@ -347,7 +365,7 @@ impl Delivery {
 
     /// Whether settling the new or parked record at `offset` with this result would dead-letter it.
     pub fn is_last(&self, offset: Offset, result: AttemptResult) -> bool {
-        let failed = self.policy.fail(offset, self.parked.get(offset), result);
+        let failed = self.fail(offset, self.parked.get(offset), result);
         failed.is_some_and(|(_, is_last)| is_last) && !self.policy.drops_failed()
     }
 
@@ -397,6 +415,12 @@ impl Delivery {
     pub fn tried_ts(&self, offset: Offset) -> Option<Timestamp> {
         let failed = self.parked.get(offset)?.failed.as_deref()?;
         (failed.attempts > 0).then_some(failed.last_failed_ts)
+    }
+
+    /// Whether a later record than the one at `offset` was done or dropped since this value was
+    /// loaded.
+    pub fn is_overtaken(&self, offset: Offset) -> bool {
+        offset < self.last_success
     }
 
     /// Whether a parked record may be handled now: its retry time has come, and no other record of
@@ -470,6 +494,16 @@ impl Delivery {
     /// Returns `None` if they are not blocked, or if blocking is expected, as with partition order.
     pub fn describe_limit(&self) -> Option<String> {
         std::slice::from_ref(self).describe_limit()
+    }
+
+    /// Applies the [retry policy](DeliveryPolicy::fail) to a record of this partition.
+    fn fail(
+        &self,
+        offset: Offset,
+        record: Option<&ParkedRecord>,
+        result: AttemptResult,
+    ) -> Option<(FailedAttempts, bool)> {
+        self.policy.fail(offset, record, self.cursor.outage.as_deref(), result)
     }
 
     /// Parks a record, and notes the change for the next commit.

@@ -91,8 +91,9 @@ pub use calls::{CallHistory, CallPart, CallStage, CallState, StoredCall, StoredI
 pub use copies::{CopyPlan, CopyRun, DeferredBatch, Originals};
 pub use cursor::{
     Arrival, CorrectionsProgress, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts,
-    HistoryStart, Lease, LeasePart, LeasedRecord, Lessee, OpenSet, ParkedCalls, ParkedRecord, Pass,
-    RecordPosition, Requeued, StreamProgress, WatermarkAdvance,
+    HistoryStart, Lease, LeasePart, LeasedRecord, Lessee, OpenSet, Outage, ParkedCalls,
+    ParkedRecord, Pass, RecordPosition, RequestedRetries, Requeued, StreamProgress,
+    WatermarkAdvance,
 };
 pub use dead_letters::{DeadLettersRecord, StatusBlock};
 pub use decisions::{

@@ -278,6 +278,8 @@ pub(super) struct RecordedDetails {
     pub(super) claims: Vec<RecordedClaim>,
     /// Whether this run of the handler continued an attempt that had waited for an HTTP call.
     pub(super) is_resumed: bool,
+    /// Whether the retry period of the record had ended before this attempt.
+    pub(super) is_overdue: bool,
     /// Whether the record had a pinned HTTP call after this attempt.
     pub(super) has_pinned_call: bool,
     /// Whether a correction has replaced, moved or retracted the record.

@@ -959,6 +959,7 @@ impl<'a> Events<'a> {
             is_redriven,
             claims: attempt.claims.to_vec(),
             is_resumed: attempt.is_resumed(),
+            is_overdue: attempt.is_overdue,
             has_pinned_call: attempt.calls.is_some_and(|calls| calls.has_pinned),
             is_corrected: corrected.is_some(),
             place: self.place.for_recorded_attempt(),

@@ -180,6 +180,11 @@ impl OpenHistory {
         &self.history
     }
 
+    /// Whether a call has ended without a response that the handler could use.
+    pub(crate) fn has_failed_call(&self) -> bool {
+        self.history.calls.iter().any(|call| matches!(call.state, CallState::Failed(_)))
+    }
+
     /// Whether the record has sent a call, so that this history exists in the lane's state.
     pub fn is_stored(&self) -> bool {
         self.history.sent > 0

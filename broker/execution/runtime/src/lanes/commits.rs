@@ -126,7 +126,7 @@ impl Lane {
             // The retry of a timer reads the timer's record, which this commit writes.
             && !result.has_failed_timers
             && !result.frees_claims
-            && result.failures.after(self.context.breaker.length()) == 0
+            && result.streak.is_empty()
             && self.records_max == self.context.run_records
             && self.poison.is_empty()
     }
@@ -261,7 +261,7 @@ impl Lane {
         drop(claims);
 
         self.records_max = self.records_max.saturating_mul(2).min(self.context.run_records);
-        self.context.breaker.add(result.failures);
+        self.context.breaker.add(&result.streak);
         self.context.spec().log.malformed.add(result.malformed);
         self.claim_waits = 0;
         self.links.announce();

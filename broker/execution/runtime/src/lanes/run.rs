@@ -38,14 +38,13 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::blocker::Blocker;
-use super::breaker::FailureStreak;
+use super::breaker::{Circumstances, RunStreak};
 use super::call::{Call, CallOutcome, LaneContext, borrow};
 use super::read::Batches;
 use super::store::{ReadError, RunStore, WriteSet};
 use super::traced::{TracedAttempt, continue_http_call, continued_request};
-use crate::calls::history::list_calls;
+use crate::calls::history::{OpenHistory, list_calls};
 use crate::calls::sweep::ObsoleteHistory;
-use crate::limits::BROKEN_RECORDS_MAX;
 use crate::modules::handler::Handler;
 use crate::modules::malformed;
 use crate::modules::outputs::{BatchAccumulator, Writes};
@@ -130,7 +129,7 @@ pub(super) struct RunResult {
     /// The last record or timer that was settled.
     pub(super) last: Option<InputOffset>,
     pub(super) times: Times,
-    pub(super) failures: FailureStreak,
+    pub(super) streak: RunStreak,
     /// How many records got their final outcome, and how many of them were malformed.
     pub(super) malformed: MalformedShare,
     /// The condition that ended the run early, and that would end the next run at once.
@@ -203,6 +202,7 @@ impl Run {
         let now = self.context.clock.now();
         let spec = self.context.spec();
         self.result.outputs = BatchAccumulator::for_run();
+        self.result.streak = self.context.breaker.begin_run();
         self.result.decisions = Some(DecisionsRecord {
             had_state: !self.store.state.is_empty(),
             history_ts: self.deliveries[0].cursor().history_ts(),
@@ -338,7 +338,14 @@ impl Run {
         }
 
         self.result.times.count(decision, duration);
-        self.result.failures.count(decision);
+        if call.dead_letter.is_none() {
+            self.result.streak.count(self.context.position(call.at), decision, || Circumstances {
+                has_earlier_fault: call.failed.as_ref().is_some_and(|failed| failed.faults() > 0),
+                is_overtaken: self.deliveries[input].is_overtaken(offset),
+                has_waited: !is_new && call.history.is_none(),
+                has_failed_call: self.store.calls.open().is_some_and(OpenHistory::has_failed_call),
+            });
+        }
         if call.timer().is_none() {
             malformed::count(&mut self.result.malformed, decision);
         }
@@ -349,9 +356,7 @@ impl Run {
         };
 
         self.count_record();
-        if self.result.failures.after(self.context.breaker.length()) >= BROKEN_RECORDS_MAX {
-            self.order.is_over = true;
-        }
+        self.order.is_over |= self.result.streak.requires_pause();
     }
 
     /// Counts a record that was handled or parked, and ends the run if its budget is exhausted.
@@ -405,6 +410,9 @@ impl Run {
             let clocks = call.stream.as_ref().map(|stream| stream.clocks);
             decisions.begin(self.context.position(call.at), clocks, call.dead_letter.is_some());
             decisions.push(call.at.offset, attempt, decision, &self.written, hash);
+            if call.failed.as_ref().is_some_and(|failed| failed.is_overdue()) {
+                decisions.push_overdue();
+            }
         }
         decision
     }

@@ -267,6 +267,7 @@ impl<'a> Launcher<'a> {
         lane.spec.digest = None;
         lane.spec.policy = DeliveryPolicy {
             max_attempts: consumer.http_max_attempts.unwrap_or(HttpLimits::ATTEMPTS_DEFAULT),
+            retry_for_ms: 0,
             on_failure: lane.spec.policy.on_failure,
             backoff: Backoff::Exponential {
                 first_ms: REQUEST_BACKOFF_MS_FIRST,

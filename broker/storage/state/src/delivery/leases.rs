@@ -180,6 +180,7 @@ impl Delivery {
                 first_failed_ts,
                 last_failed_ts: now,
                 retry_at: now,
+                requested: None,
             })
         });
         self.put_leased(offset, LeasedRecord { lease, record });
@@ -270,7 +271,7 @@ impl Delivery {
     /// Whether settling the record at `offset` of the lease `id` with this result would dead-letter
     /// it.
     pub fn is_last_leased(&self, id: u64, offset: Offset, result: AttemptResult) -> bool {
-        let failed = self.policy.fail(offset, self.leased_record(id, offset), result);
+        let failed = self.fail(offset, self.leased_record(id, offset), result);
         failed.is_some_and(|(_, is_last)| is_last) && !self.policy.drops_failed()
     }
 

@@ -90,6 +90,8 @@ pub struct CursorRecord {
     /// For a source of a consumer: how far repairs have applied the partition's corrections. `None`
     /// stands for the default value.
     pub corrections: Option<Box<CorrectionsProgress>>,
+    /// Under partition order: set from a request for a retry until the next record succeeds.
+    pub outage: Option<Box<Outage>>,
 }
 
 serialize_as_numbered_fields!(CursorRecord {
@@ -107,8 +109,21 @@ serialize_as_numbered_fields!(CursorRecord {
         11: passes,
         12: delays,
         13: corrections,
+        14: outage,
     }
 });
+
+/// The part of the retry period that the consecutive failures of a partition have used. The next
+/// record that asks for a retry gets only the rest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Outage {
+    /// How long records have been retried, in milliseconds.
+    pub spent_ms: u64,
+    /// When a retry was last requested.
+    pub last_failed_ts: Timestamp,
+}
+
+serialize_as_array!(Outage [spent_ms, last_failed_ts]);
 
 /// The stored form of [`Counts`]: a list without its trailing zeros. The counts that are most often zero come last.
 #[derive(Serialize, Deserialize)]
@@ -692,9 +707,63 @@ pub struct FailedAttempts {
     pub last_failed_ts: Timestamp,
     /// When the next attempt is due.
     pub retry_at: Timestamp,
+    /// Those of the attempts that have asked for a retry. `None` if none has, or if the deployment
+    /// has no retry period.
+    pub requested: Option<RequestedRetries>,
 }
 
-serialize_as_array!(FailedAttempts [attempts, first_failed_ts, last_failed_ts, retry_at]);
+/// The attempts at a record in which its module or worker has asked for a retry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RequestedRetries {
+    /// The number of such attempts.
+    pub count: u32,
+    /// When the record's retry period began.
+    pub since: Timestamp,
+    /// Whether the period has ended by the time at which the next attempt is due.
+    pub is_overdue: bool,
+}
+
+serialize_as_array!(RequestedRetries [count, since, is_overdue]);
+
+/// The stored form is an array, which has `requested` as its fifth element only if that is set.
+impl Serialize for FailedAttempts {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { attempts, first_failed_ts: first, last_failed_ts: last, retry_at, .. } = self;
+        match &self.requested {
+            None => (attempts, first, last, retry_at).serialize(serializer),
+            Some(requested) => (attempts, first, last, retry_at, requested).serialize(serializer),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for FailedAttempts {
+    fn deserialize<D: serde::Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+        use serde::de::{Error as _, SeqAccess, Visitor};
+
+        struct Elements;
+
+        impl<'de> Visitor<'de> for Elements {
+            type Value = FailedAttempts;
+
+            fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                formatter.write_str("an array of four or five elements")
+            }
+
+            fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Self::Value, A::Error> {
+                let missing = |index| A::Error::invalid_length(index, &Self);
+                Ok(FailedAttempts {
+                    attempts: array.next_element()?.ok_or_else(|| missing(0))?,
+                    first_failed_ts: array.next_element()?.ok_or_else(|| missing(1))?,
+                    last_failed_ts: array.next_element()?.ok_or_else(|| missing(2))?,
+                    retry_at: array.next_element()?.ok_or_else(|| missing(3))?,
+                    requested: array.next_element()?,
+                })
+            }
+        }
+
+        source.deserialize_seq(Elements)
+    }
+}
 
 /// A record of the internal topic `_cursors`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -812,6 +881,7 @@ mod tests {
             next,
             counts,
             corrections: None,
+            outage: None,
         };
         let cursor = CursorsRecord::Cursor(lane(), Some(cursor));
         let record = cursor.encode();
@@ -835,6 +905,7 @@ mod tests {
             first_failed_ts: Timestamp(5),
             last_failed_ts: Timestamp(6),
             retry_at: Timestamp(7),
+            requested: None,
         };
         let parked = ParkedRecord { failed: Some(Box::new(failed)), ..ParkedRecord::new(8) };
         let parked = CursorsRecord::Parked(set(), Offset(0x0506), Some(parked));
@@ -850,6 +921,25 @@ mod tests {
         assert_eq!(decoded(&record), Ok(parked));
         let settled = CursorsRecord::Parked(set(), Offset(7), None);
         assert_eq!(decoded(&settled.encode()), Ok(settled));
+    }
+
+    #[test]
+    fn the_requested_retries_of_a_parked_record_have_golden_bytes() {
+        let failed = FailedAttempts {
+            attempts: 2,
+            first_failed_ts: Timestamp(5),
+            last_failed_ts: Timestamp(6),
+            retry_at: Timestamp(7),
+            requested: Some(RequestedRetries { count: 1, since: Timestamp(4), is_overdue: true }),
+        };
+        let parked = ParkedRecord { failed: Some(Box::new(failed)), ..ParkedRecord::new(8) };
+        let parked = CursorsRecord::Parked(set(), Offset(7), Some(parked));
+        let record = parked.encode();
+        assert_eq!(
+            record.value.as_deref().unwrap(),
+            &b"\x0c\x01\xa2\x63key\x08\x66failed\x85\x02\x05\x06\x07\x83\x01\x04\xf5"[..]
+        );
+        assert_eq!(decoded(&record), Ok(parked));
     }
 
     #[test]

@@ -78,6 +78,9 @@ pub struct DecisionsRecord {
     pub dead_letters: Vec<RecordedDeadLetter>,
     /// The HTTP calls of each attempt that has used a call history, in the order of the attempts.
     pub calls: Vec<RecordedCalls>,
+    /// The attempts that were made after the retry period of their record had ended, in order. Each
+    /// is the index of its range, and its index in that range.
+    pub overdue: Vec<(usize, u32)>,
 }
 
 serialize_as_numbered_fields!(DecisionsRecord {
@@ -97,6 +100,7 @@ serialize_as_numbered_fields!(DecisionsRecord {
         14: claims,
         15: dead_letters,
         16: calls,
+        17: overdue,
     }
 });
 
@@ -282,6 +286,8 @@ pub struct RecordedAttempt<'a> {
     pub claims: &'a [RecordedClaim],
     /// The attempt's activity on HTTP calls; `None` if the record had no call history.
     pub calls: Option<&'a AttemptCalls>,
+    /// Whether the retry period of the record had ended before this attempt of a module.
+    pub is_overdue: bool,
 }
 
 impl RecordedAttempt<'_> {
@@ -376,6 +382,7 @@ impl DecisionsRecord {
             claims: Vec::new(),
             dead_letters: Vec::new(),
             calls: Vec::new(),
+            overdue: Vec::new(),
         }
     }
 
@@ -458,6 +465,7 @@ impl DecisionsRecord {
             + self.dead_letters.len()
             + self.calls.len() * 4
             + self.delayed.len() / 2
+            + self.overdue.len() / 4
             + self.output_hashes.len() / 8
     }
 
@@ -486,6 +494,11 @@ impl DecisionsRecord {
     pub fn push_calls(&mut self, calls: AttemptCalls) {
         let Some((range, index)) = self.last_attempt() else { return };
         self.calls.push(RecordedCalls { range, index, calls });
+    }
+
+    /// Notes that the attempt that was pushed last was made after its record's retry period.
+    pub fn push_overdue(&mut self) {
+        self.overdue.extend(self.last_attempt());
     }
 
     /// Identifies the attempt that was pushed last, by the index of its range and its index in that
@@ -523,6 +536,7 @@ impl DecisionsRecord {
         let mut later_claims = self.claims.as_slice();
         let mut dead_letters = self.dead_letters.iter().peekable();
         let mut later_calls = self.calls.iter().peekable();
+        let mut overdue = self.overdue.iter().peekable();
         let mut steps =
             self.stream.as_ref().map_or(&[][..], |stream| &stream.steps).iter().peekable();
         let mut current = None;
@@ -565,6 +579,7 @@ impl DecisionsRecord {
                 clocks: step.map(|(stream, step)| stream.clocks(step)),
                 claims,
                 calls: calls.map(|recorded| &recorded.calls),
+                is_overdue: overdue.next_if_eq(&&id).is_some(),
             }
         })
     }

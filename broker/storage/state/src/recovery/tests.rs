@@ -64,6 +64,7 @@ fn cursor(lane: LaneId, revision: u64) -> Record {
         last_lost: None,
         passes: None,
         delays: None,
+        outage: None,
         generation: 1,
         revision,
         next: Offset(revision),

@@ -63,6 +63,7 @@ impl LaneCursor {
             last_lost: None,
             passes: None,
             delays: None,
+            outage: None,
             corrections: None,
         };
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }

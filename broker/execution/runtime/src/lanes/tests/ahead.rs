@@ -8,7 +8,7 @@ use logmill_state::Outcome;
 use logmill_state::commit::CommitHandle;
 use logmill_wire::Decision;
 
-use super::super::breaker::FailureStreak;
+use super::super::breaker::Circumstances;
 use super::claims::claiming;
 use logmill_state::internal::RecordPosition;
 
@@ -265,9 +265,9 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
     // So that the lane waits for the first commit, and not within a run.
     yield_often().await;
     for _ in 0..BROKEN_RECORDS_MAX {
-        let mut streak = FailureStreak::default();
-        streak.count(Decision::DeadLettered(FailureReason::Trap));
-        bench.breaker.add(streak);
+        let mut streak = bench.breaker.begin_run();
+        streak.count(OTHER, Decision::DeadLettered(FailureReason::Trap), Circumstances::default);
+        bench.breaker.add(&streak);
     }
     storage.log.release();
     let mut ends = bench.db.views.watch(OUT);

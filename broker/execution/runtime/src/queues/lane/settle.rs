@@ -124,10 +124,9 @@ impl QueueLane {
         // first record is settled in any case, which tests whether the destination accepts records
         // again.
         let delivery = &self.driver.delivery;
-        let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
-        let needs_dead_letter = |lease, offset| {
-            delivery.is_last_leased(lease, offset, failed(FailureReason::Retry, None))
-        };
+        let timed_out =
+            AttemptResult::Failed { reason: FailureReason::Deadline, at: now, after_ms: None };
+        let needs_dead_letter = |lease, offset| delivery.is_last_leased(lease, offset, timed_out);
         let mut expired = delivery.expired_leases(now);
         let first = expired.next();
         let others =
@@ -136,8 +135,8 @@ impl QueueLane {
 
         for (lease, offset) in expired {
             let (result, detail) = match self.driver.delivery.session_of(offset) {
-                Some(_) => (failed(FailureReason::Retry, Some(0)), SESSION_ENDED),
-                None => (failed(FailureReason::Deadline, None), LEASE_EXPIRED),
+                Some(_) => (AttemptResult::Abandoned { at: now }, SESSION_ENDED),
+                None => (timed_out, LEASE_EXPIRED),
             };
             // On error, the record keeps its lease until its dead letter can be written.
             self.settle(lease, offset, result, detail.to_owned()).await;
@@ -180,7 +179,7 @@ impl QueueLane {
         // The destination is checked first, since settling cannot be undone.
         let mut prepared = None;
         let mut failure = None;
-        if let AttemptResult::Failed { reason, .. } = result
+        if let Some(reason) = result.failure_reason()
             && self.driver.delivery.is_last_leased(lease, offset, result)
         {
             prepared = match self.prepare_dead_letter(lease, offset, redriven_from, reason).await {
@@ -211,7 +210,8 @@ impl QueueLane {
             AttemptResult::Dropped => Decision::Dropped,
             AttemptResult::Duplicate => Decision::Duplicate,
             AttemptResult::Expired => Decision::Expired,
-            AttemptResult::Failed { reason, .. } => {
+            AttemptResult::Failed { .. } | AttemptResult::Abandoned { .. } => {
+                let reason = result.failure_reason().expect("the attempt has failed");
                 let is_expired = reason == FailureReason::Expired;
                 if is_expired && let Some(last) = self.attempts.last_failure(offset) {
                     detail = format!("{detail}; its last attempt failed: {last}");

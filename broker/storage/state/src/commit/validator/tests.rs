@@ -55,6 +55,7 @@ fn cursor(revision: u64, condition: u64) -> Commit {
         last_lost: None,
         passes: None,
         delays: None,
+        outage: None,
         generation: 1,
         revision,
         next: Offset(revision),

@@ -11,7 +11,13 @@ use crate::internal::FailedAttempts;
 fn failed(retry_at: u64) -> Option<FailedAttempts> {
     let at = Timestamp(1);
     let retry_at = Timestamp(retry_at);
-    Some(FailedAttempts { attempts: 1, first_failed_ts: at, last_failed_ts: at, retry_at })
+    Some(FailedAttempts {
+        attempts: 1,
+        first_failed_ts: at,
+        last_failed_ts: at,
+        retry_at,
+        requested: None,
+    })
 }
 
 fn record(key: u64, failed: Option<FailedAttempts>) -> ParkedRecord {
