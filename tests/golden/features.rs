@@ -195,6 +195,7 @@ async fn add_owned_resources(broker: &Broker) {
         // On a leap day, so that it is not due during the test.
         expression: "0 0 29 2 *".to_owned(),
         timezone: "UTC".to_owned(),
+        missed: None,
         record: Record::default(),
         owner: owner(),
     };
@@ -281,7 +282,7 @@ async fn add_queue(broker: &Broker) {
 async fn add_slow_queue(broker: &Broker) -> String {
     broker.run("queue create slow --on chores").await.ok();
     produce(broker, "chores", "k", &["removed"]).await;
-    broker.run("topic alter chores --retention-time 1ms --yes").await.ok();
+    broker.run("topic alter chores --retention-time 1ms --on-unprocessed drop --yes").await.ok();
     broker.described("slow", |slow| slow.counts.lost == 1).await;
     broker.run("topic alter chores --retention-time unlimited").await.ok();
     produce(broker, "chores", "k", &["late"]).await;

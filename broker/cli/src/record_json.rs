@@ -4,12 +4,12 @@
 use bytes::Bytes;
 use logmill_client::ConsumedRecord;
 use logmill_model::{
-    CronName, DeadLetter, Header, Offset, Owner, Record, RecordSource, ScheduleId, Timestamp,
-    TopicName,
+    CronName, DeadLetter, Header, MissedRuns, Offset, Owner, Record, RecordSource, ScheduleId,
+    Timestamp, TopicName,
 };
 use logmill_wire::{
     BytesJson, CronDescription, CronEntry, DeadLetterStatus, DelayedRecord, RecordJson,
-    ReplayDifference, ReplayOutcome, ReplayOutput, ReplayVerdict, ScheduleDescription,
+    ReplayDifference, ReplayOutcome, ReplayOutput, ReplayVerdict, ScheduleDescription, SkippedRuns,
 };
 use serde::Serialize;
 
@@ -152,15 +152,28 @@ pub(crate) struct CronJson<'a> {
     record: OutputJson<'a>,
     last_ts: Option<Timestamp>,
     next: &'a [Timestamp],
+    missed: MissedRuns,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    skipped: Option<SkippedRuns>,
     #[serde(skip_serializing_if = "Option::is_none")]
     owner: Option<&'a Owner>,
 }
 
 impl<'a> From<&'a CronDescription> for CronJson<'a> {
-    fn from(CronDescription { entry, last_ts, next }: &'a CronDescription) -> Self {
-        let CronEntry { name, topic, expression, timezone, record, owner } = entry;
+    fn from(CronDescription { entry, last_ts, next, skipped }: &'a CronDescription) -> Self {
+        let CronEntry { name, topic, expression, timezone, record, owner, .. } = entry;
         let record = OutputJson::new(topic, record);
-        Self { name, expression, timezone, record, last_ts: *last_ts, next, owner: owner.as_ref() }
+        Self {
+            name,
+            expression,
+            timezone,
+            record,
+            last_ts: *last_ts,
+            next,
+            missed: entry.missed_runs(),
+            skipped: *skipped,
+            owner: owner.as_ref(),
+        }
     }
 }
 

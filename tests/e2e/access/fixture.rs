@@ -179,6 +179,7 @@ pub(super) fn cron(name: &str, topic: &str, value: &str) -> ops::CronCreate {
         topic: topic.parse().unwrap(),
         expression: "0 0 1 1 *".to_owned(),
         timezone: "UTC".to_owned(),
+        missed: None,
         record: record("k", value),
         owner: None,
     }))

@@ -2,8 +2,8 @@
 
 use clap::Subcommand;
 use itertools::Itertools as _;
-use logmill_model::{CronName, Header, Record, TopicName};
-use logmill_wire::{CronDescription, CronEntry};
+use logmill_model::{CronName, Header, MissedRuns, Record, TopicName};
+use logmill_wire::{CronDescription, CronEntry, SkippedRuns};
 
 use super::produce::parse_header;
 use crate::confirm::ConfirmFlag;
@@ -20,8 +20,8 @@ use crate::{Result, Session};
 pub(crate) enum Commands {
     /// Create a cron entry
     ///
-    /// Each scheduled time produces exactly one record, even across broker failures. After a long
-    /// outage, only the most recent missed time produces one.
+    /// Each scheduled time produces exactly one record, even across broker failures. After an
+    /// outage, the entry catches up on the times that it has missed, unless --missed is `latest`.
     #[command(
         after_help = "Example:\n  logmill cron create nightly --out jobs '0 3 * * *' cleanup\n  \
         logmill cron create report --out jobs '0 9 * * MON' weekly --timezone Europe/Vienna"
@@ -46,8 +46,12 @@ pub(crate) enum Commands {
         /// Time zone of the expression, e.g. Europe/Vienna
         #[arg(long, value_name = "TZ", default_value = "UTC")]
         timezone: String,
+        /// Which of several missed times produce a record after an outage: `all`, or only the
+        /// `latest` [default: all]
+        #[arg(long, value_name = "WHICH")]
+        missed: Option<MissedRuns>,
     },
-    /// List cron entries and their next run times
+    /// List cron entries, their next run times, and the runs that they have last skipped
     #[command(after_help = "Example:\n  logmill cron ls")]
     Ls,
     /// Delete a cron entry
@@ -63,7 +67,7 @@ pub(crate) enum Commands {
 impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
-            Self::Create { name, expression, value, out, key, header, timezone } => {
+            Self::Create { name, expression, value, out, key, header, timezone, missed } => {
                 let headers = header.into_iter().map(|(name, value)| Header::new(name, value));
                 let record = Record {
                     key: key.map(Into::into),
@@ -71,8 +75,15 @@ impl Commands {
                     headers: headers.collect(),
                     ..Record::default()
                 };
-                let entry =
-                    CronEntry { name, topic: out, expression, timezone, record, owner: None };
+                let entry = CronEntry {
+                    name,
+                    topic: out,
+                    expression,
+                    timezone,
+                    record,
+                    missed,
+                    owner: None,
+                };
                 let cron = session.admin().await?.create_cron(entry).await?;
                 let text = format!("created {}; next: {}", cron.entry.name, next_times(&cron));
                 session.output.show(&CronJson::from(&cron), text)
@@ -82,9 +93,20 @@ impl Commands {
                 crons.iter().try_for_each(|cron| session.output.json(&CronJson::from(cron)))?;
                 let rows = crons.iter().map(|cron| {
                     let CronEntry { name, topic, expression, timezone, .. } = &cron.entry;
-                    row![name, topic, expression, timezone, next_times(cron)]
+                    let missed = cron.entry.missed_runs();
+                    row![
+                        name,
+                        topic,
+                        expression,
+                        timezone,
+                        missed,
+                        skipped_times(cron),
+                        next_times(cron)
+                    ]
                 });
-                session.output.table(&["name", "topic", "expression", "timezone", "next"], rows)
+                let columns =
+                    ["name", "topic", "expression", "timezone", "missed", "skipped", "next"];
+                session.output.table(&columns, rows)
             }
             Self::Delete { name, confirm } => {
                 let admin = session.admin().await?;
@@ -95,6 +117,12 @@ impl Commands {
             }
         }
     }
+}
+
+/// Formats the runs that a cron entry has skipped most recently, or `none`.
+fn skipped_times(cron: &CronDescription) -> String {
+    let Some(SkippedRuns { first_ts, last_ts }) = cron.skipped else { return "none".to_owned() };
+    [first_ts, last_ts].into_iter().dedup().map(format_time).join(" to ")
 }
 
 /// Formats the next run times of a cron entry, or `never`.

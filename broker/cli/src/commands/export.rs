@@ -461,6 +461,7 @@ impl Export {
             value: record.value.unwrap_or_default().to_vec(),
             headers: headers.map(|header| (header.name, header.value.to_vec())).collect(),
             timezone,
+            missed: entry.missed.filter(|missed| *missed != logmill_model::MissedRuns::All),
         };
         self.declarations.crons.push(cron.into());
     }

@@ -1,4 +1,4 @@
-//! The IDs and delivery times of delayed records.
+//! The IDs and delivery times of delayed records, and the policy of cron entries for missed runs.
 //!
 //! A delayed record waits in the broker until its delivery time, and is then appended to its topic.
 //! An *epoch* is one run of the broker, and a *fingerprint* is a 128-bit hash of an idempotency
@@ -10,7 +10,18 @@ use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
-use crate::{Epoch, Error, Header, ShardId, Timestamp};
+use crate::{Epoch, Error, Header, ShardId, Timestamp, named_enum};
+
+named_enum! {
+    /// Which records a cron entry produces once several of its scheduled times have passed, because
+    /// the broker was down or the topic rejected records.
+    MissedRuns as "choice of missed runs" {
+        /// Each of the times produces its record, oldest first.
+        All = "all",
+        /// Only the latest of the times produces a record.
+        Latest = "latest",
+    }
+}
 
 /// The ID of a delayed record. An ID is never reused, except for a record with the same idempotency
 /// key.

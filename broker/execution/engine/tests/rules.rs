@@ -119,6 +119,7 @@ async fn the_rules_of_a_topic_apply_to_cron_records() {
         expression: "* * * * *".to_owned(),
         timezone: "UTC".to_owned(),
         record: record("tick", "same"),
+        missed: None,
         owner: None,
     };
     let schedules = bench.engine.schedules();

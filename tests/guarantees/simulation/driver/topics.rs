@@ -62,6 +62,11 @@ fn settings(policy: Policy, layout: Layout, topic: usize) -> TopicPolicy {
         retention_time_ms: policy.retention.then_some(RETENTION_MS),
         retention_bytes: policy.full.then_some(1),
         on_full: if policy.full { OnFull::Reject } else { OnFull::DropOldest },
+        on_unprocessed: policy.retention.then_some(if policy.waits {
+            logmill_model::OnUnprocessed::Wait
+        } else {
+            logmill_model::OnUnprocessed::Drop
+        }),
         compact: policy.compact,
         remove_processed: policy.processed,
         dedupe_window_ms: policy.dedupe.then_some(DEDUPE_MS),
@@ -83,6 +88,8 @@ fn cron_entry(layout: Layout, topic: usize, input: &Input, owner: Option<Owner>)
         topic: layout.topic_name(topic),
         expression: format!("{seconds}/{} * * * * *", CRON_MS / 1000),
         timezone: "UTC".to_owned(),
+        // The clock advances by so much that catching up would dominate a run.
+        missed: Some(logmill_model::MissedRuns::Latest),
         record: record(input),
         owner,
     }
@@ -119,6 +126,7 @@ impl Driver {
         let expired = [Record { headers: vec![Header::new(TTL_HEADER, "1")], ..Record::default() }];
         for place in BTreeSet::from(self.model.layout.topics) {
             self.create_topic(anchor(place), place).await?;
+            self.create_topic(super::deployments::binding_dlq(place), place).await?;
             for partition in 0..self.width(place) as u32 {
                 self.broker.produce(&anchor(place), Some(partition), &expired).await?;
             }

@@ -316,6 +316,7 @@ fn define_cron(cron: &file::Cron) -> Definition {
         expression: cron.schedule.clone(),
         timezone: cron.timezone.clone(),
         record: cron.record(),
+        missed: cron.missed,
         owner: None,
     };
     Change::CronDefine(Box::new(entry)).into()

@@ -6,8 +6,8 @@ pub mod expression;
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    BatchBuilder, CronName, ForeignName, Idempotency, Owner, RecordBatch, Right, Timestamp,
-    TopicPolicy,
+    BatchBuilder, CronName, ForeignName, Idempotency, MissedRuns, Owner, RecordBatch, Right,
+    Timestamp, TopicPolicy,
 };
 use logmill_wire::{CronEntry, ImpactKind, ops};
 
@@ -53,7 +53,12 @@ impl Planner<'_> {
     pub(super) fn define_cron(&mut self, entry: &CronEntry) -> Result<(), Error> {
         let CronEntry { name, topic, .. } = entry;
         let mut entry = entry.clone();
-        if let Some(old) = self.managed_cron(name)? {
+        let old = self.managed_cron(name)?;
+        // An entry that was stored without the setting keeps skipping until a request sets it.
+        if old.as_ref().is_none_or(|old| old.missed.is_some()) {
+            entry.missed.get_or_insert(MissedRuns::All);
+        }
+        if let Some(old) = old {
             check_owner(
                 format_args!("cron entry {name}"),
                 old.owner.as_ref(),
@@ -170,6 +175,7 @@ fn by_name(entry: &CronEntry) -> BTreeMap<String, String> {
         ("topic", Some(entry.topic.to_string())),
         ("expression", Some(entry.expression.clone())),
         ("timezone", Some(entry.timezone.clone())),
+        ("missed", Some(entry.missed_runs().to_string())),
         ("key", entry.record.key.as_deref().map(text)),
         ("value", entry.record.value.as_deref().map(text)),
     ]);

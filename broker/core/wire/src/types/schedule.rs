@@ -4,7 +4,8 @@
 //! *cron entry* produces a record on a recurring schedule.
 
 use logmill_model::{
-    BatchBuilder, CronName, DeliverAt, Owner, Record, ScheduleId, Timestamp, TopicName, record_form,
+    BatchBuilder, CronName, DeliverAt, MissedRuns, Owner, Record, ScheduleId, Timestamp, TopicName,
+    record_form,
 };
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +76,10 @@ pub struct CronEntry {
     /// The record to produce at each scheduled time.
     #[serde(with = "record_form")]
     pub record: Record,
+    /// Which missed runs produce a record. A request without it asks for all of them, unless it
+    /// replaces a [stored entry without it](Self::missed_runs). A description always has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missed: Option<MissedRuns>,
     /// The project and environment that created the entry, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
@@ -83,6 +88,13 @@ pub struct CronEntry {
 logmill_model::strict_fields!(CronEntry);
 
 impl CronEntry {
+    /// Returns which missed runs of a stored entry produce a record. An entry that was stored before
+    /// format 32 lacks the setting, and produces only the latest.
+    #[must_use]
+    pub fn missed_runs(&self) -> MissedRuns {
+        self.missed.unwrap_or(MissedRuns::Latest)
+    }
+
     /// Returns an upper bound on the bytes that the entry produces per minute. It assumes one
     /// record each second if the expression has a field for seconds, and otherwise one each minute.
     #[must_use]
@@ -104,4 +116,16 @@ pub struct CronDescription {
     pub last_ts: Option<Timestamp>,
     /// The next few times at which the entry produces its record.
     pub next: Vec<Timestamp>,
+    /// The runs that the entry has skipped most recently, if it ever has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped: Option<SkippedRuns>,
+}
+
+/// Consecutive scheduled times of a cron entry that have produced no record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SkippedRuns {
+    /// The first of the times.
+    pub first_ts: Timestamp,
+    /// The last of the times.
+    pub last_ts: Timestamp,
 }

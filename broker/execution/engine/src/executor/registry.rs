@@ -4,13 +4,25 @@
 //! so that no deploy delays the revocation of a token.
 
 use logmill_catalog::planner::crons::first_occurrence;
-use logmill_model::{CommitClass, CronName, PartitionId, Record, RecordBatch, TokenName};
+use logmill_model::{
+    CommitClass, CronName, PartitionId, Record, RecordBatch, Timestamp, TokenName,
+};
 use logmill_state::internal::{CronRecord, SchedulesRecord, TokenRecord, TokensRecord};
 use logmill_state::{Append, Commit};
-use logmill_wire::CronEntry;
+use logmill_wire::{CronEntry, SkippedRuns};
 
 use crate::Error;
 use crate::executor::{ApplyError, Executor, Request};
+use crate::schedules::Expression;
+use crate::schedules::cron::report_skipped;
+
+/// Returns the runs that a cron entry has missed by `now` besides its next one, if there are any.
+fn missed_after_next(cron: &CronRecord, now: Timestamp) -> Option<SkippedRuns> {
+    let expression = Expression::new(&cron.entry).ok()?;
+    let since = cron.rescheduled_ts.map_or(cron.next_ts, |time| time.max(cron.next_ts));
+    let first_ts = expression.after(since).filter(|first| *first <= now)?;
+    Some(SkippedRuns { first_ts, last_ts: expression.last(now)? })
+}
 
 impl Executor {
     /// Plans again those commands in `part` that change a cron entry or a token, and commits each
@@ -50,7 +62,8 @@ impl Executor {
     }
 
     /// Stores a cron entry, or deletes it if `entry` is `None`. If the entry that it replaces is
-    /// already due, that occurrence is still produced, with the new entry's record.
+    /// already due, that occurrence is still produced, with the new entry's record. So are the
+    /// further ones that it has missed, unless the schedule changes.
     async fn commit_cron(&self, name: CronName, entry: Option<CronEntry>) -> Result<(), Error> {
         let ids = &self.db.schedule_ids;
         let _firing = ids.locks.lock(ids.for_cron(&name)).await;
@@ -62,16 +75,34 @@ impl Executor {
         let now = self.db.clock.now();
         let old = self.db.views.schedules().crons().get(&name).cloned();
         let last_ts = old.as_ref().and_then(|old| old.last_ts);
-        let has_same_schedule =
-            |old: &CronEntry| old.expression == entry.expression && old.timezone == entry.timezone;
-        let next_ts = match old {
-            Some(old) if old.next_ts <= now || has_same_schedule(&old.entry) => old.next_ts,
-            // The clock may have been set back since the last record.
-            _ => first_occurrence(&entry, last_ts.map_or(now, |last| last.max(now)))?,
+        let mut skipped = None;
+        let cron = match old.as_deref() {
+            Some(old)
+                if old.entry.expression == entry.expression
+                    && old.entry.timezone == entry.timezone =>
+            {
+                CronRecord { entry, ..old.clone() }
+            }
+            Some(old) if old.next_ts <= now => {
+                skipped = missed_after_next(old, now);
+                let skipped = skipped.or(old.skipped);
+                CronRecord { entry, rescheduled_ts: Some(now), skipped, ..old.clone() }
+            }
+            old => CronRecord {
+                // The clock may have been set back since the last record.
+                next_ts: first_occurrence(&entry, last_ts.map_or(now, |last| last.max(now)))?,
+                entry,
+                last_ts,
+                rescheduled_ts: None,
+                skipped: old.and_then(|old| old.skipped),
+            },
         };
-        let record =
-            SchedulesRecord::Cron(name, Some(Box::new(CronRecord { entry, last_ts, next_ts })));
-        self.append(PartitionId::SCHEDULES, record.encode(), CommitClass::Produce).await
+        let record = SchedulesRecord::Cron(name.clone(), Some(Box::new(cron)));
+        self.append(PartitionId::SCHEDULES, record.encode(), CommitClass::Produce).await?;
+        if let Some(skipped) = skipped {
+            report_skipped(&name, skipped);
+        }
+        Ok(())
     }
 
     /// Stores a token, or revokes it if `token` is `None`.

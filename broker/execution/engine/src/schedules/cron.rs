@@ -1,16 +1,18 @@
 //! Produces the records of cron entries.
 //!
 //! The commit that produces a record also advances the entry, so each occurrence yields exactly one
-//! record. After downtime, only the most recent missed occurrence is produced.
+//! record. An entry that has fallen behind is still due after that commit, and so catches up one
+//! record at a time, unless it is set to skip to the latest occurrence.
 
 use std::sync::Arc;
 
 use logmill_catalog::planner::crons::expression::Expression;
-use logmill_model::{CronName, PartitionId, Record, RecordBatch, Timestamp};
+use logmill_model::{CronName, MissedRuns, PartitionId, Record, RecordBatch, Timestamp};
 use logmill_state::Append;
 use logmill_state::database::Database;
 use logmill_state::internal::{CronRecord, SchedulesRecord};
 use logmill_state::schedule_ids::Lock;
+use logmill_wire::SkippedRuns;
 
 use super::{Delivered, Deliverer};
 use crate::limits::{SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS};
@@ -78,26 +80,35 @@ impl Deliverer {
 impl DueEntry {
     /// Produces the entry's record, and waits until it is durable.
     pub(super) async fn produce(self, topics: &Topics, now: Timestamp) -> Delivered {
-        let result = async { self.send(topics, now).await?.await.map(drop) }.await;
+        let result = self.send(topics, now).await;
         Delivered::Entry(self, result)
     }
 
-    /// Proposes the commit that produces the record for the entry's latest occurrence up to `now`,
-    /// and advances the entry. Returns the future of its ack.
-    async fn send(
-        &self,
-        topics: &Topics,
-        now: Timestamp,
-    ) -> Result<impl Future<Output = Result<Vec<crate::Ack>, Error>> + use<>, Error> {
-        let entry = &self.cron.entry;
+    /// Commits the record for the entry's next run together with the entry's progress.
+    async fn send(&self, topics: &Topics, now: Timestamp) -> Result<(), Error> {
+        let CronRecord { entry, next_ts: due, rescheduled_ts, .. } = &*self.cron;
         // The topic may have been created again.
         logmill_catalog::planner::crons::check_cron_topic(&topics.db.views.catalog(), entry)?;
 
         let expression = Expression::new(entry)?;
-        let time = expression.last(now).unwrap_or(self.cron.next_ts).max(self.cron.next_ts);
-        // An expression that is limited to a certain year may have no next occurrence.
-        let next_ts = expression.after(now).unwrap_or(Timestamp(u64::MAX));
-        let next = CronRecord { entry: entry.clone(), last_ts: Some(time), next_ts };
+        // The run that was due when the schedule changed stands for all times up to that change.
+        let after = |time: Timestamp| expression.after(time.max(rescheduled_ts.unwrap_or(time)));
+        let is_behind = after(*due).is_some_and(|second| second <= now);
+        let mut time = *due;
+        let mut skipped = None;
+        if is_behind && entry.missed_runs() == MissedRuns::Latest {
+            time = expression.last(now).map_or(time, |latest| latest.max(time));
+            let last_ts = expression.last(time.minus_ms(1)).map_or(*due, |last| last.max(*due));
+            skipped = Some(SkippedRuns { first_ts: *due, last_ts });
+        }
+
+        let next = CronRecord {
+            last_ts: Some(time),
+            // An expression that is limited to a certain year may have no next occurrence.
+            next_ts: after(time).unwrap_or(Timestamp(u64::MAX)),
+            skipped: skipped.or(self.cron.skipped),
+            ..CronRecord::clone(&self.cron)
+        };
         let change = SchedulesRecord::Cron(self.name.clone(), Some(Box::new(next))).encode();
         let change = Append::new(PartitionId::SCHEDULES, RecordBatch::from_records([&change])?);
 
@@ -105,6 +116,18 @@ impl DueEntry {
         let topic = topics.db.topics.get(&entry.topic)?;
         let partition = topic.partition_for(record.key.as_deref()).unwrap_or(0);
         let produced = vec![Produce::new(partition, RecordBatch::from_records([&record])?)];
-        topics.produce_with(&entry.topic, produced.into(), Source::Schedule(vec![change])).await
+        let source = Source::Schedule(vec![change]);
+        topics.produce_with(&entry.topic, produced.into(), source).await?.await?;
+        if let Some(skipped) = skipped {
+            report_skipped(&self.name, skipped);
+        }
+        Ok(())
     }
+}
+
+/// Logs and counts that a cron entry has skipped runs.
+pub(crate) fn report_skipped(name: &CronName, SkippedRuns { first_ts, last_ts }: SkippedRuns) {
+    metrics::counter!("logmill_cron_skips_total").increment(1);
+    let (first, last) = (first_ts.to_rfc3339(), last_ts.to_rfc3339());
+    tracing::warn!(%name, first, last, "a cron entry has skipped missed runs");
 }

@@ -9,8 +9,8 @@ use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::DiskStorage;
 use logmill_log::{JournalStore, Settings};
 use logmill_model::{
-    DeliverAt, DeploymentPatch, Header, OnFull, OutputGrant, Owner, Record, RecordBatch,
-    RecordConditions, TopicName, TopicPolicy,
+    DeliverAt, DeploymentPatch, Header, MissedRuns, OnFull, OutputGrant, Owner, Record,
+    RecordBatch, RecordConditions, TopicName, TopicPolicy,
 };
 use logmill_state::clock::Clock;
 use logmill_state::internal::ScheduleRecord;
@@ -234,8 +234,14 @@ async fn an_idempotency_key_delays_one_record_even_after_its_delivery() {
     let engine = machine.start().await;
     assert!(engine.schedules().create(keyed("t", 0)).await.unwrap().duplicate);
     machine.mock_clock.advance(10 * MINUTE);
+    // The request is accepted now, and its record is dropped when it is due.
     assert!(!engine.schedules().create(keyed("t", 0)).await.unwrap().duplicate);
-    assert_eq!(wait_for(&engine, "t", 2).await, ["v", "v"]);
+    delay(&engine, "t", "next", 1).await;
+    machine.mock_clock.advance(1);
+    assert_eq!(wait_for(&engine, "t", 2).await, ["v", "next"]);
+    machine.mock_clock.advance(24 * 60 * MINUTE);
+    assert!(!engine.schedules().create(keyed("t", 0)).await.unwrap().duplicate);
+    assert_eq!(wait_for(&engine, "t", 3).await, ["v", "next", "v"]);
     engine.shutdown().await.unwrap();
 }
 
@@ -270,7 +276,7 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
+async fn cron_produces_one_record_per_occurrence_also_after_downtime() {
     let machine = Machine::new();
     let engine = machine.start().await;
     create(&engine, "t").await;
@@ -280,6 +286,7 @@ async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
         expression: "* * * * *".to_owned(),
         timezone: "UTC".to_owned(),
         record: Record { value: Some("tick".into()), ..Record::default() },
+        missed: None,
         owner: None,
     };
     engine.change(ops::CronCreate(entry.clone().into())).await.unwrap();
@@ -296,14 +303,102 @@ async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
     engine.shutdown().await.unwrap();
     machine.mock_clock.advance(100 * MINUTE);
     let engine = machine.start().await;
-    wait_for(&engine, "t", 4).await;
-    let cron = engine.schedules().crons().remove(0);
-    assert_eq!(cron.last_ts, Some(first.plus_ms(102 * MINUTE)));
+    assert_eq!(wait_for(&engine, "t", 103).await, ["tick"; 103]);
+    let cron = cron_after(&engine, first.plus_ms(102 * MINUTE)).await;
+    assert_eq!((cron.entry.missed, cron.skipped), (Some(MissedRuns::All), None));
     assert_eq!(cron.next[0], first.plus_ms(103 * MINUTE));
     engine.force(ops::CronDelete { name: cron.entry.name, owner: None }).await.unwrap();
     machine.mock_clock.advance(5 * MINUTE);
     delay(&engine, "t", "last", 0).await;
-    assert_eq!(wait_for(&engine, "t", 5).await[4], "last");
+    assert_eq!(wait_for(&engine, "t", 104).await[103], "last");
+    engine.shutdown().await.unwrap();
+}
+
+/// Waits until the only cron entry has produced its record for `time`, and describes it.
+async fn cron_after(engine: &Engine, time: Timestamp) -> logmill_wire::CronDescription {
+    let mut changes = engine.topics().db.views.watch(PartitionId::SCHEDULES);
+    let produced = changes.wait_for(|_| engine.schedules().crons()[0].last_ts == Some(time));
+    tokio::time::timeout(DEADLINE, produced).await.expect("the entry advances").unwrap();
+    engine.schedules().crons().remove(0)
+}
+
+fn minutely(missed: Option<MissedRuns>) -> CronEntry {
+    CronEntry {
+        name: "c".parse().unwrap(),
+        topic: topic("t"),
+        expression: "* * * * *".to_owned(),
+        timezone: "UTC".to_owned(),
+        record: Record { value: Some("tick".into()), ..Record::default() },
+        missed,
+        owner: None,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cron_entry_that_was_stored_without_a_choice_keeps_skipping_and_says_so() {
+    let machine = Machine::new();
+    let engine = machine.start().await;
+    create(&engine, "t").await;
+    let entry = minutely(None);
+    let first = Expression::new(&entry).unwrap().after(engine.topics().db.clock.now()).unwrap();
+    let stored = logmill_state::internal::CronRecord {
+        entry: entry.clone(),
+        last_ts: None,
+        next_ts: first,
+        rescheduled_ts: None,
+        skipped: None,
+    };
+    let stored =
+        logmill_state::internal::SchedulesRecord::Cron(entry.name.clone(), Some(stored.into()));
+    let class = logmill_model::CommitClass::Produce;
+    engine.schedules().change_schedules(stored.encode(), class, ()).await.unwrap();
+    // Applying its definition again, also with another record, does not change that.
+    let define = |entry: CronEntry| Change::CronDefine(entry.into());
+    assert!(engine.dry_run(define(entry.clone())).await.unwrap().is_unchanged());
+    let record = Record { value: Some("tock".into()), ..Record::default() };
+    engine.change(define(CronEntry { record, ..entry })).await.unwrap();
+    engine.shutdown().await.unwrap();
+
+    machine.mock_clock.advance(10 * MINUTE);
+    let engine = machine.start().await;
+    let cron = cron_after(&engine, first.plus_ms(9 * MINUTE)).await;
+    let skipped = cron.skipped.map(|skipped| (skipped.first_ts, skipped.last_ts));
+    assert_eq!(skipped, Some((first, first.plus_ms(8 * MINUTE))));
+    assert_eq!(cron.entry.missed, Some(MissedRuns::Latest));
+    assert_eq!(wait_for(&engine, "t", 1).await, ["tock"]);
+
+    engine.change(define(minutely(Some(MissedRuns::All)))).await.unwrap();
+    machine.mock_clock.advance(3 * MINUTE);
+    assert_eq!(wait_for(&engine, "t", 4).await, ["tock", "tick", "tick", "tick"]);
+    assert_eq!(engine.schedules().crons()[0].skipped, cron.skipped, "the trace stays");
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_schedule_does_not_catch_up_on_times_from_before_it() {
+    let machine = Machine::new();
+    let engine = machine.start().await;
+    create(&engine, "t").await;
+    create(&engine, "u").await;
+    engine.change(ops::CronCreate(minutely(None).into())).await.unwrap();
+    let first = engine.schedules().crons()[0].next[0];
+    // Without its topic, the entry falls behind.
+    engine.delete_topic(&topic("t")).await.unwrap();
+    machine.mock_clock.advance(5 * MINUTE);
+    let expression = "*/30 * * * * *".to_owned();
+    let faster = CronEntry { topic: topic("u"), expression, ..minutely(None) };
+    engine.change(Change::CronDefine(faster.into())).await.unwrap();
+    machine.mock_clock.advance(MINUTE);
+
+    let now = engine.topics().db.clock.now();
+    let cron = cron_after(&engine, now.minus_ms(now.0 % 30_000)).await;
+    assert_eq!(
+        wait_for(&engine, "u", 3).await.len(),
+        3,
+        "the due run, and two of the new schedule"
+    );
+    let skipped = cron.skipped.map(|skipped| (skipped.first_ts, skipped.last_ts));
+    assert_eq!(skipped, Some((first.plus_ms(MINUTE), first.plus_ms(4 * MINUTE))));
     engine.shutdown().await.unwrap();
 }
 
@@ -318,6 +413,7 @@ async fn a_replaced_cron_entry_keeps_its_owner_and_misses_no_occurrence() {
         expression: expression.to_owned(),
         timezone: "UTC".to_owned(),
         record: Record { value: Some(value.into()), ..Record::default() },
+        missed: None,
         owner: project.map(|project| Owner {
             project: project.parse().unwrap(),
             environment: "prod".parse().unwrap(),

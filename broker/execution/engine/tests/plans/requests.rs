@@ -87,6 +87,7 @@ fn cron(name: &str, topic: &str) -> Box<CronEntry> {
         expression: "0 0 29 2 *".to_owned(),
         timezone: "UTC".to_owned(),
         record: Record { value: Some(vec![0; 6000].into()), ..Record::default() },
+        missed: None,
         owner: None,
     })
 }
@@ -123,6 +124,7 @@ fn commands(digest: ModuleDigest) -> impl Strategy<Value = Command> {
             let source = || on.parse().unwrap();
             let policy = TopicPolicy {
                 retention_time_ms: Some(u64::from(level) * DAY_MS),
+                on_unprocessed: (level > 1).then_some(logmill_model::OnUnprocessed::Wait),
                 ..TopicPolicy::default()
             };
             let memory_bytes = Some(u64::from(level) << 22);

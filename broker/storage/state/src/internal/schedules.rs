@@ -22,7 +22,7 @@ use bytes::{Buf, BufMut, Bytes};
 use logmill_model::{
     CronName, Error, Offset, PartitionId, Record, RecordRef, ScheduleId, Timestamp, TopicId,
 };
-use logmill_wire::CronEntry;
+use logmill_wire::{CronEntry, SkippedRuns};
 use serde::{Deserialize, Serialize};
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
@@ -84,6 +84,12 @@ pub struct CronRecord {
     pub last_ts: Option<Timestamp>,
     /// When the entry's next record is due.
     pub next_ts: Timestamp,
+    /// When the entry's schedule was last changed, if ever. Its earlier times are not missed runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rescheduled_ts: Option<Timestamp>,
+    /// The runs that the entry has skipped most recently, if it ever has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped: Option<SkippedRuns>,
 }
 
 /// A record of `_schedules`.
@@ -307,9 +313,16 @@ mod tests {
             expression: "0 3 * * *".to_owned(),
             timezone: "UTC".to_owned(),
             record: Record { value: Some("v".into()), ..Record::default() },
+            missed: Some(logmill_model::MissedRuns::All),
             owner: None,
         };
-        let cron = CronRecord { entry, last_ts: None, next_ts: Timestamp(7) };
+        let cron = CronRecord {
+            entry,
+            last_ts: None,
+            next_ts: Timestamp(7),
+            rescheduled_ts: Some(Timestamp(6)),
+            skipped: Some(SkippedRuns { first_ts: Timestamp(4), last_ts: Timestamp(5) }),
+        };
         for record in [
             SchedulesRecord::Delivered(id(1), TopicId(33), Timestamp(3)),
             SchedulesRecord::Deleted(id(1)),

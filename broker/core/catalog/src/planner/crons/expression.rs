@@ -85,6 +85,7 @@ mod tests {
             expression: expression.to_owned(),
             timezone: timezone.to_owned(),
             record: Record::default(),
+            missed: None,
             owner: None,
         })
     }

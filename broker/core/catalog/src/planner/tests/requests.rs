@@ -19,6 +19,7 @@ pub(super) const PLAIN_MODULE: ModuleDigest = ModuleDigest([1; 32]);
 pub(super) const STREAM_MODULE: ModuleDigest = ModuleDigest([2; 32]);
 
 /// A change with the operation and field names of [`logmill_wire::Change`].
+#[derive(Clone)]
 pub(super) struct Request {
     operation: &'static str,
     fields: Value,
@@ -146,6 +147,7 @@ pub(super) fn cron(name: &str, topic: &str) -> Request {
         expression: "0 3 * * *".to_owned(),
         timezone: "UTC".to_owned(),
         record: Record { value: Some("v".repeat(4000).into()), ..Record::default() },
+        missed: None,
         owner: None,
     };
     Request { operation: "cron_define", fields: json!(entry) }
