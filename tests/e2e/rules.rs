@@ -155,10 +155,11 @@ async fn a_duplicate_copy_goes_on_only_by_another_route() {
         "binding create third --on side --out detour",
         "binding create fourth --on detour --out both",
         "topic alter unique --dedupe-window 1h",
+        "topic alter t --dedupe-scope key",
     ];
     run_all(&broker, &lines).await;
     for value in ["a", "b"] {
-        produce_keyed(&broker, "t", value, "k").await;
+        broker.run(&format!("produce t {value} --key {value} --idempotency-key k")).await.ok();
     }
     for (topic, values) in [("t", "a b"), ("unique", "a"), ("after", "a"), ("both", "a b")] {
         assert_eq!(broker.values(topic).await.join(" "), values, "{topic}");
@@ -172,13 +173,14 @@ async fn a_duplicate_copy_goes_on_only_by_another_route() {
 async fn a_dead_letter_is_copied_and_survives_every_rule() {
     let broker = with_module().await;
     let lines = [
-        "binding create b --on m.dlq --out alerts --pattern alert --unrouted refuse",
+        "binding create b --on m.dlq --out alerts --pattern alert.* --unrouted refuse",
+        "topic alter in --dedupe-scope key",
         "topic alter m.dlq --dedupe-window 1h",
         "topic alter alerts --dedupe-window 1h --ttl 1ms --yes",
         "queue create q --on alerts",
     ];
     run_all(&broker, &lines).await;
-    for key in ["alert", "alert", "other"] {
+    for key in ["alert.1", "alert.2", "other"] {
         let flags = ["--key", key, "--idempotency-key", "same"];
         broker.logmill(&[&["produce", "in", "1 reject"][..], &flags[..]].concat()).await.ok();
     }

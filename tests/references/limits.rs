@@ -63,7 +63,7 @@ fn budget(kind: BudgetKind) -> [String; 4] {
     let [default, holds, peers] = match kind {
         BudgetKind::Keys => [
             "1/4 of the memory",
-            "The keys of dedupe windows, and claims: 28 bytes each",
+            "The idempotency keys of topics, and claims: 28 bytes each",
             "SQS keeps deduplication IDs for 5 minutes",
         ],
         BudgetKind::Delivery => [

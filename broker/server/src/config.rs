@@ -174,7 +174,7 @@ pub struct Config {
     /// of the memory of the machine or container, up to 2 GiB.
     #[schemars(schema_with = "size_schema")]
     pub state_cache_bytes: Option<ByteSize>,
-    /// The memory for idempotency keys: 28 bytes for each key within a dedupe window, and for each
+    /// The memory for idempotency keys: 28 bytes for each key that a topic remembers, and for each
     /// claim; at least 1 KiB. One topic, deployment or token may use four fifths of what the others
     /// leave. Beyond that, its new keys are rejected or wait, and none is forgotten. If unset, it is
     /// 1/4 of the memory of the machine or container.

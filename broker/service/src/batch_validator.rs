@@ -28,18 +28,20 @@ impl Default for BatchValidator {
 }
 
 impl BatchValidator {
-    /// Checks a batch's checksum and layout, and the limits on produced records.
-    pub(crate) async fn check(&self, bytes: Bytes, crc: u32) -> Result<RecordBatch, Fault> {
+    /// Checks a batch's checksum and layout, and the limits on produced records. Returns the batch,
+    /// and whether it has idempotency keys.
+    pub(crate) async fn check(&self, bytes: Bytes, crc: u32) -> Result<(RecordBatch, bool), Fault> {
         let batch = RecordBatch::check(bytes, crc)?;
-        match batch.plain() {
+        let has_keys = match batch.plain() {
             Some(records) => records.check_produced()?,
             None => self.check_compressed(&batch).await?,
-        }
-        Ok(batch)
+        };
+        Ok((batch, has_keys))
     }
 
-    /// Decompresses a batch to check its records. A large batch is checked on a blocking thread.
-    async fn check_compressed(&self, batch: &RecordBatch) -> Result<(), Fault> {
+    /// Decompresses a batch to check its records, and returns whether any has an idempotency key. A
+    /// large batch is checked on a blocking thread.
+    async fn check_compressed(&self, batch: &RecordBatch) -> Result<bool, Fault> {
         let bytes = batch.records_bytes();
         let permits = u32::try_from(bytes).expect("bounded by BATCH_BYTES_MAX");
         let memory = Arc::clone(&self.memory).acquire_many_owned(permits).await;

@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use bytes::Bytes;
 use logmill_engine::{Ack, Produce, ProduceRequest};
 use logmill_model::{
-    BatchPacker, DeploymentName, Offset, Record, RecordBatch, ShardId, Timestamp, partition_of_key,
+    BatchPacker, DeploymentName, Idempotency, Offset, Record, RecordBatch, ShardId, Timestamp,
+    partition_of_key,
 };
 use logmill_wire::Fault;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,15 @@ pub struct Batches {
     input_indexes: Vec<usize>,
 }
 
+/// Who has sent records with explicit idempotency keys, and the layout of their topic.
+#[derive(Debug, Clone, Copy)]
+pub struct ExplicitKeys {
+    /// Whether the records are a signed incoming webhook.
+    pub is_webhook: bool,
+    /// Whether the topic has partitions in several shards.
+    pub is_spread: bool,
+}
+
 impl Batches {
     /// Assigns records to `partition`, or, if that is `None`, to one of the topic's `partitions` by
     /// key. Records without a key then share one partition, which rotates between requests.
@@ -34,6 +44,30 @@ impl Batches {
     /// # Errors
     /// A record or batch is too large, or a record has a reserved header.
     pub fn new(records: &[Record], partition: Option<u32>, partitions: u32) -> Result<Self> {
+        Self::pack(records, partition, partitions, None)
+    }
+
+    /// Like [`new`](Self::new), for records whose idempotency keys every topic honors. In a spread
+    /// topic, the idempotency key of a record without a key chooses its partition, so that a
+    /// repetition reaches the same shard.
+    ///
+    /// # Errors
+    /// As `new`.
+    pub fn with_explicit_keys(
+        records: &[Record],
+        partition: Option<u32>,
+        partitions: u32,
+        keys: ExplicitKeys,
+    ) -> Result<Self> {
+        Self::pack(records, partition, partitions, Some(keys))
+    }
+
+    fn pack(
+        records: &[Record],
+        partition: Option<u32>,
+        partitions: u32,
+        explicit: Option<ExplicitKeys>,
+    ) -> Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let keyless_partition = NEXT.fetch_add(1, Ordering::Relaxed) % partitions.max(1);
 
@@ -42,7 +76,10 @@ impl Batches {
             let partition = match (partition, &record.key) {
                 (Some(partition), _) => partition,
                 (None, Some(key)) => partition_of_key(key, partitions),
-                (None, None) => keyless_partition,
+                (None, None) => explicit
+                    .filter(|keys| keys.is_spread)
+                    .and_then(|_| record.control(Idempotency::HEADER))
+                    .map_or(keyless_partition, |key| partition_of_key(key, partitions)),
             };
             let (packer, indexes) = packers.entry(partition).or_default();
             packer.push(record)?;
@@ -50,12 +87,13 @@ impl Batches {
         }
 
         let mut batches = Self::default();
+        batches.request.is_webhook = explicit.is_some_and(|keys| keys.is_webhook);
         for (partition, (packer, indexes)) in packers {
             for batch in packer.finish() {
-                if let Some(records) = batch.plain() {
-                    records.check_produced()?;
-                }
-                batches.request.batches.push(Produce::new(partition, batch));
+                let has_keys = batch.decompressed()?.check_produced()?;
+                let has_explicit_keys = has_keys && explicit.is_some();
+                let produce = Produce { has_explicit_keys, ..Produce::new(partition, batch) };
+                batches.request.batches.push(produce);
             }
             batches.input_indexes.extend(indexes);
         }
@@ -209,6 +247,7 @@ pub(crate) struct SentBatches {
     is_direct: bool,
     is_moved: bool,
     skips_full_queues: bool,
+    is_webhook: bool,
 }
 
 /// One encoded batch of [`SentBatches`].
@@ -221,6 +260,7 @@ struct SentBatch {
     expected_end: Option<Offset>,
     /// The index of each record in the input, or empty if that order need not be kept.
     indexes: Vec<usize>,
+    has_explicit_keys: bool,
 }
 
 impl From<ProduceRequest> for SentBatches {
@@ -234,16 +274,16 @@ impl From<ProduceRequest> for SentBatches {
             is_direct,
             is_moved,
             skips_full_queues,
+            is_webhook,
         } = request;
-        let encode = |Produce { partition, batch, producer: _, expected_end, indexes }| SentBatch {
-            partition,
-            bytes: batch.bytes().clone(),
-            crc: batch.crc(),
-            expected_end,
-            indexes,
+        let encode = |produce| {
+            let Produce { partition, batch, producer: _, expected_end, indexes, has_explicit_keys } =
+                produce;
+            let (bytes, crc) = (batch.bytes().clone(), batch.crc());
+            SentBatch { partition, bytes, crc, expected_end, indexes, has_explicit_keys }
         };
         let batches = batches.into_iter().map(encode).collect();
-        Self { batches, queue, is_direct, is_moved, skips_full_queues }
+        Self { batches, queue, is_direct, is_moved, skips_full_queues, is_webhook }
     }
 }
 
@@ -251,13 +291,17 @@ impl TryFrom<SentBatches> for ProduceRequest {
     type Error = Fault;
 
     fn try_from(sent: SentBatches) -> Result<Self> {
-        let SentBatches { batches, queue, is_direct, is_moved, skips_full_queues } = sent;
-        let mut request = Self { queue, is_direct, is_moved, skips_full_queues, ..Self::default() };
-        for SentBatch { partition, bytes, crc, expected_end, indexes } in batches {
+        let SentBatches { batches, queue, is_direct, is_moved, skips_full_queues, is_webhook } =
+            sent;
+        let mut request =
+            Self { queue, is_direct, is_moved, skips_full_queues, is_webhook, ..Self::default() };
+        for SentBatch { partition, bytes, crc, expected_end, indexes, has_explicit_keys } in batches
+        {
             let batch = RecordBatch::check(bytes, crc)?;
             request.batches.push(Produce {
                 expected_end,
                 indexes,
+                has_explicit_keys,
                 ..Produce::new(partition, batch)
             });
         }
@@ -360,7 +404,11 @@ mod tests {
 
     #[test]
     fn a_request_keeps_its_options_on_the_way_to_another_shard() {
-        let mut batches = Batches::new(&[Record::default()], None, 1).unwrap();
+        let headers = vec![logmill_model::Header::new(Idempotency::HEADER, "a")];
+        let records = [Record { headers, ..Record::default() }];
+        let keys = ExplicitKeys { is_webhook: true, is_spread: false };
+        let mut batches = Batches::with_explicit_keys(&records, None, 1, keys).unwrap();
+        assert!(batches.request.is_webhook && batches.request.batches[0].has_explicit_keys);
         batches.set_direct();
         batches.set_moved();
         batches.skip_full_queues();

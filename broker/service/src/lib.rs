@@ -55,7 +55,7 @@ mod token;
 mod transfer;
 
 pub use authentication::AccessKey;
-pub use batches::{Batches, Published, Stored};
+pub use batches::{Batches, ExplicitKeys, Published, Stored};
 pub use caller::Caller;
 pub use console::Console;
 pub use forwarding::placement::Resource;

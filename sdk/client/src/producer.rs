@@ -41,7 +41,8 @@ pub use options::ProducerOptions;
 /// [`send_to`](Self::send_to) selects a partition. Records with the same key keep their order.
 ///
 /// If the topic is spread over the shards of a cluster, the producer has a stream to each of them.
-/// Records without a key alternate between the shards.
+/// Records without a key alternate between the shards, unless they have an idempotency key. That
+/// then selects the partition, so that a repetition reaches the shard which knows the original.
 ///
 /// **Each record is stored exactly once.** The producer registers with the broker and numbers its
 /// batches. After a lost connection it reconnects and resends unacknowledged batches, and the
@@ -181,7 +182,9 @@ impl Producer {
     /// [`Error::Invalid`] if the record is invalid, and [`Error::Disconnected`] if the producer has
     /// failed. In both cases, the record was not sent.
     pub async fn send(&self, record: Record) -> Result<DeliveryHandle, Error> {
-        let target = match &record.key {
+        let is_spread = self.inner.shards.len() > 1;
+        let idempotency_key = || if is_spread { record.control(Idempotency::HEADER) } else { None };
+        let target = match record.key.as_ref().or_else(idempotency_key) {
             Some(key) => {
                 Target::Partition(logmill_model::partition_of_key(key, self.inner.partitions))
             }

@@ -51,16 +51,22 @@ async fn three_shards_deduplicate_per_key() {
             .ok();
     }
     assert_eq!(broker.values("unique").await, before);
-    post(broker, "events/records", "1", "again").await;
+    post_with(broker, "events/records", "id", "1", "again").await;
     assert_eq!(broker.settled("once").await.counts.duplicates, 6);
     assert_eq!(broker.json::<Value>("replay once --from earliest").await["differences"], 0);
 }
 
 /// Posts one list with the record `KEY TEXT` for each key, all with the same idempotency key.
 async fn post(broker: &Broker, path: &str, id: &str, text: &str) {
+    post_with(broker, path, "idempotency-key", id, text).await;
+}
+
+/// The same, with the ID in any header. Only a module looks at another one.
+async fn post_with(broker: &Broker, path: &str, header: &str, id: &str, text: &str) {
     let mut body = String::new();
     for key in KEYS {
-        let record = json!({"key": key, "value": format!("{key} {text}"), "headers": [["idempotency-key", id]]});
+        let record =
+            json!({"key": key, "value": format!("{key} {text}"), "headers": [[header, id]]});
         writeln!(body, "{record}").unwrap();
     }
     let token = format!("Bearer {}", broker.token());
@@ -82,17 +88,19 @@ async fn expect(broker: &Broker, topic: &str, texts: &[&str], others: &[&str]) {
 }
 
 async fn check_window(broker: &Broker) {
-    broker.create_topic("in", 3).await;
     broker.run(&format!("topic create unique {WINDOW}")).await.ok();
-    broker.run("binding create before --on in --out unique").await.ok();
     broker.run("binding create behind --on unique --out copies").await.ok();
-    for partition in 0..3 {
-        post(broker, "unique/records", "listed", "listed").await;
-        post(broker, &format!("in/records?partition={partition}"), "copied", "copied").await;
+    // Each topic stores the same idempotency keys once, and copies them from another shard.
+    for number in 0..3 {
+        let placement = format!("--no-spread --shard-offset {number}");
+        broker.run(&format!("topic create in{number} --dedupe-scope key {placement}")).await.ok();
         broker
-            .run(&format!("produce in keyless --partition {partition} --idempotency-key copied"))
+            .run(&format!("binding create before{number} --on in{number} --out unique"))
             .await
             .ok();
+        post(broker, "unique/records", "listed", "listed").await;
+        post(broker, &format!("in{number}/records"), "copied", "copied").await;
+        broker.run(&format!("produce in{number} keyless --idempotency-key copied")).await.ok();
     }
     for key in KEYS.repeat(2) {
         broker
@@ -122,8 +130,8 @@ async fn check_window(broker: &Broker) {
     }
     // These follow the duplicates through each forwarding queue.
     let last = ["0", "1", "2"];
-    for partition in last {
-        post(broker, &format!("in/records?partition={partition}"), partition, partition).await;
+    for number in last {
+        post(broker, &format!("in{number}/records"), number, number).await;
     }
     for topic in ["unique", "copies"] {
         expect(broker, topic, &[["listed", "copied", "delayed"], last].concat(), &["keyless"])
@@ -134,14 +142,14 @@ async fn check_window(broker: &Broker) {
 async fn check_claims(broker: &Broker) {
     broker.create_topic("events", 6).await;
     let module = guest("stateful").await;
-    let flags = "--on events --out handled --from earliest --max-attempts 1 --idempotency header:idempotency-key --idempotency-scope key";
+    let flags = "--on events --out handled --from earliest --max-attempts 1 --idempotency header:id --idempotency-scope key";
     broker.deploy("once", World::Consumer, &module, flags).await;
     // The broker skips the second, and the module drops the third.
     for id in ["1", "1", "2"] {
-        post(broker, "events/records", id, "once welcome").await;
+        post_with(broker, "events/records", "id", id, "once welcome").await;
     }
     for flags in ["", " --key a --partition 0"] {
-        broker.run(&format!("produce events x --idempotency-key 1{flags}")).await.ok();
+        broker.run(&format!("produce events x --header id=1{flags}")).await.ok();
     }
     let counts = broker.settled("once").await.counts;
     assert_eq!(
@@ -165,7 +173,11 @@ async fn check_rejections(broker: &Broker) {
     broker.run(&format!("topic create routed {WINDOW}")).await.ok();
     let module = guest("scripted").await;
     for (world, flags, expected) in [
-        (World::Consumer, "--on events --on four --idempotency key", "must be co-partitioned"),
+        (
+            World::Consumer,
+            "--on events --on four --idempotency key --idempotency-keys shared",
+            "must be co-partitioned",
+        ),
         (World::Router, "--on routed --out four", "a dedupe window and a router"),
     ] {
         broker.try_deploy("rejected", world, &module, flags).await.rejected(1, expected);

@@ -39,7 +39,9 @@ async fn a_key_is_deduplicated_across_kills_until_its_window_expires() {
     assert!(!produce(&broker, "fourth", "a").await.2);
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
     broker.run("topic alter t --dedupe-window off --yes").await.ok();
-    assert!(!produce(&broker, "fifth", "a").await.2);
+    // An explicit key is honored without a window too.
+    assert!(!produce(&broker, "fifth", "d").await.2);
+    assert!(produce(&broker, "sixth", "d").await.2);
     assert_eq!(broker.values("t").await.len(), 5);
     let args = ["topic", "alter", "t", "--dedupe-window", "5m", "--compact"];
     broker.logmill(&args).await.rejected(1, "dedupe-window cannot be combined with compact");

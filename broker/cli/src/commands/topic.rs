@@ -30,7 +30,7 @@ use webhook::WebhookFlag;
 pub(crate) enum Commands {
     /// Create a topic
     #[command(after_help = "Example:\n  logmill topic create orders --partitions 4\n  \
-        logmill topic create clicks --retention-time 7d --retention-bytes 10GiB")]
+        logmill topic create clicks --retention-time 7d --retention-bytes 10GiB --on-unprocessed wait")]
     Create {
         /// Name of the topic
         topic: TopicName,
@@ -57,10 +57,12 @@ pub(crate) enum Commands {
     /// move a key to a different partition, so it needs confirmation if the topic has records, or if a
     /// deployment that reads it keeps state or relies on key order. Groups and subscribers that follow
     /// the topic find new partitions by themselves; a producer uses them once it is reopened.
-    #[command(after_help = "Example:\n  logmill topic alter orders --retention-time 7d --yes\n  \
+    #[command(
+        after_help = "Example:\n  logmill topic alter orders --retention-time 7d --on-unprocessed wait --yes\n  \
         logmill topic alter orders --retention-time unlimited --retention-bytes 10GiB --yes\n  \
         logmill topic alter orders --partitions 8 --yes\n  \
-        logmill topic alter github.events --webhook-secret github:env:GITHUB_SECRET")]
+        logmill topic alter github.events --webhook-secret github:env:GITHUB_SECRET"
+    )]
     Alter {
         /// The topic
         topic: TopicName,
@@ -159,7 +161,7 @@ impl Commands {
                 if !has_settings && partitions.is_none() && webhook_secret.is_none() {
                     return Err(usage(
                         "nothing to change; give --partitions, --retention-time, --retention-bytes, \
-                         --compact, --on-full, --remove-processed, --allow-discards, --dedupe-window, --dedupe-scope, --ttl, --on-expired, \
+                         --compact, --on-full, --on-unprocessed, --remove-processed, --allow-discards, --dedupe-window, --dedupe-scope, --ttl, --on-expired, \
                          --max-record-size, --kafka-setting, --remove-kafka-setting, --route-only, --label, --remove-label, \
                          --webhook-key or --webhook-secret",
                     ));
@@ -176,7 +178,6 @@ impl Commands {
                     webhook_key,
                     ..ops::TopicAlter::new(topic.clone())
                 };
-                let sets_secret = webhook.is_some();
                 let mut changes = vec![alter.into()];
                 if let Some(webhook) = webhook {
                     let set_secret = ops::TopicWebhook {
@@ -190,9 +191,6 @@ impl Commands {
                 ConfirmFlag { yes }.apply(&admin, &changes).await?;
 
                 let topic = admin.topic(topic).await?;
-                if sets_secret {
-                    webhook::warn_without_dedupe_window(&topic);
-                }
                 let partitions = counted(topic.partitions.len() as u64, "partition");
                 let text = format!("altered topic {}, which has {partitions}", topic.name);
                 session.output.show(&topic, text)?;

@@ -197,7 +197,18 @@ pub enum Error {
         /// The partition that the record's key belongs to.
         expected: u32,
     },
-    /// A record has an empty idempotency key, and its topic has a dedupe window.
+    /// A record has an explicit idempotency key but no record key, and is for a shard in which a repetition would not
+    /// look for it.
+    #[error(
+        "record {index} has an idempotency key but no key, so it belongs in partition {expected}: each shard of a spread topic recognizes only its own duplicates; give the record a key, or let a current client choose the partition"
+    )]
+    MisplacedKeylessRecord {
+        /// The index of the record in its batch.
+        index: u32,
+        /// The partition that the record's idempotency key hashes to.
+        expected: u32,
+    },
+    /// A record has an empty idempotency key.
     #[error(
         "record {index} has an empty idempotency-key header; set a unique key, or omit the header"
     )]

@@ -215,6 +215,12 @@ impl PartitionId {
         Self::keys_of(DeploymentId(topic.0.checked_sub(TopicId::FIRST_USER)?))
     }
 
+    /// Returns the partition of `_claims` that holds the explicit idempotency keys of a topic, or
+    /// `None` for an internal topic. It has the same number as the topic's partition of `_keys`.
+    pub fn claims_of_topic(topic: TopicId) -> Option<Self> {
+        Self::claims_of(DeploymentId(topic.0.checked_sub(TopicId::FIRST_USER)?))
+    }
+
     /// Returns the ID of partition `index` of `topic`.
     pub const fn new(topic: TopicId, index: u32) -> Self {
         Self { topic, index }

@@ -9,6 +9,7 @@
 mod catalog;
 mod contents;
 mod erasure_scope;
+mod key_periods;
 mod layout;
 mod segments;
 mod tokens;

@@ -52,6 +52,10 @@ pub struct BatchKeys {
     /// For each record that has an idempotency key, its index in the batch and the key's
     /// fingerprint (a 128-bit hash), by ascending index.
     pub keys: Vec<(u32, u128)>,
+    /// If the keys are explicit, [how long](crate::internal::TopicRecord::explicit_key_ms) an earlier
+    /// record makes them duplicates, in milliseconds. With `None`, only a dedupe window compares
+    /// them.
+    pub explicit_ms: Option<u64>,
 }
 
 /// The position of a record in a commit that has no offsets yet.

@@ -33,6 +33,25 @@ const STANDARD_KEY_BYTES_MIN: usize = 16;
 const SECRET_BYTES_MAX: usize = 1024;
 
 impl WebhookScheme {
+    /// Returns how long after a delivery the provider may send it again, by itself or at a user's
+    /// request, in milliseconds. It is the provider's documented period, raised to the next day.
+    pub const fn resend_ms(self) -> u64 {
+        let days = match self {
+            // It retries for 4 hours.
+            Self::Shopify => 1,
+            // It retries for 24 hours if the app has enabled delayed events.
+            Self::Slack => 2,
+            // GitHub offers a redelivery for 3 days. The schedule that Standard Webhooks suggests
+            // ends after 76 hours. That of Svix ends after 28, but each sender can change it.
+            Self::GitHub | Self::Standard | Self::Svix => 4,
+            // It lists the deliveries of 7 days, and can resend each.
+            Self::GitLab => 8,
+            // It retries for 3 days, and `stripe events resend` works for 30.
+            Self::Stripe => 31,
+        };
+        days * 24 * 3_600_000
+    }
+
     /// Derives the key that verifies signatures from a secret, in the form in which the sender
     /// displays it.
     ///

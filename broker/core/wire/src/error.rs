@@ -82,6 +82,7 @@ impl From<ModelError> for Fault {
             ModelError::EmptyIdempotencyKey { index }
             | ModelError::MissingRecordKey { index }
             | ModelError::MisplacedRecord { index, .. }
+            | ModelError::MisplacedKeylessRecord { index, .. }
             | ModelError::ControlHeader { index, .. } => (ErrorCode::BadRequest, Some(*index)),
             ModelError::ClusterId(_)
             | ModelError::ModuleDigest(_)

@@ -245,7 +245,7 @@ async fn a_batch_with_an_empty_key_is_rejected_with_the_index_of_the_record() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_topic_without_a_dedupe_window_stores_duplicates() {
+async fn a_topic_without_a_dedupe_window_stores_duplicates_whose_keys_are_not_explicit() {
     let storage = FaultyStorage::new();
     let modules = tempfile::tempdir().unwrap();
     let mock_clock = MockClock::new();
@@ -259,6 +259,63 @@ async fn a_topic_without_a_dedupe_window_stores_duplicates() {
         TopicPolicy { dedupe_window_ms: Some(5), compact: true, ..TopicPolicy::default() };
     let rejected = engine.topics().create(&"u".parse().unwrap(), 1, compact).await;
     assert!(matches!(rejected, Err(Error::Catalog(CatalogError::Invalid(_)))), "{rejected:?}");
+    engine.shutdown().await.unwrap();
+}
+
+/// Sends records with explicit keys, and returns how many of them were duplicates.
+async fn send_explicit(engine: &Engine, keys: &[impl AsRef<str>]) -> Result<usize, Error> {
+    let batch = batch(&Vec::from_iter(keys.iter().map(AsRef::as_ref)));
+    let sent = vec![Produce { has_explicit_keys: true, ..Produce::new(0, batch) }];
+    Ok(engine.topics().produce_all(&topic(), sent).await?.await?[0].duplicates.len())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn explicit_keys_last_a_day_across_power_cuts_whether_or_not_a_page_was_due() {
+    const DAY_MS: u64 = 24 * 3_600_000;
+    for count in [3, 20_000] {
+        let storage = FaultyStorage::new();
+        let modules = tempfile::tempdir().unwrap();
+        let mock_clock = MockClock::new();
+        let mut engine = open(&storage, &modules, &mock_clock).await;
+        engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
+        let keys = Vec::from_iter((0..count).map(|number| format!("key-{number}")));
+        for part in keys.chunks(1000) {
+            assert_eq!(send_explicit(&engine, part).await.unwrap(), 0);
+        }
+        // Other writes neither are duplicates nor take a key.
+        assert_eq!(send(&engine, 0, &["key-0", "other"]).await.duplicates, []);
+        engine.topics().delete_records(&topic(), 0, None).await.unwrap();
+        mock_clock.advance(DAY_MS - 1);
+        for round in 0..2 {
+            drop(engine);
+            storage.power_cut(round);
+            engine = open(&storage, &modules, &mock_clock).await;
+            for part in keys.chunks(1000) {
+                assert_eq!(send_explicit(&engine, part).await.unwrap(), part.len());
+            }
+        }
+        assert_eq!(send_explicit(&engine, &["other"]).await.unwrap(), 0);
+        mock_clock.advance(1);
+        assert_eq!(send_explicit(&engine, &["key-0", "other"]).await.unwrap(), 1);
+        engine.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_budget_rejects_new_explicit_keys_and_forgets_none() {
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
+    let mock_clock = MockClock::new();
+    let engine = open_with(&storage, &modules, &mock_clock, Budgets::new(|_| 35_000)).await;
+    engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
+    let keys = Vec::from_iter((0..1010).map(|number| format!("key-{number}")));
+    let (stored, beyond) = keys.split_at(990);
+    assert_eq!(send_explicit(&engine, stored).await.unwrap(), 0);
+    let rejected = send_explicit(&engine, beyond).await;
+    assert!(matches!(rejected, Err(Error::State(StateError::Rejected(Rejection::TooManyKeys)))));
+    assert_eq!(send_explicit(&engine, stored).await.unwrap(), 990);
+    assert_eq!(send_explicit(&engine, &[""]).await.unwrap(), 0, "it has no key");
+    assert_eq!(values(&engine, &topic(), 0).await.len(), 991);
     engine.shutdown().await.unwrap();
 }
 

@@ -19,6 +19,7 @@
 mod copies;
 pub mod deadline;
 mod fan_out;
+mod missing_dlqs;
 pub mod order;
 mod planned;
 pub(crate) mod queue_policies;
@@ -26,14 +27,16 @@ pub mod route_only;
 pub mod table;
 pub mod wait;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use logmill_catalog::Catalog;
 use logmill_matching::bindings::NoRoute;
+use logmill_model::Timestamp;
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{
-    DuplicateRecord, IdempotencyScope, PartitionId, PlainBatch, QueuePolicyParser, RecordBatch,
-    RecordIndex,
+    DeploymentName, DuplicateRecord, IdempotencyScope, PartitionId, PlainBatch, QueuePolicyParser,
+    RecordBatch,
 };
 use logmill_state::database::Database;
 use logmill_state::fingerprints;
@@ -47,9 +50,11 @@ use crate::CatalogError;
 use crate::limits::INLINE_RECORDS_MAX;
 use crate::modules::pool::Pool;
 use crate::{Error, StateError};
-use copies::Copier;
 pub(crate) use copies::report_undelivered;
+use copies::{Copier, NotCopied};
+pub use copies::{RedriveLetter, RedriveResult};
 pub use fan_out::FanOut;
+use missing_dlqs::MissingDlqs;
 use order::InputOrder;
 use route_only::{Copied, Reach};
 use table::RoutingTable;
@@ -64,6 +69,7 @@ pub struct Rules {
     table: RwLock<Arc<RoutingTable>>,
     /// Held while a table is built, so that each is built once.
     building: Mutex<()>,
+    missing_dlqs: MissingDlqs,
 }
 
 /// The treatment of a record that a binding fails on, or that a topic's policy for unrouted records
@@ -96,7 +102,8 @@ impl Rules {
     ) -> Arc<Self> {
         let empty = RoutingTable::new(db.quarantine.everything(), policy_parser);
         let table = RwLock::new(Arc::new(empty.updated(db.views.catalog())));
-        Arc::new(Self { db: Arc::clone(db), pool, table, building: Mutex::default() })
+        let missing_dlqs = MissingDlqs::new();
+        Arc::new(Self { db: Arc::clone(db), pool, table, building: Mutex::default(), missing_dlqs })
     }
 
     /// Returns the routing table of the durable catalog. The first call after a change of the
@@ -148,13 +155,12 @@ impl Rules {
         appends: &mut Vec<Append>,
         on_failure: OnFailure,
     ) -> Result<(Option<OwnedSemaphorePermit>, Reach), Error> {
-        self.apply_in_order(table, appends, on_failure, InputOrder::default(), Vec::new()).await
+        self.apply_in_order(table, appends, on_failure, InputOrder::default()).await
     }
 
     /// Applies the rules as [`apply`](Self::apply) does, to produced batches that are followed by
     /// the outputs of routers. Only the produced batches keep their indexes in `appends`. `order`
-    /// is the order in which the producer gave its records, and `delayed` lists the records for
-    /// which a router has delayed an output.
+    /// is the order in which the producer gave its records.
     ///
     /// # Errors
     /// Fails as [`apply`](Self::apply) does.
@@ -164,7 +170,6 @@ impl Rules {
         appends: &mut Vec<Append>,
         on_failure: OnFailure,
         order: InputOrder,
-        delayed: Vec<RecordIndex>,
     ) -> Result<(Option<OwnedSemaphorePermit>, Reach), Error> {
         for append in &*appends {
             if let Some(topic) = table.catalog.topic_name(append.partition.topic) {
@@ -176,7 +181,7 @@ impl Rules {
         add_keys(table, appends).await?;
         let AddedCopies { permit, originals, copied } =
             self.add_copies(table, appends, on_failure, order).await?;
-        let reach = Reach::new(&table.catalog, &appends[..originals], delayed, copied);
+        let reach = Reach::new(&table.catalog, &appends[..originals], copied);
 
         route_only::omit_records(&table.catalog, appends);
         for append in appends {
@@ -206,38 +211,97 @@ impl Rules {
         table: &Arc<RoutingTable>,
         appends: &mut Vec<Append>,
         on_failure: OnFailure,
-        order: InputOrder,
+        mut order: InputOrder,
     ) -> Result<AddedCopies, Error> {
-        let Some((name, permits)) = table.first_binding(appends)? else {
-            return Ok(AddedCopies { permit: None, originals: appends.len(), copied: Vec::new() });
-        };
-        let permit = Arc::clone(permits).acquire_owned().await;
-        let permit = permit.map_err(|_| StateError::ShuttingDown)?;
+        let mut table = Cow::Borrowed(table);
+        // Each further round follows a binding's getting its dead-letter topic, which happens once.
+        loop {
+            let Some((name, permits)) = table.first_binding(appends)? else {
+                let originals = appends.len();
+                return Ok(AddedCopies { permit: None, originals, copied: Vec::new() });
+            };
+            let permit = Arc::clone(permits).acquire_owned().await;
+            let permit = permit.map_err(|_| StateError::ShuttingDown)?;
 
-        let count = copies::move_merged_last(table, appends, &order);
-        let mut all = std::mem::take(appends);
-        let shared = Arc::clone(table);
-        let copy = move || -> Result<(Vec<Append>, Vec<Copied>), Error> {
-            let (copies, copied) = Copier::copy_all(&shared, &all, count, &order, on_failure)?;
-            let mut copies = copies.into_appends(&shared.catalog);
-            shared.tie_to_queues(&all, &mut copies);
-            let merged = all.split_off(count);
-            for copy in &mut copies {
-                // Copies that are merged with a router's outputs must not be omitted when a queue
-                // is deleted, since the outputs are not.
-                if merged.iter().any(|outputs| outputs.partition == copy.partition) {
-                    copy.ends_with_queue = None;
+            let count = copies::move_merged_last(&table, appends, &order);
+            let mut all = std::mem::take(appends);
+            let (shared, now) = (Arc::clone(&table), self.db.clock.now());
+            let copy = move || {
+                let copied = append_copies(&shared, &mut all, count, &order, on_failure, now);
+                (all, order, copied)
+            };
+            let copied;
+            (*appends, order, copied) = self.pool.run(Some(name.clone()), copy).await?;
+            match copied {
+                Ok(copied) => {
+                    add_keys(&table, &mut appends[count..]).await?;
+                    return Ok(AddedCopies { permit: Some(permit), originals: count, copied });
                 }
+                Err(NotCopied::NeedsDlq(binding)) => {
+                    drop(permit);
+                    table = Cow::Owned(Box::pin(self.add_dlq(binding)).await?);
+                }
+                Err(NotCopied::Failed(error)) => return Err(error),
             }
-            all.extend(copies);
-            Ok((all, copied))
-        };
-
-        let (all, copied) = self.pool.run(Some(name.clone()), copy).await??;
-        *appends = all;
-        add_keys(table, &mut appends[count..]).await?;
-        Ok(AddedCopies { permit: Some(permit), originals: count, copied })
+        }
     }
+
+    /// Evaluates the current conditions of `binding` for some of its dead letters. Returns the
+    /// appends of their copies, and a result for each of them.
+    ///
+    /// # Errors
+    /// Fails as [`apply`](Self::apply) does, but rejects no record.
+    pub async fn redrive(
+        &self,
+        binding: &DeploymentName,
+        letters: Arc<[RedriveLetter]>,
+    ) -> Result<(Vec<Append>, Vec<RedriveResult>), Error> {
+        self.db.peers.require_current()?;
+        let mut table = self.table();
+        loop {
+            let (shared, name, letters) =
+                (Arc::clone(&table), binding.clone(), Arc::clone(&letters));
+            let now = self.db.clock.now();
+            let copy = move || Copier::redrive_all(&shared, &name, &letters, now);
+            match self.pool.run(Some(binding.clone()), copy).await? {
+                Ok((mut appends, results)) => {
+                    add_keys(&table, &mut appends).await?;
+                    for append in &mut appends {
+                        append.awaits_routing =
+                            table.catalog.is_routed_on_arrival(append.partition);
+                    }
+                    return Ok((appends, results));
+                }
+                Err(NotCopied::NeedsDlq(other)) => table = self.add_dlq(other).await?,
+                Err(NotCopied::Failed(error)) => return Err(error),
+            }
+        }
+    }
+}
+
+/// Replaces the appends in `all` after the first `count`, which are merged with the copies, by the
+/// copies of all their records. Changes nothing if it fails.
+fn append_copies(
+    table: &RoutingTable,
+    all: &mut Vec<Append>,
+    count: usize,
+    order: &InputOrder,
+    on_failure: OnFailure,
+    now: Timestamp,
+) -> Result<Vec<Copied>, NotCopied> {
+    let (copies, copied) = Copier::copy_all(table, all, count, order, on_failure, now)?;
+    let mut copies = copies.into_appends(&table.catalog);
+    table.tie_to_queues(all, &mut copies);
+    let merged = all.split_off(count);
+    for copy in &mut copies {
+        // Copies that are merged with a router's outputs must not be omitted when a queue is
+        // deleted, since the outputs are not.
+        if merged.iter().any(|outputs| outputs.partition == copy.partition) {
+            copy.ends_with_queue = None;
+        }
+    }
+    all.extend(copies);
+    Ok(copied)
 }
 
 /// Converts an error of [`Rules::apply`] to the rejection of a deployment's commit.
@@ -287,7 +351,7 @@ pub async fn with_records<T: Send + 'static>(
     Ok(logmill_task::blocking_if(!is_small, inspect).await.map_err(StateError::from)??)
 }
 
-/// Adds the records of a commit that dedupe windows have dropped to the metric of duplicates.
+/// Adds the records of a commit that were dropped as duplicates to their metric.
 pub fn count_duplicates(duplicates: &[(usize, DuplicateRecord)]) {
     if !duplicates.is_empty() {
         metrics::counter!("logmill_duplicate_records_total").increment(duplicates.len() as u64);

@@ -31,8 +31,7 @@ use logmill_engine::{
 };
 use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::{
-    DeploymentName, Offset, PartitionId, PrivateName, Record, RecordBatch, Right, ShardId,
-    Timestamp, TopicName,
+    DeploymentName, Offset, PartitionId, PrivateName, Record, Right, ShardId, Timestamp, TopicName,
 };
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use tokio::time::timeout;
@@ -245,13 +244,15 @@ impl TopicWriter {
         is_sole.then(|| self.topic.clone())
     }
 
-    /// Validates a client's batch in the native format against its checksum `crc`.
+    /// Validates a client's batch in the native format against its checksum `crc`, and returns it as
+    /// a batch for `partition` whose idempotency keys are explicit.
     ///
     /// # Errors
     /// The checksum is wrong, the batch is malformed, or a record is too large or has a reserved
     /// header.
-    pub async fn validate(&self, batch: Bytes, crc: u32) -> Result<RecordBatch> {
-        self.cx.service().validator.check(batch, crc).await
+    pub async fn validate(&self, partition: u32, batch: Bytes, crc: u32) -> Result<Produce> {
+        let (batch, has_explicit_keys) = self.cx.service().validator.check(batch, crc).await?;
+        Ok(Produce { has_explicit_keys, ..Produce::new(partition, batch) })
     }
 
     /// Appends batches that the client has assigned to partitions of one local shard, in one
@@ -304,6 +305,8 @@ impl TopicWriter {
     /// order in the log is fixed, and the returned future resolves when they are durable. Records
     /// that were sent to the owner of another shard are durable when this returns.
     ///
+    /// Records with explicit idempotency keys [take one commit per shard](Self::write_to_owners).
+    ///
     /// # Errors
     /// As [`append`](Self::append); not owner or unknown if another shard does not respond; topic
     /// full or unavailable while forwarding to one of the shards fails.
@@ -316,8 +319,50 @@ impl TopicWriter {
                 batches.keep_input_order();
             }
             let route = self.choose_route(&batches.request, order);
+            if matches!(route, WriteRoute::Local(Proposal::Forwarded { .. }))
+                && batches.request.batches.iter().any(|produce| produce.has_explicit_keys)
+                && let Some(topic) = self.record()
+                && topic.policy.dedupe_window_ms.is_none()
+            {
+                return Ok(already_stored(Box::pin(self.write_to_owners(&topic, batches)).await?));
+            }
             self.write_via(route, batches).await
         })
+    }
+
+    /// Stores records with explicit keys in one commit per shard, and waits until they are durable.
+    /// They cannot pass the forwarding queues, because only a dedupe window compares keys on arrival.
+    ///
+    /// # Errors
+    /// Unknown if one shard has stored records and another has failed, so that any other error still
+    /// means that nothing was stored.
+    async fn write_to_owners(&self, topic: &TopicRecord, batches: Batches) -> Result<Stored> {
+        for records in batches.iter().filter_map(logmill_model::RecordBatch::plain) {
+            records.check_values(topic.policy.value_bytes_max())?;
+        }
+
+        let mut published = Vec::new();
+        let mut faults = Vec::new();
+        for (indexes, result) in self.write_by_shard(batches).await {
+            match result {
+                Ok(positions) => published.extend(indexes.into_iter().zip(positions)),
+                Err(fault) => faults.push(fault),
+            }
+        }
+
+        let Some(fault) = faults.into_iter().max_by_key(|fault| fault.code == ErrorCode::Unknown)
+        else {
+            published.sort_unstable_by_key(|(index, _)| *index);
+            return Ok(Stored::At(published.into_iter().map(|(_, record)| record).collect()));
+        };
+        if published.iter().all(|(_, record)| record.append_ts.is_none()) {
+            return Err(fault);
+        }
+        let text = format!(
+            "only the records for some shards were stored; repeat the request, which stores no record with an idempotency key twice. Another shard has failed: {}",
+            fault.text
+        );
+        Err(Fault::new(ErrorCode::Unknown, text))
     }
 
     /// Stores records in one commit per shard, and waits until they are durable. Returns for each

@@ -90,7 +90,7 @@ const REFUSAL_REASON: Label = Label::new(
 const RESULT: Label = Label::new("result", "`ok`, or the name of an error code.");
 const SKIP_REASON: Label = Label::new(
     "reason",
-    "`hops`, `output-limit`, `deadline`, `unrouted`, `missing-queue`, `queue-policy` or `message-size`.",
+    "`hops`, `output-limit`, `deadline`, `undecidable`, `unrouted`, `missing-queue`, `queue-policy` or `message-size`.",
 );
 const STORE_KIND: Label = Label::new(
     "kind",
@@ -182,13 +182,15 @@ catalog! {
         TRANSACTIONAL_ID_BYTES = "logmill_transactional_id_bytes", Gauge, "bytes", [],
             "Memory of Kafka's transactional IDs. At 1/8 of client_memory, new IDs evict idle ones.";
         DUPLICATE_RECORDS = "logmill_duplicate_records_total", Counter, "records", [],
-            "Records that the dedupe window of a topic dropped.";
+            "Records that a topic dropped, because it already had their idempotency key.";
         SKIPPED_COPIES = "logmill_skipped_copies_total", Counter, "records", [SKIP_REASON],
             "Records stored without some of the copies that bindings would make, by reason.";
         UNROUTED_RECORDS = "logmill_unrouted_records_total", Counter, "records", [],
             "Records of route-only topics, and failed records that queues route, that reached no storing topic.";
         DELAYED_DELIVERED = "logmill_delayed_delivered_total", Counter, "records", [],
             "Delayed records delivered to their topics.";
+        CRON_SKIPS = "logmill_cron_skips_total", Counter, "skips", [],
+            "Times that a cron entry skipped one or more missed runs.";
         GROUP_LAG = "logmill_group_lag_records", Gauge, "records", [GROUP, TOPIC],
             "Records after a group's committed offsets, by topic.";
     }
@@ -219,6 +221,14 @@ catalog! {
             "How far the lowest watermark of a stream module with event time is behind the broker's clock.";
         TIMER_LAG = "logmill_deployment_timer_lag_seconds", Gauge, "seconds", [DEPLOYMENT],
             "How far the clocks of a stream module have passed the earliest timer that has not fired yet.";
+        STALLED_LANES = "logmill_deployment_stalled_lanes", Gauge, "lanes", [DEPLOYMENT],
+            "Lanes of a stream module whose watermark is held: by a partition that has had no records, or none for 15 minutes while timers wait, or by an upstream module.";
+        LOST_PARTITIONS = "logmill_deployment_lost_partitions", Gauge, "partitions", [DEPLOYMENT],
+            "Partitions in which retention has removed unprocessed records. One counts until its module is resumed, or for a day after its queue or webhook has skipped them.";
+        HELD_RECORDS = "logmill_deployment_held_records", Gauge, "records", [DEPLOYMENT],
+            "Records that topics keep beyond their retention limits, because they wait for the deployment.";
+        FULL_PARTITIONS = "logmill_deployment_full_partitions", Gauge, "partitions", [DEPLOYMENT],
+            "Partitions that reject producers, because the records that the deployment has not processed have reached the size limit.";
         PARKED = "logmill_deployment_parked_records", Gauge, "records", [DEPLOYMENT],
             "Records that await a retry or the result of an HTTP call, or are blocked by one that does.";
         WAITING_REQUESTS = "logmill_deployment_waiting_requests", Gauge, "requests", [DEPLOYMENT],
@@ -248,7 +258,7 @@ catalog! {
         LANE_COMMIT_SECONDS = "logmill_lane_commit_seconds", Histogram, "seconds", [DEPLOYMENT],
             "Time from the end of a run to its commit.";
         EXPRESSION_FAILURES = "logmill_expression_failures_total", Counter, "failures", [DEPLOYMENT],
-            "Failed evaluations of an expression, by deployment.";
+            "Records that lack a field of an expression, or for which it cannot be decided, by deployment.";
     }
     "Cluster" {
         LIVE_BROKERS = "logmill_cluster_live_brokers", Gauge, "brokers", [],

@@ -48,7 +48,8 @@ pub struct Append {
     pub producer: Option<ProducerStamp>,
     /// How many hops the records have taken, through modules, bindings or dead-lettering.
     pub hops: u8,
-    /// The idempotency keys of the batch's records, if the topic has a dedupe window.
+    /// The idempotency keys of the batch's records, if they are explicit or the topic has a dedupe
+    /// window.
     pub keys: Option<BatchKeys>,
     /// For a batch of a router's outputs or a binding's copies, the records in earlier appends of
     /// the commit that they were made from. It is set if those records may turn out to be
@@ -85,6 +86,21 @@ pub struct Append {
     /// write](crate::commit::deferred). The append's `batch` then only spans their offsets, and
     /// another append of the commit stores their originals in `_copies`.
     pub deferred: Option<Vec<CopyRun>>,
+    /// The dead letters in the batch that bindings have made of records of the same commit. The
+    /// sequencer writes the offsets of those records into them.
+    pub unlocated: Vec<UnlocatedLetter>,
+}
+
+/// Links a dead letter to its record, which is in an earlier append of the same commit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnlocatedLetter {
+    /// The index of the dead letter in its batch.
+    pub letter: u32,
+    /// By how many appends the record precedes the dead letter. Unlike an index, this stays valid
+    /// when commits are joined.
+    pub appends_before: usize,
+    /// The index of the record in its batch.
+    pub record: u32,
 }
 
 /// Determines what happens to an append if a queue on its topic has reached the length at which it
@@ -121,6 +137,7 @@ impl Append {
             origin: None,
             transaction: None,
             deferred: None,
+            unlocated: Vec::new(),
         }
     }
 }
@@ -280,10 +297,10 @@ pub enum Rejection {
         /// record.
         duplicates: Vec<(usize, DuplicateRecord)>,
     },
-    /// A dedupe window has no room for the commit's new idempotency keys, because it has used up
-    /// its share of the [memory budget](crate::budget).
+    /// A topic has no room for the commit's new idempotency keys, because it has used up its
+    /// share of the [memory budget](crate::budget).
     #[error(
-        "the dedupe window has no memory for more idempotency keys; try again when some have expired, or ask an operator to raise key_memory (see `logmill status`)"
+        "the topic has no memory for more idempotency keys; try again when some have expired, or ask an operator to raise key_memory or to set a short dedupe-window (see `logmill status`)"
     )]
     TooManyKeys,
     /// An idempotent producer has resent a batch that was appended so long ago that its offsets are

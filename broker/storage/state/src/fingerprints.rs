@@ -51,7 +51,7 @@ pub fn from_batch(records: PlainBatch, scope: IdempotencyScope) -> BatchKeys {
     let keys = keys(&records).filter(|(_, key)| Idempotency::is_key(key));
     let keys =
         keys.map(|(record, key)| (record.offset_delta, in_scope(scope, record.key, key))).collect();
-    BatchKeys { records, keys }
+    BatchKeys { records, keys, explicit_ms: None }
 }
 
 /// Checks that a topic can detect the duplicates of every record in a client's batch for
@@ -75,6 +75,28 @@ pub fn check(records: &PlainBatch, topic: &TopicRecord, partition: u32) -> Resul
             {
                 return Err(Error::MisplacedRecord { index, expected });
             }
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a repetition of each record with an explicit key, in a client's batch for
+/// `partition`, would reach the same shard. A record key or its producer's choice determines the
+/// partition of a record. Without one, clients take turns, so the idempotency key must decide.
+///
+/// # Errors
+/// If a record without a record key is not in the shard that its idempotency key hashes to.
+pub fn check_shard(records: &PlainBatch, topic: &TopicRecord, partition: u32) -> Result<(), Error> {
+    if !topic.is_spread() {
+        return Ok(());
+    }
+    for (record, key) in keys(records).filter(|(record, _)| record.key.is_none()) {
+        let expected = partition_of_key(key, topic.partitions);
+        // A producer may not know yet that partitions were added.
+        if topic.layout.shard_of(partition) != topic.layout.shard_of(expected)
+            && !topic.has_placed(key, partition)
+        {
+            return Err(Error::MisplacedKeylessRecord { index: record.offset_delta, expected });
         }
     }
     Ok(())

@@ -1,12 +1,14 @@
-//! The idempotency keys in memory: those within the dedupe window of each topic, and the *claims*
-//! of each consumer, which are the keys of the records that it has processed.
+//! The idempotency keys in memory: the recent ones of each topic, and the *claims* of each
+//! consumer, which are the keys of the records that it has processed.
 //!
 //! Each such topic or consumer is an *owner*, and has a [`KeyWindow`], into which only the
 //! sequencer inserts. A key is *taken* until the length of the window has passed since its commit.
 //! **No key is forgotten early:** at the limit of the [memory budget](crate::budget), new keys are
 //! rejected or wait. Only a repair may [release](StoredKey::release) a claim.
 //!
-//! A key becomes durable with its *source*: the topic's record, or the lane's append to `_claims`.
+//! A key becomes durable with its *source*. In a topic with a dedupe window, that is the record
+//! itself. Otherwise it is an append to `_claims`, by a consumer's lane or, for the explicit keys of
+//! a topic, by the sequencer.
 //! Reading a day of those at startup would take hours, so the sequencer also *saves* the keys to
 //! the internal topic `_keys`, in large records called *pages*. Recovery reads the pages, and then
 //! only the sources after the last one.
@@ -59,18 +61,26 @@ impl Keys {
         self.windows.read().get(&pages).cloned()
     }
 
-    /// Opens, resizes or closes the window of a topic or deployment, so that it matches the owner's
-    /// settings in `catalog`. Returns the window, if the owner is in the catalog and has one.
-    pub(crate) fn follow(&self, catalog: &Catalog, owner: ResourceName) -> Option<Arc<KeyWindow>> {
+    /// Applies a change of the settings of a topic or deployment in `catalog` to its window. A topic
+    /// without a dedupe window gets one only with its first explicit key, since most never need it.
+    pub(crate) fn follow(&self, catalog: &Catalog, owner: ResourceName) {
+        if let ResourceName::Topic(name) = &owner
+            && let Some(topic) = catalog.topic(name)
+            && topic.policy.dedupe_window_ms.is_none()
+            && self.fed_by(PartitionId::new(topic.id, 0)).is_none()
+        {
+            return;
+        }
+        self.open(catalog, owner);
+    }
+
+    /// Opens or resizes the window of a topic or deployment, so that it matches the owner's settings
+    /// in `catalog`. Returns the window, if the owner is in the catalog and can have one.
+    pub(crate) fn open(&self, catalog: &Catalog, owner: ResourceName) -> Option<Arc<KeyWindow>> {
         let (pages, window_ms) = match &owner {
             ResourceName::Topic(name) => {
                 let topic = catalog.topic(name)?;
-                let pages = PartitionId::keys_of_topic(topic.id)?;
-                if topic.policy.dedupe_window_ms.is_none() {
-                    self.close(pages);
-                    return None;
-                }
-                (pages, topic.policy.dedupe_window_ms)
+                (PartitionId::keys_of_topic(topic.id)?, Some(topic.keys_kept_ms()))
             }
             ResourceName::Deployment(name) => {
                 let mut partitions = catalog.deployment(name)?.partition_ids();
@@ -180,19 +190,23 @@ impl KeyWindow {
     }
 
     /// Looks up several keys, faster than one by one. Returns for each the record that has taken
-    /// it; `None` if it is free at `now`.
+    /// it less than `period_ms` before `now`, if any has.
     pub(crate) fn get_all(
         &self,
         keys: impl Iterator<Item = Fingerprint>,
+        period_ms: u64,
         now: Timestamp,
     ) -> Vec<Option<RecordPosition>> {
+        let is_recent = |key: &StoredKey| key.time.ms_until(now) < period_ms;
         let table = &self.state.lock().table;
         let keys = Vec::from_iter(keys);
         let mut found = Vec::with_capacity(keys.len());
         // Prefetch in groups: the addresses of a whole batch would not fit in the CPU's TLB.
         for group in keys.chunks(PREFETCH_BUCKETS) {
             table.prefetch(group.iter().copied());
-            found.extend(group.iter().map(|key| Some(table.get(*key, now)?.record)));
+            found.extend(
+                group.iter().map(|key| Some(table.get(*key, now).filter(is_recent)?.record)),
+            );
         }
         found
     }

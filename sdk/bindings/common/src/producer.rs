@@ -33,7 +33,7 @@ pub struct Outgoing {
     pub key: Option<Bytes>,
     /// The names and values of the headers.
     pub headers: Vec<(String, Bytes)>,
-    /// The key by which the topic's dedupe window recognizes the record.
+    /// The key by which the topic recognizes a repetition of the record.
     pub idempotency_key: Option<String>,
     /// The partition to send to, or `None` to let the producer choose it by the key.
     pub partition: Option<u32>,

@@ -18,7 +18,7 @@ export interface Outgoing {
   /** The record's key. Records with the same key have the same partition, and keep their order. */
   key?: Data;
   headers?: Readonly<Record<string, Data>> | Iterable<readonly [name: string, value: Data]>;
-  /** Within the topic's dedupe window, only the first record with this key is stored. */
+  /** Within 24 hours, or the topic's dedupe window, only the first record with this key is stored. */
   idempotencyKey?: string;
   /** The partition to send to. By default, the producer chooses it by the key. */
   partition?: number;

@@ -141,7 +141,7 @@ async fn a_record_whose_redrive_was_a_duplicate_never_takes_effect() {
     let broker = fixed_after(&[("0 reject", "0", "a"), ("1 reject", "0", "a")]).await;
     let broker = half_an_hour_later(broker).await;
     broker.run("queue create shipping --on out").await.ok();
-    broker.run("dlq redrive r").await.ok();
+    broker.run("dlq redrive r --accept probable-duplicates").await.ok();
     broker.described("r", |found| found.counts.duplicates == 1).await;
     broker.assert_needs_no_repair("r").await;
 }
@@ -163,6 +163,8 @@ async fn deploy_claiming(broker: &Broker, flags: &str) {
     let config = "--config tag=t --config state=1 --config claims=1";
     let flags = format!("--on in --out out {config} {flags}");
     broker.deploy("r", World::Consumer, &guest("simulated").await, &flags).await;
+    // The topic stores each record, since their record keys differ.
+    broker.run("topic alter in --dedupe-scope key").await.ok();
     broker.settled("r").await;
 }
 

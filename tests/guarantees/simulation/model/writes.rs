@@ -93,6 +93,7 @@ impl Model {
         if !writes.iter().any(|write| write.is_unknown && is_stored(write)) {
             writes.retain(|write| !write.is_unknown);
         }
+        writes.retain(|write| !self.may_repeat_explicit_key(write) || is_stored(write));
         // A copy is found by its commit, so copies are claimed before records that only look the same.
         writes.sort_by_key(|write| write.topic);
         let mut accounts = Accounts { unexplained: appended, ..Accounts::default() };
@@ -103,6 +104,16 @@ impl Model {
         let unexplained = accounts.unexplained.first();
         ensure!(unexplained.is_none(), "each record has exactly one cause", "{unexplained:?}");
         Ok(())
+    }
+
+    /// Whether a topic without a dedupe window may drop a delayed record, because it remembers its
+    /// key. The other records of clients are produced as by a gateway, whose keys are not explicit.
+    fn may_repeat_explicit_key(&self, write: &Write) -> bool {
+        let topic = &self.topics[write.topic];
+        let is_seen = |key| self.layout.route_only[write.topic] || topic.keys.contains_key(&key);
+        write.cause == Cause::Delayed
+            && !topic.policy.dedupe
+            && write.content.identity(self.layout).is_some_and(is_seen)
     }
 
     /// Checks that dedupe windows have dropped all duplicates, and nothing else.

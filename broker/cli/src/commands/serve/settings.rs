@@ -166,7 +166,7 @@ pub(super) struct Flags {
     /// Memory for the state of all modules; the rest is read from disk [default: 1/32 of the memory, up to 2GiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     state_cache_bytes: Option<u64>,
-    /// Memory for the keys of dedupe windows and for claims, at 28 bytes each [default: 1/4 of the memory]
+    /// Memory for the idempotency keys of topics and for claims, at 28 bytes each [default: 1/4 of the memory]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     key_memory: Option<u64>,
     /// Memory for tracking leased, parked and delayed records [default: 1/16 of the memory]

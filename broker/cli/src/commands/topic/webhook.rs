@@ -6,9 +6,8 @@ use std::str::FromStr;
 
 use logmill_build::values::{InvalidValue, SecretSource, parse_webhook_secret};
 use logmill_model::{Secret, WebhookScheme};
-use logmill_wire::TopicDescription;
 
-use crate::{secret_source, terminal};
+use crate::secret_source;
 
 /// The value of `--webhook-secret`: the signature scheme, and where to read the secret. `None`
 /// removes the secret.
@@ -31,17 +30,6 @@ impl WebhookFlag {
         let secret = Secret::new(secret_source::read(&source, "the webhook sender")?);
         scheme.key(&secret)?;
         Ok(Some((scheme, secret)))
-    }
-}
-
-/// Warns if a topic accepts webhooks but has no dedupe window, and so would store a sender's
-/// retries as duplicates.
-pub(super) fn warn_without_dedupe_window(topic: &TopicDescription) {
-    if topic.webhook.is_some() && topic.policy.dedupe_window_ms.is_none() {
-        let name = &topic.name;
-        terminal::note(&format!(
-            "topic {name} has no dedupe window, so it stores a retried delivery again; set one with `logmill topic alter {name} --dedupe-window 3d`"
-        ));
     }
 }
 

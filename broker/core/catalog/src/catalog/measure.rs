@@ -37,9 +37,23 @@ pub enum TopicMeasure {
         time_ms: Option<u64>,
         /// The limit on the size of a partition, in bytes, or `None` for no limit.
         bytes: Option<u64>,
+        /// Whether the limits spare the records that a deployment has not processed.
+        waits: bool,
+    },
+    /// The first offset of a partition that these retention limits would keep now, if they waited
+    /// for no deployment.
+    FirstKept {
+        /// The number of the partition.
+        partition: u32,
+        /// The limit on the age of records, in milliseconds, or `None` for no limit.
+        time_ms: Option<u64>,
+        /// The limit on the size of the partition, in bytes, or `None` for no limit.
+        bytes: Option<u64>,
     },
     /// The number of transactional Kafka producers that have recently written to the topic.
     TransactionalProducers,
+    /// The number of shards that remember explicit idempotency keys of the topic.
+    WithExplicitKeys,
 }
 
 /// A quantity of a deployment.

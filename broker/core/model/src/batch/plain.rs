@@ -28,10 +28,13 @@ impl PlainBatch {
     /// and no header is reserved or has an invalid control value. The limit on values depends on
     /// the topic; [`check_values`](Self::check_values) applies it.
     ///
+    /// Returns whether any record has an idempotency key, so that a batch without any is not
+    /// searched for them again.
+    ///
     /// # Errors
     /// [`Error::Batch`], [`Error::MetadataTooLarge`], [`Error::TooManyHeaders`],
     /// [`Error::ReservedHeader`] or [`Error::ControlHeader`], for the first violation.
-    pub fn check_produced(&self) -> Result<(), Error> {
+    pub fn check_produced(&self) -> Result<bool, Error> {
         if self.record_count == 0 {
             return Err(malformed("it has no records"));
         }
@@ -39,6 +42,7 @@ impl PlainBatch {
             return Err(malformed("the last offset delta must be the record count minus one"));
         }
 
+        let mut has_keys = false;
         for record in self.iter() {
             let index = record.offset_delta;
             let bytes = record.encoded().len() - record.value.map_or(0, <[u8]>::len);
@@ -51,9 +55,10 @@ impl PlainBatch {
             }
             for (role, name, value) in record.headers_with_roles() {
                 header::check_produced(index, role, name, value)?;
+                has_keys |= role == crate::HeaderRole::Native && name == crate::Idempotency::HEADER;
             }
         }
-        Ok(())
+        Ok(has_keys)
     }
 
     /// Checks that no record has a value of more than `max` bytes.

@@ -136,10 +136,16 @@ impl TopicRecord {
     }
 
     /// Iterates over all log partitions that the topic may have in this shard: local partitions,
-    /// forwarding queues, table copies, and its partition of the internal topic `_keys`.
+    /// forwarding queues, table copies, and [those with its keys](Self::key_partitions).
     pub fn stored_partitions(&self) -> impl Iterator<Item = PartitionId> + '_ {
         let copies = self.queues().map(|(id, _)| id.table_copy());
-        self.partition_ids().chain(copies).chain(PartitionId::keys_of_topic(self.id))
+        self.partition_ids().chain(copies).chain(self.key_partitions())
+    }
+
+    /// Iterates over the topic's partitions of `_claims` and `_keys`, which store its idempotency
+    /// keys.
+    pub fn key_partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
+        PartitionId::claims_of_topic(self.id).into_iter().chain(PartitionId::keys_of_topic(self.id))
     }
 
     /// Returns a local partition for a record that must stay in this shard: partition `index` if it

@@ -3,12 +3,17 @@
 //! shards.
 
 use logmill_catalog::{DeploymentMeasure, Measure, TopicMeasure};
-use logmill_model::{DeploymentName, OnFull, PartitionId, TopicName, TopicPolicy};
+use logmill_model::{DeploymentName, OnUnprocessed, PartitionId, TopicName, TopicPolicy};
 use logmill_state::maintenance::retention;
 
 use crate::Error;
 use crate::executor::Executor;
 use crate::limits::TRANSACTIONAL_PRODUCER;
+
+/// Returns a policy that removes the records beyond these limits, and has no other settings.
+fn limited_to(retention_time_ms: Option<u64>, retention_bytes: Option<u64>) -> TopicPolicy {
+    TopicPolicy { retention_time_ms, retention_bytes, ..TopicPolicy::default() }
+}
 
 impl Executor {
     /// Returns this shard's part of each measure, in order. `is_forwarding` returns whether this
@@ -46,14 +51,22 @@ impl Executor {
             TopicMeasure::Records => db.topics.describe(name, &topic).records(),
             TopicMeasure::Delayed => db.views.schedules().count(topic.id) as u64,
             TopicMeasure::InTransit => is_forwarding.into(),
-            TopicMeasure::Beyond { time_ms, bytes } => {
-                let policy = TopicPolicy {
-                    retention_time_ms: time_ms,
-                    retention_bytes: bytes,
-                    on_full: OnFull::DropOldest,
-                    ..topic.policy
-                };
+            TopicMeasure::Beyond { time_ms, bytes, waits } => {
+                let on_unprocessed = waits.then_some(OnUnprocessed::Wait);
+                let policy = TopicPolicy { on_unprocessed, ..limited_to(time_ms, bytes) };
                 retention::removed_by(db, &topic, &policy).await
+            }
+            TopicMeasure::FirstKept { partition, .. }
+                if topic.remote_shard(partition).is_some() =>
+            {
+                0
+            }
+            TopicMeasure::FirstKept { partition, time_ms, bytes } => {
+                let partition = PartitionId::new(topic.id, partition);
+                retention::first_kept(db, &topic, &limited_to(time_ms, bytes), partition).await.0
+            }
+            TopicMeasure::WithExplicitKeys => {
+                topic.key_partitions().any(|pages| !db.log.ends(pages).is_empty()).into()
             }
             TopicMeasure::TransactionalProducers => {
                 let producers = db.sequencer.producers_of_topic(topic.id, db.clock.now())?;

@@ -21,8 +21,8 @@ use crate::{Error, StateError};
 
 impl Schedules {
     /// Durably schedules a record, which is produced to its topic when it is due, as if by a
-    /// client. Requests with the same idempotency key are deduplicated until ten minutes after the
-    /// delivery.
+    /// client. A request with the same idempotency key is reported as a duplicate until ten minutes
+    /// after the delivery. A later one is scheduled, and its key is compared when it is due.
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`]; [`StateError::Invalid`] if

@@ -106,9 +106,16 @@ impl Group {
         let mut produced = Vec::new();
         let mut others = Vec::new();
         for ((hops, partition), records) in parts {
+            let has_explicit_keys =
+                records.iter().any(|record| record.control(Idempotency::HEADER).is_some());
             let batches = RecordBatch::pack(records)?.into_iter();
             match hops {
-                0 => produced.extend(batches.map(|batch| Produce::new(partition, batch))),
+                0 => {
+                    produced.extend(batches.map(|batch| Produce {
+                        has_explicit_keys,
+                        ..Produce::new(partition, batch)
+                    }))
+                }
                 // Routers see only produced records. The other rules apply to these as well.
                 hops => others.extend(batches.map(|batch| Append {
                     hops,

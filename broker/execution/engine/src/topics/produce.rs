@@ -15,7 +15,8 @@
 //! The result is a [`Producing`], a future that resolves once the commit is durable.
 //!
 //! A *registered producer* numbers its batches, so that one which it sends again is stored once. A
-//! topic with a *dedupe window* drops a record whose idempotency key it has recently stored.
+//! topic drops a record whose idempotency key it has recently stored, if that key is
+//! [explicit](Produce::has_explicit_keys) or the topic has a *dedupe window*.
 
 pub(crate) mod acks;
 mod overflow;
@@ -30,8 +31,8 @@ use futures_util::future::BoxFuture;
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::VALUE_BYTES_MAX;
 use logmill_model::{
-    BatchKeys, Compression, DeploymentName, Offset, ProducerIdentity, ProducerName, ProducerStamp,
-    RecordBatch, RecordIndex, TopicName, TransactionRole, TransactionalId,
+    BatchKeys, Compression, DeploymentName, IdempotencyScope, Offset, ProducerIdentity,
+    ProducerName, ProducerStamp, RecordBatch, TopicName, TransactionRole, TransactionalId,
 };
 use logmill_runtime::modules::active_version::Router;
 use logmill_runtime::rules::order::InputOrder;
@@ -72,13 +73,24 @@ pub struct Produce {
     /// Each partition gets its copies and router outputs in the order of that list. Empty in all
     /// batches of the request if routers and bindings may handle the records batch by batch.
     pub indexes: Vec<usize>,
+    /// Whether the batch has idempotency keys that its producer has sent over the native protocol or
+    /// HTTP. Every topic honors those, also one without a dedupe window. A batch of a transaction
+    /// must not have any, since an abort does not free them.
+    pub has_explicit_keys: bool,
 }
 
 impl Produce {
     /// Creates a batch for `partition` without a registered producer or an expected end offset.
     #[must_use]
     pub fn new(partition: u32, batch: RecordBatch) -> Self {
-        Self { partition, batch, producer: None, expected_end: None, indexes: Vec::new() }
+        Self {
+            partition,
+            batch,
+            producer: None,
+            expected_end: None,
+            indexes: Vec::new(),
+            has_explicit_keys: false,
+        }
     }
 }
 
@@ -106,6 +118,9 @@ pub struct ProduceRequest {
     ///
     /// This has no effect if the topic has a router, or both stores and copies its records.
     pub skips_full_queues: bool,
+    /// Whether the records are a signed incoming webhook, whose explicit key is honored for as long
+    /// as its provider may resend it.
+    pub is_webhook: bool,
 }
 
 impl From<Vec<Produce>> for ProduceRequest {
@@ -145,9 +160,6 @@ struct Draft {
     routers: Vec<Router>,
     /// The order in which routers and bindings visit the records of all batches.
     order: InputOrder,
-    /// The records for which a router has emitted a delayed output. They count as having reached a
-    /// topic that stores them, although the commit only schedules that output.
-    delayed: Vec<RecordIndex>,
 }
 
 impl Topics {
@@ -203,8 +215,8 @@ impl Topics {
     /// From the call:
     /// - [`CatalogError::UnknownTopic`] or [`StateError::UnknownPartition`].
     /// - [`RuntimeError::RouterNotReady`] or [`RuntimeError::RouterRejected`].
-    /// - [`StateError::Invalid`] for a record that is too large for the topic, or that the topic's
-    ///   dedupe window cannot check.
+    /// - [`StateError::Invalid`] for a record that is too large for the topic, or whose
+    ///   idempotency key the topic cannot check.
     ///
     /// From the returned future:
     /// - [`StateError::Rejected`], or [`StateError::Unknown`] if the commit may or may not be
@@ -342,7 +354,7 @@ impl Topics {
 
         let commit = &mut draft.commit;
         commit.appends.reserve(batches.len());
-        for Produce { partition, batch, producer, expected_end, .. } in batches {
+        for Produce { partition, batch, producer, expected_end, has_explicit_keys, .. } in batches {
             let partition = self.db.topics.partition_or_queue(topic, *partition)?;
             let transaction =
                 draft.transaction.map(|producer| (producer, TransactionRole::Records));
@@ -351,9 +363,19 @@ impl Topics {
                 transaction,
                 ..Append::new(partition, batch.clone())
             };
-            if let Some(record) = catalog.deduplicated(partition.topic).cloned() {
+            let comparing = if *has_explicit_keys {
+                Some(self.db.topics.get(topic)?)
+            } else {
+                catalog.deduplicated(partition.topic).cloned()
+            };
+            if let Some(record) = comparing {
+                let explicit_ms =
+                    has_explicit_keys.then(|| record.explicit_key_ms(request.is_webhook));
+                let scope = catalog.key_scope(&record);
                 draft.decompressed_bytes += decompressed_bytes(batch);
-                append.keys = keys_of(batch.clone(), record, partition.index, source).await?;
+                append.keys =
+                    keys_of(batch.clone(), record, partition.index, scope, explicit_ms, source)
+                        .await?;
             }
             commit.appends.push(append);
             if let Some(end) = *expected_end {
@@ -389,15 +411,13 @@ impl Topics {
             return Ok(());
         };
 
-        let has_keys = draft.commit.appends.iter().any(|append| append.keys.is_some());
         let db = Arc::clone(&self.db);
         let topic = topic.clone();
         let order = draft.order.clone();
-        let route = move || Route::all(&db.reader, &topic, &request, &order, &routers, has_keys);
+        let route = move || Route::all(&db.reader, &topic, &request, &order, &routers);
         // The worker's time is charged to the first router.
-        let mut routed = self.supervisor.workers.front_pool.run(Some(payer), route).await??;
+        let routed = self.supervisor.workers.front_pool.run(Some(payer), route).await??;
 
-        draft.delayed = std::mem::take(&mut routed.delayed_sources);
         for topic in routed.delayed_topics() {
             self.db.delivery_meter.check_room(topic)?;
         }
@@ -420,10 +440,9 @@ impl Topics {
         }
 
         let order = std::mem::take(&mut draft.order);
-        let delayed = std::mem::take(&mut draft.delayed);
         let appends = &mut draft.commit.appends;
         let rules = &self.supervisor.rules;
-        Ok(rules.apply_in_order(table, appends, OnFailure::Reject, order, delayed).await?)
+        Ok(rules.apply_in_order(table, appends, OnFailure::Reject, order).await?)
     }
 
     /// Proposes the draft commit to the sequencer, which fixes its place in the log, or adds it to
@@ -526,22 +545,28 @@ impl Topics {
     }
 }
 
-/// Extracts the idempotency keys of a batch for a topic with a dedupe window, after checking them
-/// if a client has sent the batch. Returns `None` if the batch is forwarded, and the receiving
-/// shard compares the keys.
+/// Extracts the idempotency keys of a batch, after checking them if a client has sent the batch.
+/// `explicit_ms` becomes [`BatchKeys::explicit_ms`]. Returns `None` if the batch is forwarded, and
+/// the dedupe window of the receiving shard compares the keys.
 async fn keys_of(
     batch: RecordBatch,
     topic: Arc<TopicRecord>,
     partition: u32,
+    scope: IdempotencyScope,
+    explicit_ms: Option<u64>,
     source: &Source,
 ) -> Result<Option<BatchKeys>, Error> {
     let needs_check = matches!(source, Source::Client);
     let keys = move |records| {
         if needs_check {
             fingerprints::check(&records, &topic, partition)?;
+            fingerprints::check_shard(&records, &topic, partition)?;
         }
-        let is_local = !topic.is_routed_on_arrival(partition);
-        Ok(is_local.then(|| fingerprints::from_batch(records, topic.policy.dedupe_scope)))
+        if topic.is_routed_on_arrival(partition) {
+            return Ok(None);
+        }
+        let keys = fingerprints::from_batch(records, scope);
+        Ok(Some(BatchKeys { explicit_ms, ..keys }))
     };
     Ok(with_records(batch, keys).await?)
 }

@@ -457,8 +457,9 @@ pub struct BatchAccumulator {
     open: BTreeMap<PartitionId, usize>,
     /// The delayed records, each with its destination and due time.
     delayed: Vec<(ScheduleRecord, Record)>,
-    /// The produced records from which a router has derived the delayed records.
-    pub delayed_sources: Vec<RecordIndex>,
+    /// Pairs of a record's index in `delayed` and a produced record from which a router has derived
+    /// it.
+    delayed_sources: Vec<(usize, RecordIndex)>,
     records: usize,
     bytes: usize,
     /// The size in bytes beyond which a small record begins a new batch; `None` if a batch grows as
@@ -541,8 +542,9 @@ impl BatchAccumulator {
             // A record's key determines its partition only when it is due.
             let partition = write.record.key.is_none().then_some(index);
             let schedule = ScheduleRecord { due, topic: topic.id, partition, hops: write.hops };
+            let at = self.delayed.len();
+            self.delayed_sources.extend(self.sources.iter().map(|source| (at, *source)));
             self.delayed.push((schedule, record.to_owned_record()));
-            self.delayed_sources.extend_from_slice(&self.sources);
             return PartitionId::SCHEDULES;
         }
         self.add_to(partition, &*record, write.hops);
@@ -631,19 +633,36 @@ impl BatchAccumulator {
         let delayed =
             self.delayed.iter().map(|(schedule, record)| schedule.encode(ids.next(), record));
         let delayed = RecordBatch::pack(delayed).expect("a checked record fits a batch");
-        let delayed = delayed.into_iter().map(|batch| Append::new(PartitionId::SCHEDULES, batch));
-        let appends = self.batches.into_iter().map(|output| {
-            let batch = output.records.seal();
-            let mut sources = None;
-            if !output.sources.is_empty()
-                && let Some(records) = batch.plain()
-            {
-                sources = Some(OutputSources { records, sources: output.sources });
+        let mut delayed_sources = self.delayed_sources.into_iter().peekable();
+        let mut next = 0;
+        let delayed = delayed.into_iter().map(move |batch| {
+            let mut sources = Vec::new();
+            for index in 0..batch.record_count() {
+                while let Some((_, source)) = delayed_sources.next_if(|(at, _)| *at == next) {
+                    sources.push((index, source));
+                }
+                next += 1;
             }
-            Append { hops: output.hops, sources, ..Append::new(output.partition, batch) }
+            derived_append(PartitionId::SCHEDULES, batch, sources)
+        });
+        let appends = self.batches.into_iter().map(|output| Append {
+            hops: output.hops,
+            ..derived_append(output.partition, output.records.seal(), output.sources)
         });
         appends.chain(delayed)
     }
+}
+
+/// Builds the append for a batch of outputs. `sources` pairs the index of an output with a produced
+/// record that it derives from, and may be empty.
+fn derived_append(
+    partition: PartitionId,
+    batch: RecordBatch,
+    sources: Vec<(u32, RecordIndex)>,
+) -> Append {
+    let records = if sources.is_empty() { None } else { batch.plain() };
+    let sources = records.map(|records| OutputSources { records, sources });
+    Append { sources, ..Append::new(partition, batch) }
 }
 
 #[cfg(test)]

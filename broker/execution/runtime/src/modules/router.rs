@@ -1,7 +1,7 @@
 //! Invokes a router module for one record, and applies its policy for records without a route.
 //! Produce requests and replays share these rules.
 
-use logmill_model::{FailureReason, LogLevel, Message, Record, Timestamp, TopicName, Unrouted};
+use logmill_model::{LogLevel, Message, Record, Timestamp, TopicName, Unrouted};
 use logmill_state::internal::RecordWrite;
 use logmill_wasm::{CallContext, Failure, Instance, Seed};
 
@@ -76,22 +76,4 @@ pub fn route_record(
             Routing::Accepted(vec![copy])
         }
     }
-}
-
-/// Checks an output of a router whose source topic has a dedupe window.
-///
-/// # Errors
-/// Fails if the output is delayed. Only the sequencer detects duplicates, so the output of a
-/// duplicate would be scheduled too.
-pub fn check_deduplicated_output(write: &RecordWrite) -> Result<(), Failure> {
-    if write.deliver_at.is_none() {
-        return Ok(());
-    }
-    let detail =
-        "its topic has a dedupe window, so its outputs cannot be delayed; delay them in a consumer";
-    Err(Failure {
-        reason: FailureReason::InvalidOutput,
-        detail: detail.to_owned(),
-        instance_lost: false,
-    })
 }

@@ -61,19 +61,13 @@ pub struct Reach {
 
 impl Reach {
     /// Finds the records of a commit that may be unrouted. `appends` are those that precede the
-    /// copies, `delayed` lists the records for which a router has delayed an output, and `copied`
-    /// says where the copies are.
-    pub(super) fn new(
-        catalog: &Catalog,
-        appends: &[Append],
-        delayed: Vec<RecordIndex>,
-        mut copied: Vec<Copied>,
-    ) -> Self {
+    /// copies, and `copied` says where the copies are.
+    pub(super) fn new(catalog: &Catalog, appends: &[Append], mut copied: Vec<Copied>) -> Self {
         if !appends.iter().any(|append| may_be_unrouted(catalog, append)) {
             return Self::default();
         }
 
-        let mut reached = BTreeSet::from_iter(delayed);
+        let mut reached = BTreeSet::new();
         let mut records = Vec::new();
         let mut outputs = Vec::new();
         for (number, append) in appends.iter().enumerate() {

@@ -3,6 +3,7 @@
 use axum::http::request::Parts;
 use bytes::Bytes;
 use logmill_model::{RecordBatch, Timestamp};
+use logmill_service::ExplicitKeys;
 
 use super::produce::Decoded;
 
@@ -10,7 +11,8 @@ use super::produce::Decoded;
 /// request is invalid.
 #[must_use]
 pub fn decode_records(head: &Parts, body: &Bytes) -> Option<Vec<RecordBatch>> {
-    match Decoded::parse(head, body, Vec::new(), None, 3, Timestamp(1)).ok()?.0 {
+    let keys = ExplicitKeys { is_webhook: false, is_spread: true };
+    match Decoded::parse(head, body, Vec::new(), None, 3, keys, Timestamp(1)).ok()?.0 {
         Decoded::Records { batches, .. } => Some(batches.iter().cloned().collect()),
         Decoded::Delayed { record, .. } => Some(vec![RecordBatch::from_records([&record]).ok()?]),
         Decoded::Handshake(_) => None,

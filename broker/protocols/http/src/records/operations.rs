@@ -116,8 +116,8 @@ fn produce_headers() -> Vec<ParameterBuilder> {
         header(
             IDEMPOTENCY_KEY,
             "order-4711",
-            "A topic with a dedupe window stores only the first record with this key, and rejects a repeat whose \
-             record key or value differs. Not for lists.",
+            "The topic stores only the first record with this key within 24 hours, or within its dedupe window, and \
+             rejects a repeat whose record key or value differs. Not for lists.",
         ),
         header(TTL_HEADER, "1h", "Expires the records after these milliseconds or this duration."),
         header(

@@ -16,7 +16,8 @@ use logmill_model::{
     DeliverAt, Header, Offset, Pointer, Record, RecordBatch, RecordRef, Right, Timestamp, TopicName,
 };
 use logmill_service::{
-    Batches, Caller, MemoryPermit, Permission, Published, Stored, TopicWriter, WriteOrder, ops,
+    Batches, Caller, ExplicitKeys, MemoryPermit, Permission, Published, Stored, TopicWriter,
+    WriteOrder, ops,
 };
 use logmill_task::{Canceled, blocking};
 use logmill_wire::{ErrorCode, Fault, ScheduleRequest};
@@ -78,6 +79,8 @@ pub(super) async fn produce(
     let partitions = writer.partitions(None).await?;
     let definition = writer.record();
     let key_from = definition.as_ref().and_then(|topic| topic.webhook_key.clone());
+    let is_spread = definition.as_ref().is_some_and(|topic| topic.is_spread());
+    let keys = ExplicitKeys { is_webhook: provider.is_some(), is_spread };
     let has_dedupe_window = definition.is_none_or(|topic| topic.policy.dedupe_window_ms.is_some());
     // A provider may change the body when it repeats a delivery.
     let has_request_key = provider.is_none() && head.headers.contains_key(IDEMPOTENCY_KEY);
@@ -85,9 +88,9 @@ pub(super) async fn produce(
 
     let decode = move || match provider {
         Some(provider) => {
-            Decoded::from_webhook(provider, key_from.as_ref(), head, &body, partitions, now)
+            Decoded::from_webhook(provider, key_from.as_ref(), head, &body, partitions, keys, now)
         }
-        None => Decoded::parse(&head, &body, Vec::new(), None, partitions, now),
+        None => Decoded::parse(&head, &body, Vec::new(), None, partitions, keys, now),
     };
     let (decoded, warning) = if is_small {
         decode()?
@@ -177,7 +180,8 @@ fn respond(topic: &str, stored: Stored, is_list: bool, has_dedupe_window: bool) 
         Stored::At(published) => published,
         Stored::Forwarded { records, has_arrived, .. } => {
             let status = if has_arrived { StatusCode::OK } else { StatusCode::ACCEPTED };
-            // Other shards do not report their duplicates, but without a window there are none.
+            // Other shards do not report their duplicates. Without a window, only records that have
+            // no idempotency keys are forwarded.
             let duplicates = if has_dedupe_window { None } else { Some(0) };
             return (status, Json(Produced { topic, records, duplicates })).into_response();
         }
@@ -244,6 +248,7 @@ impl Decoded {
         mut head: Parts,
         body: &Bytes,
         partitions: u32,
+        keys: ExplicitKeys,
         now: Timestamp,
     ) -> Result<(Self, Option<String>), Failure> {
         let delivery =
@@ -254,7 +259,7 @@ impl Decoded {
         }
         // A handshake is parsed too, so that an invalid URL fails when the webhook is configured.
         let (decoded, warning) =
-            Self::parse(&head, &delivery.value, delivery.headers, key_from, partitions, now)?;
+            Self::parse(&head, &delivery.value, delivery.headers, key_from, partitions, keys, now)?;
         Ok((delivery.handshake.map_or(decoded, Self::Handshake), warning))
     }
 
@@ -268,6 +273,7 @@ impl Decoded {
         signed: Vec<Header>,
         signed_key: Option<&Pointer>,
         partitions: u32,
+        keys: ExplicitKeys,
         now: Timestamp,
     ) -> Result<(Self, Option<String>), Failure> {
         let mut posted = posted::read(&head.headers, head.uri.query(), body, signed_key, now)?;
@@ -284,7 +290,8 @@ impl Decoded {
             return Ok((delayed, posted.warning));
         }
 
-        let batches = Batches::new(&posted.records, posted.partition, partitions)?;
+        let batches =
+            Batches::with_explicit_keys(&posted.records, posted.partition, partitions, keys)?;
         Ok((Self::Records { batches, is_list: posted.is_list }, posted.warning))
     }
 }

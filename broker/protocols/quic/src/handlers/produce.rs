@@ -338,8 +338,8 @@ async fn check(
                 return Err(bad(text.to_owned()));
             }
         };
-        let batch = topic.validate(batch, crc).await?;
-        batches.push(Produce { producer, expected_end, ..Produce::new(partition, batch) });
+        let valid = topic.validate(partition, batch, crc).await?;
+        batches.push(Produce { producer, expected_end, ..valid });
     }
     Ok(())
 }

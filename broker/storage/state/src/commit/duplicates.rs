@@ -1,6 +1,6 @@
-//! Finds the *duplicates* of a commit: the records whose idempotency key is already in their
-//! topic's *dedupe window*, the set of recently stored keys, or belongs to an earlier record of the
-//! commit.
+//! Finds the *duplicates* of a commit: the records whose idempotency key their topic has recently
+//! stored, or an earlier record of the commit has. Keys are compared if they are
+//! [explicit](BatchKeys::explicit_ms), or if the topic has a dedupe window.
 //!
 //! A duplicate is not stored, and neither are its *orphans*: the copies and router outputs that
 //! derive only from duplicates.
@@ -14,7 +14,7 @@ use logmill_model::{
 };
 
 use super::validator::CommitValidator;
-use crate::internal::{DecisionsRecord, DuplicateOutput, RecordPosition, StoredKey};
+use crate::internal::{DecisionsRecord, DuplicateOutput, RecordPosition, ResourceName, StoredKey};
 use crate::keys::KeyWindow;
 use crate::limits::KEPT_DUPLICATES_MAX;
 use crate::{Append, Commit, Rejection};
@@ -27,6 +27,23 @@ pub(super) struct Classified {
     pub(super) duplicates: Vec<DuplicateRecord>,
     /// The keys of the new records, each with the position that its record will get.
     pub(super) new: Vec<StoredKey>,
+}
+
+/// The idempotency keys of an append, and what they are compared with.
+struct Comparison<'a> {
+    /// The index of each record that has a key, and the key's hash.
+    keys: &'a [(u32, u128)],
+    window: Arc<KeyWindow>,
+    /// How long an earlier record makes a duplicate, in milliseconds. The window may keep its keys
+    /// longer, for the sake of webhooks.
+    period_ms: u64,
+}
+
+impl Comparison<'_> {
+    /// Returns for each key the record that has taken it; `None` if it is free at `time`.
+    fn originals(&self, time: Timestamp) -> Vec<Option<RecordPosition>> {
+        self.window.get_all(self.keys.iter().map(|(_, key)| (*key).into()), self.period_ms, time)
+    }
 }
 
 impl CommitValidator {
@@ -48,7 +65,7 @@ impl CommitValidator {
             ends.push(end);
 
             let mut classified = Classified::default();
-            if let Some((BatchKeys { keys, .. }, window)) = self.keys_and_window(append) {
+            if let Some(Comparison { keys, window, .. }) = self.comparison(append) {
                 let room = window.room(time);
                 // Skip the full classification if the batch fits and begins with a new key: it is
                 // then stored, whatever its other keys are.
@@ -82,15 +99,21 @@ impl CommitValidator {
         Ok(())
     }
 
-    /// Returns the idempotency keys of an append and the window to check them against. Returns
-    /// `None` if the append has no keys or is omitted, or if this shard has no window for its
-    /// partition.
-    fn keys_and_window<'a>(&self, append: &'a Append) -> Option<(&'a BatchKeys, Arc<KeyWindow>)> {
-        let keys = append.keys.as_ref()?;
+    /// Returns the idempotency keys of an append with what to compare them, and opens the topic's
+    /// window if these are its first keys. Returns `None` if the append has no keys or is omitted,
+    /// or if this shard does not compare them.
+    fn comparison<'a>(&self, append: &'a Append) -> Option<Comparison<'a>> {
+        let BatchKeys { keys, explicit_ms, .. } = append.keys.as_ref()?;
         if self.omits(append) {
             return None;
         }
-        Some((keys, self.window_of(append.partition)?))
+        let catalog = self.catalog();
+        let period_ms = catalog.dedupe_window_ms(append.partition).max(*explicit_ms)?;
+        let window = self.keys.fed_by(append.partition).or_else(|| {
+            let name = catalog.topic_name(append.partition.topic)?;
+            self.keys.open(catalog, ResourceName::Topic(name.clone()))
+        })?;
+        Some(Comparison { keys, window, period_ms })
     }
 
     /// Reconstructs the ack for a batch that its producer has sent again: `original`, with the
@@ -98,7 +121,7 @@ impl CommitValidator {
     /// no longer known.
     ///
     /// `original` keeps only the first [`KEPT_DUPLICATES_MAX`] duplicates. A longer list is rebuilt
-    /// from the dedupe window: a record was a duplicate unless its key points to the record's own
+    /// from the topic's keys: a record was a duplicate unless its key points to the record's own
     /// position.
     pub(super) fn recall(
         &self,
@@ -109,14 +132,13 @@ impl CommitValidator {
         if original.duplicates.len() <= KEPT_DUPLICATES_MAX {
             return Some(original.clone());
         }
-        let (BatchKeys { keys, .. }, window) = self.keys_and_window(append)?;
-        if original.append_ts.ms_until(time) >= window.window_ms() {
+        let comparison = self.comparison(append)?;
+        if original.append_ts.ms_until(time) >= comparison.period_ms {
             return None;
         }
 
         let mut duplicates = Vec::new();
-        let taken = window.get_all(keys.iter().map(|(_, key)| (*key).into()), time);
-        for (&(index, _), first) in keys.iter().zip(taken) {
+        for (&(index, _), first) in comparison.keys.iter().zip(comparison.originals(time)) {
             let RecordPosition { partition, offset } = first?;
             // The offset that the record got if it was stored. Duplicates take no offsets.
             let own = Offset(original.base_offset.0 + u64::from(index) - duplicates.len() as u64);
@@ -138,14 +160,11 @@ impl CommitValidator {
         time: Timestamp,
     ) -> Classified {
         let mut classified = Classified::default();
-        let Some((BatchKeys { keys, .. }, window)) = self.keys_and_window(append) else {
-            return classified;
-        };
+        let Some(comparison) = self.comparison(append) else { return classified };
 
         // The position of the first record with each new key, to find duplicates within the batch.
-        let mut in_batch = HashMap::with_capacity(keys.len());
-        let taken = window.get_all(keys.iter().map(|(_, key)| (*key).into()), time);
-        for (&(index, key), taken) in keys.iter().zip(taken) {
+        let mut in_batch = HashMap::with_capacity(comparison.keys.len());
+        for (&(index, key), taken) in comparison.keys.iter().zip(comparison.originals(time)) {
             let Err(earlier_orphans) = orphans.binary_search(&index) else { continue };
             let first = match (taken, in_batch.entry(key)) {
                 (Some(first), _) => first,

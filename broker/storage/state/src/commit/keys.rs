@@ -1,10 +1,10 @@
 //! Keeps the [windows of idempotency keys](crate::keys) in step with the log.
 //!
-//! A *window* has the recent keys of one topic with a dedupe window, or the *claims* of one
-//! consumer: the keys of the records that it has processed. A key becomes durable with its record,
-//! or with the consumer's append to `_claims`. From time to time, the sequencer also *saves* the
-//! new keys of a window to `_keys`, in large records called *pages*, so that recovery need not read
-//! all those records.
+//! A *window* has the recent keys of one topic, or the *claims* of one consumer: the keys of the
+//! records that it has processed. A key becomes durable with its record if the topic has a dedupe
+//! window, and otherwise with an append to `_claims`. From time to time, the sequencer also *saves*
+//! the new keys of a window to `_keys`, in large records called *pages*, so that recovery need not
+//! read all those records.
 
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ use logmill_model::{PartitionId, RecordBatch, Timestamp, TopicId};
 use super::proposal::Proposal;
 use super::validator::{CommitValidator, Sequenced};
 use crate::Append;
-use crate::internal::{KeyPage, SegmentsRecord, StartRecord, StoredKey};
+use crate::internal::{CatalogRecord, KeyPage, SegmentsRecord, StartRecord, StoredKey};
 use crate::keys::KeyWindow;
 use crate::limits::{KEY_ENTRY_BATCHES, KEY_ENTRY_BYTES};
 use crate::views::table::InternalRecords;
 
 impl CommitValidator {
-    /// Returns the window for the keys of a partition's records. Returns `None` unless the
-    /// partition belongs to `_claims` or to a topic that this shard deduplicates.
+    /// Returns the window whose keys recovery reads from a partition's records. Returns `None`
+    /// unless the partition belongs to `_claims`, or is a local one of a topic with a dedupe window.
     pub(super) fn window_of(&self, source: PartitionId) -> Option<Arc<KeyWindow>> {
         let has_window =
             source.topic == TopicId::CLAIMS || self.catalog().dedupe_window_ms(source).is_some();
@@ -54,22 +54,36 @@ impl CommitValidator {
         }
     }
 
-    /// Returns the windows that must be saved before a commit, because the commit moves the start
-    /// of a partition past records whose keys may be unsaved.
+    /// Returns the windows that must be saved before a commit, because recovery would no longer read
+    /// the records that have their unsaved keys: the commit moves the start of a partition past
+    /// them, or removes the topic's dedupe window.
     pub(super) fn windows_to_save_before(&self, proposal: &Proposal) -> Vec<Arc<KeyWindow>> {
         let mut windows = Vec::new();
         for (_, records) in &proposal.internal {
-            let InternalRecords::Segments(records) = records else { continue };
-            for (_, record) in records {
-                if let SegmentsRecord::Start(partition, Some(_)) = record
-                    && !partition.topic.is_internal()
-                    && let Some(window) = self.window_of(*partition)
-                    && window.has_unsaved_keys()
-                {
-                    windows.push(window);
+            match records {
+                InternalRecords::Segments(records) => {
+                    for (_, record) in records {
+                        if let SegmentsRecord::Start(partition, Some(_)) = record
+                            && !partition.topic.is_internal()
+                        {
+                            windows.extend(self.window_of(*partition));
+                        }
+                    }
                 }
+                InternalRecords::Catalog(records) => {
+                    for (_, record) in records {
+                        if let CatalogRecord::Topic(_, Some(topic)) = record
+                            && topic.policy.dedupe_window_ms.is_none()
+                            && self.catalog().deduplicated(topic.id).is_some()
+                        {
+                            windows.extend(self.keys.fed_by(PartitionId::new(topic.id, 0)));
+                        }
+                    }
+                }
+                _ => {}
             }
         }
+        windows.retain(|window| window.has_unsaved_keys());
         windows
     }
 

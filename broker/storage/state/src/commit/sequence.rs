@@ -3,27 +3,29 @@
 //!
 //! Not every proposed record is stored:
 //!
-//! - A *duplicate* is a record whose idempotency key is already in its topic's dedupe window. It is
+//! - A *duplicate* is a record whose idempotency key its topic has recently stored. It is
 //!   *dropped*, together with the copies and router outputs that derive only from duplicates.
 //! - An *omitted* append is left out as a whole, because its topic or queue was deleted, or its
 //!   queue is full.
 //! - The records of a [deferred](super::deferred) append get their offsets now, but later entries
 //!   store them.
 
+use std::collections::BTreeMap;
+
 use logmill_log::{NewEntry, StoredBatch};
 use logmill_model::{
-    Csn, DuplicateRecord, Envelope, LaneId, Offset, PartitionId, ProducerIdentity, ProducerStamp,
-    RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicId,
+    Csn, DeadLetter, DuplicateRecord, Envelope, LaneId, Offset, PartitionId, ProducerIdentity,
+    ProducerStamp, RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicId,
 };
 
 use super::duplicates::{Classified, add_to_decisions};
 use super::register;
 use super::validator::{CommitValidator, Sequenced};
-use crate::internal::{CopyRun, DeferredBatch};
+use crate::internal::{CopyRun, DeferredBatch, KeyPage, StoredKey};
 use crate::limits::KEPT_DUPLICATES_MAX;
 use crate::views::table::{InternalAppend, InternalRecords};
 use crate::views::view::AppendPoint;
-use crate::{Append, OnFullQueue, Overflowed};
+use crate::{Append, OnFullQueue, Overflowed, UnlocatedLetter};
 
 /// A log entry under construction: the result of the appends that have been given their offsets so
 /// far.
@@ -48,6 +50,9 @@ struct Placed {
     producers: Vec<(u64, PartitionId)>,
     /// The batches of copies that have their offsets, and that later entries will store.
     deferred: Vec<DeferredBatch>,
+    /// The new explicit keys that recovery will not read from their records, by topic. The entry
+    /// saves them to `_claims`.
+    explicit_keys: BTreeMap<TopicId, Vec<StoredKey>>,
 }
 
 /// Where and when an append enters the log.
@@ -113,6 +118,7 @@ impl CommitValidator {
 
         let mut placed_internal = Vec::with_capacity(internal.len());
         for (number, records) in internal {
+            let Some(records) = without_dropped(records, number, &placed.dropped) else { continue };
             let partition = records.partition();
             let offset = placed.bases[number];
             // This is the end after the append, and not after the whole commit: a snapshot may be
@@ -133,12 +139,21 @@ impl CommitValidator {
     }
 
     /// Returns the appends that the sequencer adds to an entry, if it needs them: the list of its
-    /// deferred batches for `_copies`, and the sequence numbers of producers for `_producers`.
+    /// deferred batches for `_copies`, explicit keys for `_claims`, and the sequence numbers of
+    /// producers for `_producers`.
     fn bookkeeping_appends(&self, placed: &Placed) -> Vec<Append> {
         let mut appends = Vec::new();
         let plan = RecordBatch::pack(placed.deferred.iter().map(DeferredBatch::encode));
         for batch in plan.expect("the runs of a batch fit a record") {
             appends.push(Append::new(PartitionId::COPIES, batch));
+        }
+
+        for (topic, keys) in &placed.explicit_keys {
+            let claims = PartitionId::claims_of_topic(*topic).expect("the topic has a window");
+            let pages = RecordBatch::pack(KeyPage::encode(keys.iter().copied()));
+            for batch in pages.expect("a page fits a batch") {
+                appends.push(Append::new(claims, batch));
+            }
         }
 
         if !placed.producers.is_empty() {
@@ -197,6 +212,9 @@ impl CommitValidator {
             return;
         }
 
+        if !append.unlocated.is_empty() {
+            locate_dead_letters(&mut append, number, append_ts, placed);
+        }
         if let Some(runs) = append.deferred.take() {
             let runs = if dropped.is_empty() { runs } else { CopyRun::without(&runs, &dropped) };
             self.defer(&append, at, runs, placed);
@@ -207,7 +225,7 @@ impl CommitValidator {
     }
 
     /// Finds the records to drop from the next append, and adds the idempotency keys of the other
-    /// records to their dedupe window.
+    /// records to their topic's window.
     fn deduplicate(&mut self, append: &Append, at: Position, placed: &mut Placed) -> Deduplicated {
         let orphans = append.sources.as_ref().map(|sources| sources.orphans(&placed.dropped));
         let mut dropped = orphans.unwrap_or_default();
@@ -217,9 +235,12 @@ impl CommitValidator {
         dropped.sort_unstable();
 
         if !new.is_empty()
-            && let Some(window) = self.window_of(append.partition)
+            && let Some(window) = self.keys.fed_by(append.partition)
         {
-            window.insert(new.into_iter());
+            window.insert(new.iter().copied());
+            if self.catalog().dedupe_window_ms(append.partition).is_none() {
+                placed.explicit_keys.entry(append.partition.topic).or_default().extend(new);
+            }
         }
 
         let number = placed.bases.len();
@@ -266,6 +287,70 @@ impl CommitValidator {
     }
 }
 
+/// Removes the `dropped` records from the decoded `records` of the append with this `number`, so
+/// that the views get only what is stored. Returns `None` if no record remains. Among internal
+/// records, only the delayed outputs of routers can be dropped.
+fn without_dropped(
+    mut records: InternalRecords,
+    number: usize,
+    dropped: &[RecordIndex],
+) -> Option<InternalRecords> {
+    if let InternalRecords::Schedules(delayed) = &mut records
+        && !dropped.is_empty()
+    {
+        let is_stored =
+            |index| dropped.binary_search(&RecordIndex { append: number, index }).is_err();
+        delayed.retain(|(index, _)| is_stored(*index));
+        if delayed.is_empty() {
+            return None;
+        }
+        for (stored_index, (index, _)) in (0..).zip(delayed) {
+            *index = stored_index;
+        }
+    }
+    Some(records)
+}
+
+impl Placed {
+    /// Returns the offset that a record of an earlier append has got, unless that was omitted.
+    fn offset_of(&self, record: RecordIndex) -> Option<Offset> {
+        if self.omitted.binary_search(&record.append).is_ok() {
+            return None;
+        }
+        // Records that are not stored take no offsets.
+        let dropped_before =
+            |index| self.dropped.partition_point(|other| *other < RecordIndex { index, ..record });
+        let skipped = dropped_before(record.index) - dropped_before(0);
+        self.bases.get(record.append)?.checked_add(u64::from(record.index) - skipped as u64)
+    }
+}
+
+/// Writes the offsets and the append time of their records into the dead letters of the append
+/// `number`. The batch does not grow, since the placeholders are as long as any offset.
+fn locate_dead_letters(append: &mut Append, number: usize, append_ts: Timestamp, placed: &Placed) {
+    let Some(proposed) = append.batch.plain() else { return };
+    let mut records: Vec<_> = proposed.to_records().map(|(_, record)| record).collect();
+    for &UnlocatedLetter { letter, appends_before, record } in &append.unlocated {
+        if let Some(earlier) = number.checked_sub(appends_before)
+            && let Some(offset) = placed.offset_of(RecordIndex { append: earlier, index: record })
+            && let Some(dead_letter) = records.get_mut(letter as usize)
+        {
+            DeadLetter::locate(dead_letter, offset, append_ts);
+        }
+    }
+
+    let Ok(batch) = RecordBatch::from_records(&records) else { return };
+    let Some(located) = batch.plain() else { return };
+    // The batch is rebuilt from one of these if it has duplicates.
+    if let Some(keys) = &mut append.keys {
+        keys.records = located.clone();
+    }
+    if let Some(sources) = &mut append.sources {
+        sources.records = located;
+    }
+    append.batch = batch;
+}
+
 /// Builds the stored form of an append: its batch without the records at the indices `dropped`, and
 /// its envelope. Returns `None` if no record remains. `rewritten` says whether the batch had
 /// duplicates, and so differs from what its producer sent.
@@ -277,8 +362,14 @@ fn to_stored(
     placed: &Placed,
 ) -> Option<StoredBatch> {
     let Append { partition, batch, keys, sources, transaction, .. } = append;
+    let is_route_only = keys.is_some() && batch.record_count() == 0;
     let records = keys.map(|keys| keys.records).or_else(|| sources.map(|sources| sources.records));
     let batch = match records {
+        // The batch only spans the offsets of its records, and duplicates take none.
+        _ if is_route_only => {
+            let dropped = u32::try_from(dropped.len()).expect("they are records of one batch");
+            RecordBatch::empty(batch.last_delta().checked_sub(dropped)?)
+        }
         Some(records) if !dropped.is_empty() => records.without(dropped.iter().copied())?,
         _ if partition.topic == TopicId::DECISIONS && !placed.duplicates.is_empty() => {
             add_to_decisions(&batch, &placed.proposed, &placed.duplicates).unwrap_or(batch)

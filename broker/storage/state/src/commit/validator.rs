@@ -20,7 +20,7 @@ use logmill_model::{
 use tokio::sync::watch;
 
 use super::proposal::Proposal;
-use crate::internal::{CatalogRecord, CopyRun, DeferredBatch, SegmentsRecord};
+use crate::internal::{CatalogRecord, CopyRun, DeferredBatch, KeyPage, SegmentsRecord};
 use crate::keys::Keys;
 use crate::limits::DELETED_TOPICS_MAX;
 use crate::views::producers::{Producers, SequenceCheck};
@@ -41,8 +41,8 @@ pub struct CommitValidator {
     revisions: HashMap<RevisionKey, Revision>,
     /// The idempotent producers and their sequence numbers.
     pub(super) producers: Producers,
-    /// The idempotency keys that are taken: those in the dedupe windows of topics, and the claims
-    /// of consumers.
+    /// The idempotency keys that are taken: the recent ones of topics, and the claims of
+    /// consumers.
     pub(crate) keys: Arc<Keys>,
     /// The Kafka transactions that this shard takes part in.
     pub(super) participants: Participants,
@@ -272,11 +272,16 @@ impl CommitValidator {
     }
 
     /// Checks that the commit's entry stays within the limits on appends and bytes. A deferred
-    /// append counts with an upper bound on the size of its part of the plan.
+    /// append counts with an upper bound on the size of its part of the plan, and explicit keys
+    /// with one on the size of their pages.
     fn check_size(&self, commit: &Commit) -> Result<(), Rejection> {
         let mut stored_count = 0;
         let mut plan_bytes = 0;
+        let mut explicit_keys = 0;
         for append in &commit.appends {
+            if let Some(keys) = append.keys.as_ref().filter(|keys| keys.explicit_ms.is_some()) {
+                explicit_keys += keys.keys.len();
+            }
             let Some(runs) = &append.deferred else {
                 stored_count += 1;
                 continue;
@@ -288,12 +293,16 @@ impl CommitValidator {
             plan_bytes += runs_max * CopyRun::BYTES_MAX + DeferredBatch::FIXED_BYTES_MAX;
         }
 
+        let pages = explicit_keys.div_ceil(KeyPage::BATCH_KEYS_MIN);
+        let page_bytes = explicit_keys * KeyPage::KEY_BYTES_MAX + pages * KeyPage::FIXED_BYTES_MAX;
         // The batches of the plan are at least a quarter full.
-        let appends = stored_count + plan_bytes.div_ceil(limits::SHARED_BATCH_BYTES_MAX / 4);
+        let appends =
+            stored_count + pages + plan_bytes.div_ceil(limits::SHARED_BATCH_BYTES_MAX / 4);
         if appends > limits::APPENDS_MAX {
             return Err(Rejection::TooManyAppends { appends, max: limits::APPENDS_MAX });
         }
-        let bytes = logmill_log::entry_bytes_max(appends, commit.batch_bytes() + plan_bytes);
+        let bytes =
+            logmill_log::entry_bytes_max(appends, commit.batch_bytes() + plan_bytes + page_bytes);
         if bytes > limits::COMMIT_BYTES_MAX {
             return Err(Rejection::TooLarge { bytes, max: limits::COMMIT_BYTES_MAX });
         }

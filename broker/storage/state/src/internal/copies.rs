@@ -107,7 +107,7 @@ impl Originals {
         let without_values =
             self.copies(runs).map(|copy| Cow::Owned(Record { value: None, ..copy.into_owned() }));
         let BatchKeys { keys, .. } = fingerprints::from_batch(plain(seal(without_values)), scope);
-        BatchKeys { keys, records: plain(RecordBatch::empty(0)) }
+        BatchKeys { keys, records: plain(RecordBatch::empty(0)), explicit_ms: None }
     }
 
     /// Iterates over the records of the copies in `runs`, with their headers set.

@@ -1,7 +1,7 @@
 //! The internal topics `_keys` and `_claims`, which store idempotency keys.
 //!
-//! Each *owner* of keys has its own partition: a topic with a dedupe window, or a consumer, whose
-//! keys are called *claims*. A key is *taken* for a period, the owner's *window*. A record of these
+//! Each *owner* of keys has its own partition: a topic, or a consumer, whose keys are called
+//! *claims*. A key is *taken* for a period, the owner's *window*. A record of these
 //! topics is a *page* of many keys.
 //!
 //! A page is never changed or deleted by another record: it expires when the partition's start
@@ -74,6 +74,13 @@ pub struct KeyPage {
 }
 
 impl KeyPage {
+    /// The most that one key takes in a page, in bytes: its fingerprint and four varints.
+    pub(crate) const KEY_BYTES_MAX: usize = 12 + 4 * 10;
+    /// The fewest keys that fill a batch of pages.
+    pub(crate) const BATCH_KEYS_MIN: usize = PAGE_KEYS_MAX;
+    /// An upper bound on what a page and its batch take besides the keys, in bytes.
+    pub(crate) const FIXED_BYTES_MAX: usize = 64;
+
     /// Encodes keys as the records of one or more pages, of which only the last is complete.
     pub fn encode(keys: impl Iterator<Item = StoredKey>) -> Vec<Record> {
         let mut keys = keys.peekable();

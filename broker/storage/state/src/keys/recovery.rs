@@ -1,8 +1,8 @@
 //! Rebuilds the windows of idempotency keys at startup.
 //!
-//! Each topic with a dedupe window, and each consumer, has a *window* of keys. Most are in its
-//! saved *pages* in `_keys`. The rest are read from its *sources* after the last complete page: the
-//! topic's records, or the consumer's appends to `_claims`.
+//! Each topic and each consumer can have a *window* of keys. Most are in its saved *pages* in
+//! `_keys`. The rest are read from its *sources* after the last complete page: its partition of
+//! `_claims`, and the records of a topic with a dedupe window.
 //!
 //! Startup waits for this, since duplicates cannot be detected before. The memory budget does not
 //! apply.
@@ -36,18 +36,25 @@ impl Keys {
         now: Timestamp,
     ) -> Result<(), Error> {
         let mut recoveries = Vec::new();
-        for name in catalog.deduplicated_topics() {
-            let Some(window) = self.follow(catalog, ResourceName::Topic(name.clone())) else {
+        for (name, topic) in catalog.topics() {
+            let has_dedupe_window = topic.policy.dedupe_window_ms.is_some();
+            if !has_dedupe_window && topic.key_partitions().all(|pages| log.ends(pages).is_empty())
+            {
+                continue;
+            }
+            let Some(window) = self.open(catalog, ResourceName::Topic(name.clone())) else {
                 continue;
             };
-            let Some(topic) = catalog.topic(name) else { continue };
-            let sources = topic.local_partitions().collect();
+            let mut sources = Vec::from_iter(PartitionId::claims_of_topic(topic.id));
+            if has_dedupe_window {
+                sources.extend(topic.local_partitions());
+            }
             recoveries.push(
                 Recovery { log, window, sources, scope: topic.policy.dedupe_scope, now }.run(),
             );
         }
         for (name, _) in catalog.deployments() {
-            if let Some(window) = self.follow(catalog, ResourceName::Deployment(name.clone())) {
+            if let Some(window) = self.open(catalog, ResourceName::Deployment(name.clone())) {
                 let sources = vec![PartitionId::new(TopicId::CLAIMS, window.pages.index)];
                 recoveries.push(
                     Recovery { log, window, sources, scope: IdempotencyScope::Topic, now }.run(),

@@ -5,8 +5,8 @@
 //! |---|---|
 //! | topics | its own partitions, and copies of those that its lanes read; all forwarding queues begin empty, at offset 0 |
 //! | `_state`, `_decisions` | the batches of its lanes |
-//! | `_claims`, `_requests`, `_repairs` | all, for the deployments that it runs: a key may have changed its partition since its claim |
-//! | `_keys` | all, for those deployments and for the topics of which it gets a partition |
+//! | `_requests`, `_repairs` | all, for the deployments that it runs |
+//! | `_claims`, `_keys` | all, for those deployments and for the topics of which it gets a partition: a key may have changed its partition |
 //! | `_producers`, `_tokens`, `_letters`, `_erasures` | all |
 //! | `_catalog`, `_cursors`, `_segments`, `__transaction_state` | the newest records that concern it, in a last entry |
 //! | other internal topics | all, if it has its parent's number, which is part of the IDs of delayed records; else only the repairs in `_replays` |
@@ -101,9 +101,7 @@ impl<'a> Child<'a> {
 
         let local =
             self.catalog.topics().filter(|(_, topic)| topic.local_partitions().next().is_some());
-        for pages in
-            Vec::from_iter(local.filter_map(|(_, topic)| PartitionId::keys_of_topic(topic.id)))
-        {
+        for pages in Vec::from_iter(local.flat_map(|(_, topic)| topic.key_partitions())) {
             self.copy(pages).await?;
         }
 

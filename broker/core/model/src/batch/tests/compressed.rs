@@ -158,7 +158,7 @@ fn produce_rules_hold_for_compressed_batches() {
             let compressed = batch.compress(compression);
             assert_eq!(compressed.compression(), compression);
             let records = compressed.decompressed().unwrap();
-            records.check_produced().and_then(|()| records.check_values(1000))
+            records.check_produced().and_then(|_| records.check_values(1000))
         };
         let name = "dlq-reason".to_owned();
         assert_eq!(check(&reserved), Err(Error::ReservedHeader { index: 1, name }));

@@ -170,7 +170,7 @@ impl Producing {
                 let ack = |original| Ack::from_original(original, epoch);
                 Ok(originals.into_iter().map(ack).collect())
             }
-            // The dedupe window already has every record, so nothing was committed.
+            // The topic already has every record, so nothing was committed.
             Outcome::Rejected(Rejection::DuplicateKeys { csn, time, ends, duplicates }) => {
                 count_duplicates(&duplicates);
                 let empty_commit = Committed {

@@ -14,9 +14,7 @@ use logmill_model::{
 use logmill_runtime::Error;
 use logmill_runtime::modules::active_version::Router;
 use logmill_runtime::modules::outputs::{BatchAccumulator, TopicMissing};
-use logmill_runtime::modules::router::{
-    Routing, check_deduplicated_output, route_record, router_message,
-};
+use logmill_runtime::modules::router::{Routing, route_record, router_message};
 use logmill_runtime::rules::deadline::RouteDeadline;
 use logmill_runtime::rules::order::{InputBatch, InputOrder};
 use logmill_state::database::Reader;
@@ -34,8 +32,6 @@ pub(super) struct Route<'a> {
     partition: u32,
     /// The index of the batch's append in the commit.
     append: usize,
-    /// Whether the topic has a dedupe window, so that its records may be duplicates.
-    has_keys: bool,
     records: PlainBatch,
     /// The checksum of the batch as it was sent.
     crc: u32,
@@ -56,15 +52,13 @@ impl InputBatch for Route<'_> {
 impl Route<'_> {
     /// Runs `routers` on all batches of a request, visiting the records in `order`, and returns
     /// their outputs. Each record passes all routers before the next one starts, since several
-    /// routers may write to one topic. `has_keys` is whether the topic has a dedupe window. Blocks
-    /// while the modules run.
+    /// routers may write to one topic. Blocks while the modules run.
     pub(super) fn all(
         reader: &Reader,
         topic: &TopicName,
         request: &ProduceRequest,
         order: &InputOrder,
         routers: &[Router],
-        has_keys: bool,
     ) -> Result<BatchAccumulator, Error> {
         let batches = &request.batches;
         let is_transactional = request.transaction.is_some();
@@ -92,7 +86,6 @@ impl Route<'_> {
                 topic,
                 partition,
                 append,
-                has_keys,
                 records,
                 crc: produce.batch.crc(),
                 seeds: seeds.collect(),
@@ -128,11 +121,6 @@ impl Route<'_> {
         index: u32,
         outputs: &mut BatchAccumulator,
     ) -> Result<(), Error> {
-        if self.has_keys
-            && let Err(failure) = check_deduplicated_output(write)
-        {
-            return Err(rejected(router, index, failure.reason.as_str(), failure.detail));
-        }
         match outputs.add(self.catalog, write, u64::from(self.crc)) {
             Ok(_) => Ok(()),
             Err(TopicMissing(topic)) => {

@@ -78,7 +78,7 @@ impl Topics {
 /// Returns whether `batches` may share a commit. The sequencer checks each batch against the state
 /// before the commit, so no batch may have a condition that an earlier one could break.
 fn can_share_commit(batches: &[Produce]) -> bool {
-    // A dedupe window keeps all records of a commit decompressed.
+    // The records of a commit stay decompressed until their idempotency keys are compared.
     let bytes: usize = batches.iter().map(|produce| produce.batch.records_bytes()).sum();
     if bytes > SHARED_BATCH_BYTES_MAX {
         return false;
@@ -86,7 +86,7 @@ fn can_share_commit(batches: &[Produce]) -> bool {
 
     // The stamp that a registered producer's next batch must have, by partition.
     let mut next_stamps = BTreeMap::new();
-    for Produce { partition, batch, producer, expected_end, indexes } in batches {
+    for Produce { partition, batch, producer, expected_end, indexes, .. } in batches {
         if expected_end.is_some() || !indexes.is_empty() {
             return false;
         }
@@ -133,7 +133,9 @@ fn join(batches: &[Produce]) -> Option<(Vec<Produce>, Vec<Part>)> {
             parts.push(Part { append, records: start..builder.record_count() });
         }
         // Copy the bytes, or the cache of recent batches would keep the builder's spare capacity.
-        joined.push(Produce::new(neighbors[0].partition, builder.seal().unshared()));
+        let produce = Produce::new(neighbors[0].partition, builder.seal().unshared());
+        let has_explicit_keys = neighbors.iter().any(|neighbor| neighbor.has_explicit_keys);
+        joined.push(Produce { has_explicit_keys, ..produce });
     }
     Some((joined, parts))
 }

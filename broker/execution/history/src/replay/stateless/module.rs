@@ -12,9 +12,7 @@ use logmill_runtime::modules::active_version::ActiveVersion;
 use logmill_runtime::modules::filter::Filter;
 use logmill_runtime::modules::handler::Guest;
 use logmill_runtime::modules::outputs::OutputsHash;
-use logmill_runtime::modules::router::{
-    Routing, check_deduplicated_output, route_record, router_message,
-};
+use logmill_runtime::modules::router::{Routing, route_record, router_message};
 use logmill_state::internal::{RecordWrite, ReplayedVersion};
 use logmill_state::seed::seed;
 use logmill_wasm::Failure;
@@ -43,9 +41,6 @@ struct Router {
     version: Arc<ActiveVersion>,
     /// The seed that distinguishes the random numbers of this partition from those of others.
     partition_seed: u64,
-    /// Whether the source topic has a dedupe window, which restricts the outputs that a router may
-    /// write.
-    has_dedupe_window: bool,
 }
 
 impl StatelessModule {
@@ -74,11 +69,7 @@ impl StatelessModule {
         let kind = if settings.world() == World::Filter {
             Kind::Filter(Box::new(Filter::new(name.clone(), version, job.db.clock.clone())))
         } else {
-            Kind::Router(Router {
-                version,
-                partition_seed: seed(name, topic, source.index),
-                has_dedupe_window: catalog.dedupe_window_ms(source).is_some(),
-            })
+            Kind::Router(Router { version, partition_seed: seed(name, topic, source.index) })
         };
         Ok(Self { topic: topic.clone(), partition: source.index, kind })
     }
@@ -161,12 +152,7 @@ impl Router {
         version.put_instance(taken);
 
         match routing {
-            Routing::Accepted(writes) => {
-                if self.has_dedupe_window {
-                    writes.iter().try_for_each(check_deduplicated_output)?;
-                }
-                Ok(writes)
-            }
+            Routing::Accepted(writes) => Ok(writes),
             Routing::Unrouted => Err(Failure {
                 reason: FailureReason::Rejected,
                 detail: Routing::UNROUTED_DETAIL.to_owned(),
