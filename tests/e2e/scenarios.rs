@@ -6,6 +6,7 @@ mod collecting;
 mod component;
 mod on_broker;
 mod scenario;
+mod versions;
 mod volume;
 
 use std::collections::BTreeSet;
@@ -59,6 +60,7 @@ async fn assert_conforms(language: &str, exception: Option<&str>) {
     Box::pin(time_and_random_values_differ_by_record_and_are_replayed(&component)).await;
     Box::pin(an_exception_is_a_dead_letter_and_keeps_the_instance(&component, exception)).await;
     Box::pin(the_largest_record_is_an_input_a_row_and_an_output(&component)).await;
+    Box::pin(versions::a_changed_window_or_type_gives_no_wrong_total(&component)).await;
     volume::each_function_moves_more_than_the_memory_limit(&component);
 }
 

@@ -89,6 +89,12 @@ impl Error {
         self
     }
 
+    /// Appends a line of advice to the error's text.
+    pub(crate) fn with_line(mut self, line: &str) -> Self {
+        self.text.extend(["\n", line]);
+        self
+    }
+
     /// Returns the error's text for the broker, with the location appended to its first line as
     /// `(FILE:LINE)`.
     #[cfg(any(target_arch = "wasm32", test))]

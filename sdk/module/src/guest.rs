@@ -60,6 +60,11 @@ pub(crate) fn processing_time_ms() -> u64 {
     }
 }
 
+/// Declares a layout, and returns whether the answer holds for the rest of a batch call.
+pub(crate) fn keyed_declare(name: &str, layout: &str) -> Result<bool, String> {
+    Ok(keyed_state::declare(name, layout)? && TIMES.get().is_some())
+}
+
 /// Holds the user's module between the broker's calls, once `init` has created it. A guest has a
 /// single thread, so a `RefCell` suffices.
 pub struct Instance<T>(RefCell<Option<T>>);
@@ -112,6 +117,7 @@ impl<T> Instance<T> {
         };
         crate::batch::run(first, call, batch::logmill::batch::batch_source::settle);
         TIMES.set(None);
+        crate::stream::layout::end_batch();
     }
 }
 

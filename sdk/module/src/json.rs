@@ -2,6 +2,7 @@
 //! with serde.
 
 mod nulls;
+mod probe;
 
 use std::ops::{Deref, DerefMut};
 
@@ -11,6 +12,7 @@ use serde_path_to_error::Segment;
 
 use crate::http::{Request, Response};
 use crate::stream::Codec;
+use crate::stream::layout::Layout;
 use crate::{Context, Error, Message, Output, Result};
 
 /// Stores a value as JSON. Needs the feature `json`.
@@ -60,6 +62,10 @@ impl<T: Serialize + DeserializeOwned> Codec for Json<T> {
     #[track_caller]
     fn decode(bytes: &[u8]) -> Result<Self> {
         Ok(Self(serde_json::from_slice(bytes)?))
+    }
+
+    fn describe(layout: &mut Layout, path: &str) {
+        probe::describe::<T>(layout, path);
     }
 }
 

@@ -52,13 +52,16 @@
 //!
 //! Each of these types has a name, with which the names of its entries begin. It must be unique within
 //! the module, and is how a module with several of them tells their timers apart: use their method
-//! `owns`, or match on [`Timer::owner`]. Entries outlive the module's version, so choose a new name
-//! when you change a value's type or the length of a window.
+//! `owns`, or match on [`Timer::owner`].
+//!
+//! Entries outlive the module's version. If a new version declares a name with another kind, length
+//! or type, each use of it returns an error that says so. Adding an optional field is no such change.
 //!
 //! # Errors
 //!
-//! Unless stated otherwise, a function here only returns an error if a [`Codec`] fails. The error then
-//! names the entry. Changes are committed if the verdict is done, and discarded otherwise.
+//! Unless stated otherwise, a function here only returns an error for such a change, or if a
+//! [`Codec`] fails. The error then names the entry. Changes are committed if the verdict is done, and
+//! discarded otherwise.
 
 mod as_of;
 #[cfg(feature = "calendar")]
@@ -67,6 +70,7 @@ mod codec;
 mod collecting;
 mod decimal;
 mod join;
+pub(crate) mod layout;
 mod list;
 mod name;
 #[cfg(test)]

@@ -35,8 +35,8 @@ use crate::{Claim, Position};
 pub use calls::Fetch;
 pub use driver::{Call, EventTime, Failure, Input, TestDriver};
 pub(crate) use entries::{
-    event_time_ms, keyed_delete, keyed_get, keyed_scan, keyed_set, processing_time_ms, table_get,
-    watermark_ms,
+    event_time_ms, keyed_declare, keyed_delete, keyed_get, keyed_scan, keyed_set,
+    processing_time_ms, table_get, watermark_ms,
 };
 
 /// The state of the test host of one thread.

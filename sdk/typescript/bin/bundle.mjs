@@ -25,6 +25,7 @@ import {
   packageOf,
 } from "./project.mjs";
 import { listProperties } from "./properties.mjs";
+import { findTypes } from "./types.mjs";
 
 /** @import * as Esbuild from "esbuild" */
 /** @typedef {Awaited<ReturnType<typeof bundle>>} Bundle */
@@ -219,6 +220,19 @@ function describeData(metafile) {
 }
 
 /**
+ * Reads the project's own TypeScript files in the bundle.
+ *
+ * @param {Esbuild.Metafile} metafile
+ */
+function readTypeScript(metafile) {
+  const paths = Object.keys(metafile.inputs)
+    .filter((input) => /\.[cm]?tsx?$/.test(input) && sourceName(encodeURI(input)) !== "")
+    .map((input) => resolve(ROOT, input))
+    .filter((path) => !isInstalled(path) && existsSync(path));
+  return Promise.all(paths.map((path) => readFile(path, "utf8")));
+}
+
+/**
  * Formats an error or warning of esbuild, with its location and source line.
  *
  * @param {Esbuild.Message} message
@@ -269,7 +283,8 @@ export async function bundle(file, name, observer) {
   const polyfills = imports && (await link(esbuild, imports, observer, POLYFILLS)).script;
 
   const map = { bundle: BUNDLE, ...createLineMap(JSON.parse(sourceMap), sourceName) };
-  const shared = JSON.stringify({ map, properties: listProperties(polyfills + script) });
+  const types = findTypes(await readTypeScript(metafile));
+  const shared = JSON.stringify({ map, properties: listProperties(polyfills + script), types });
   return { polyfills, code: `const $logmill = ${shared};\n${script}`, note };
 }
 

@@ -4,10 +4,13 @@ import { checkString, mismatch } from "./check.js";
 import { type Schema, validate } from "./json.js";
 
 /** The value of a setting in a test. A number or a boolean becomes text, as in the project file. */
-export type ConfigValue = string | number | boolean;
+export type ConfigValue = string | number | bigint | boolean;
+
+/** Matches the texts that `Number` reads as integers without a fraction or an exponent. */
+const INTEGER = /^\s*(?:[-+]?\d+|0[box][\da-f]+)\s*$/i;
 
 function formatValue(what: string, value: unknown): string {
-  if (typeof value === "number" || typeof value === "boolean") return String(value);
+  if (["number", "bigint", "boolean"].includes(typeof value)) return String(value);
   if (typeof value !== "string") throw mismatch(what, "a string, a number or a boolean", value);
   return checkString(what, value);
 }
@@ -36,10 +39,18 @@ export class Config implements Iterable<[string, string]> {
     throw new Error(`the module needs the config "${name}"; deploy with --config ${name}=VALUE`);
   }
 
-  /** Returns a setting as a number, or undefined if it is not set. Throws if it is not a number. */
+  /**
+   * Returns a setting as a number, or undefined if it is not set. Throws if it is not a number, or
+   * is an integer beyond 2^53, which would be rounded.
+   */
   number(name: string): number | undefined {
     const text = this.get(name);
     if (text === undefined) return undefined;
+    if (INTEGER.test(text) && !Number.isSafeInteger(Number(text))) {
+      throw new Error(
+        `invalid config ${name}=${text}: too large for a number; read it with config.parse(name, BigInt)`,
+      );
+    }
     if (text.trim() !== "" && Number.isFinite(Number(text))) return Number(text);
     throw new Error(`invalid config ${name}=${text}: expected a number`);
   }

@@ -65,6 +65,11 @@ export interface StreamHost {
   delete(name: string): void;
   scan(prefix: string, after: string | undefined, max: number): Entry[];
   lookUp(topic: string, key: Data): Bytes | undefined;
+  /**
+   * Returns whether the answer holds for the rest of the batch. Throws if the layout does not fit
+   * that of an earlier version.
+   */
+  declare(name: string, layout: string): boolean;
   eventTimeMs(): number;
   watermarkMs(): number;
   processingTimeMs(): number;
@@ -72,6 +77,13 @@ export interface StreamHost {
 
 /** The host that the SDK's functions call. It is replaced for each call of a handler. */
 export let currentHost: Host = { log() {} };
+
+/** The number of the broker's current call of the module, all of whose records are of one lane. */
+export let batchNumber = 0;
+
+export function beginBatch(): void {
+  batchNumber++;
+}
 
 /** Makes `next` the current host, and returns the previous one. */
 export function replaceHost(next: Host): Host {

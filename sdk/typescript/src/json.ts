@@ -2,8 +2,9 @@
  * Reads and writes JSON, optionally with a validator.
  *
  * `JSON.parse` and `JSON.stringify` silently change some values, such as infinite numbers, dates
- * and sets. These functions reject such values instead. They run for each record in an interpreter,
- * so each slow check follows a cheap test that usually rules it out.
+ * and sets. These functions reject such values instead. A *large* integer, which is beyond 2^53 and
+ * would be rounded, is a `bigint`. They run for each record in an interpreter, so each slow check
+ * follows a cheap test that usually rules it out.
  */
 
 import { isPromise, mismatch, show } from "./check.js";
@@ -54,43 +55,48 @@ export function validate<T>(value: unknown, schema: Schema<T> | undefined): T {
   return result.value;
 }
 
-/** Like `JSON.parse`, but rejects a number that it would read as infinite, such as `1e999`. */
+/**
+ * Like `JSON.parse`, but reads a large integer as a `bigint`, and rejects a number that it would
+ * read as infinite, such as `1e999`.
+ */
 export function parse(text: string): unknown {
   const value: unknown = JSON.parse(text);
-  if (mayHaveInfinity(text, value) && !hasFiniteNumbers(value)) {
-    throw new SyntaxError("invalid JSON: a number is out of range");
-  }
-  return value;
+  return isExact(text, value) ? value : withBigInts(text, value, () => true);
 }
 
 /**
- * The length of the longest text whose value `mayHaveInfinity` serializes again. For a longer one,
- * the copy is not worth its memory.
+ * Parses what `stringifyStored` has written. A `number` beyond 2^53 has the same digits there as a
+ * `bigint`, so such a `bigint` is followed by a space.
  */
-const COPIED_TEXT_MAX = 64 << 10;
+export function parseStored(text: string): unknown {
+  const value: unknown = JSON.parse(text);
+  if (isExact(text, value)) return value;
+  return withBigInts(text, value, (digits, end) => !looksLikeNumber(digits) || text[end] === " ");
+}
 
-/**
- * Returns false if the value that was parsed from `text` certainly has no infinite number. Such a
- * number is written as `null`, and native code writes a value faster than a script can visit it.
- */
-function mayHaveInfinity(text: string, value: unknown): boolean {
-  try {
-    return (
-      text.length > COPIED_TEXT_MAX ||
-      text.includes("null") ||
-      JSON.stringify(value).includes("null")
-    );
-  } catch {
-    // The value is nested too deeply.
-    return true;
-  }
+/** Returns whether `JSON.stringify` writes some `number` with exactly these digits. */
+function looksLikeNumber(digits: string): boolean {
+  return `${+digits}` === digits;
 }
 
 /**
- * Returns whether all numbers in a parsed value are finite. A reviver for `JSON.parse` would be
- * several times slower, and a search of the text would match hexadecimal IDs.
+ * Matches 16 digits or a long exponent, and so every large integer and every number that is too
+ * large for a double. Without quantifiers, the search skips most characters.
  */
-function hasFiniteNumbers(value: unknown): boolean {
+const MAYBE_LARGE = /\d(?:\d\d\d\d\d\d\d\d\d\d\d\d\d\d\d|[eE][+\d]\d\d)/;
+
+/** Returns whether the value that `JSON.parse` has made of a text certainly has no wrong number. */
+function isExact(text: string, value: unknown): boolean {
+  // The pattern also matches in strings, such as hexadecimal IDs, and in long fractions.
+  return !MAYBE_LARGE.test(text) || hasOnlySmallNumbers(value);
+}
+
+/**
+ * Returns whether no number in a parsed value is beyond 2^53. A reviver for `JSON.parse` would be
+ * several times slower.
+ */
+function hasOnlySmallNumbers(value: unknown): boolean {
+  const max = Number.MAX_SAFE_INTEGER;
   const pending: object[] = [[value]];
   for (let count = 1; count > 0;) {
     const items: unknown[] = Object.values(pending[--count]!);
@@ -98,8 +104,7 @@ function hasFiniteNumbers(value: unknown): boolean {
       const item = items[index];
       if (typeof item === "string") continue;
       if (typeof item === "number") {
-        // `item - item` is NaN for an infinite number. This saves a call of `Number.isFinite`.
-        if (item - item !== 0) return false;
+        if (item > max || item < -max) return false;
       } else if (item && item !== true) {
         pending[count++] = item;
       }
@@ -108,10 +113,67 @@ function hasFiniteNumbers(value: unknown): boolean {
   return true;
 }
 
-/** Like `JSON.stringify`, but rejects the values that it would silently lose. */
-export function stringify(value: unknown): string {
+/** Selects a large integer by its digits, and the position of their end in the text. */
+type IsBigInt = (digits: string, end: number) => boolean;
+
+/**
+ * Replaces the rounded integers that `isBigInt` selects in `value`, which was parsed from `text`.
+ * Throws for an infinite number.
+ */
+function withBigInts(text: string, value: unknown, isBigInt: IsBigInt): unknown {
+  // Both values have the same structure, but the second has a string for each selected integer.
+  const root = { value };
+  const pending: Fields[] = [root, { value: JSON.parse(quoteIntegers(text, isBigInt)) }];
+  while (pending.length > 0) {
+    const quoted = pending.pop()!;
+    const rounded = pending.pop()!;
+    const keys = Object.keys(rounded);
+    for (let index = keys.length; index-- > 0;) {
+      const key = keys[index]!;
+      const item = rounded[key];
+      if (typeof item === "number") {
+        // `item - item` is NaN for an infinite number. This saves a call of `Number.isFinite`.
+        if (item - item !== 0) throw new SyntaxError("invalid JSON: a number is out of range");
+        if (item !== quoted[key]) rounded[key] = BigInt(quoted[key] as string);
+      } else if (typeof item === "object" && item !== null) {
+        pending.push(item as Fields, quoted[key] as Fields);
+      }
+    }
+  }
+  return root.value;
+}
+
+/** Matches each number of at least 16 characters, and similar text in strings. */
+const LONG_NUMBER = /[-+.\deE]{16,}/g;
+const INTEGER = /^-?\d+$/;
+
+/** Puts quotes around the large integers of a JSON text that `isBigInt` selects. */
+function quoteIntegers(text: string, isBigInt: IsBigInt): string {
+  // Without its escapes, the text is inside a string after each odd number of quotes.
+  const unescaped = text.includes("\\") ? text.replace(/\\./g, "__") : text;
+  let quotes = 0;
+  let counted = 0;
+  return text.replace(LONG_NUMBER, (digits, at: number) => {
+    quotes += unescaped.slice(counted, at).split('"').length - 1;
+    counted = at;
+    const isLarge = quotes % 2 === 0 && INTEGER.test(digits) && !Number.isSafeInteger(+digits);
+    return isLarge && isBigInt(digits, at + digits.length) ? `"${digits}"` : digits;
+  });
+}
+
+/**
+ * Like `JSON.stringify`, but writes a `bigint` as an integer, and rejects the values that it would
+ * silently lose.
+ */
+export function stringify(value: unknown, format: (integer: bigint) => string = String): string {
   if (typeof value === "number" && Number.isFinite(value)) return `${value}`;
-  const text = JSON.stringify(value) as string | undefined;
+  let text: string | undefined;
+  try {
+    text = JSON.stringify(value);
+  } catch (error) {
+    if (error instanceof TypeError) return stringifyBigInts(value, format);
+    throw error;
+  }
   if (text === undefined) throw new TypeError(`${show(value)} has no JSON form`);
   // A replacer is slow, so it only runs if the text contains what a lost value turns into.
   const isSuspect = text.includes("{}") || text.includes("null") || text.includes('{"0":');
@@ -120,14 +182,36 @@ export function stringify(value: unknown): string {
 }
 
 /**
- * Serializes a value that is about to be stored. Throws unless reading the result with `schema`
- * would return an equal value.
+ * Serializes a value that may contain a `bigint`. A replacer cannot write one, so it writes a
+ * string with a mark that the rest of the text lacks, whose quotes are then removed.
+ */
+function stringifyBigInts(value: unknown, format: (integer: bigint) => string): string {
+  const rest = JSON.stringify(value, function (this: Fields, key, item: unknown) {
+    return typeof item === "bigint" ? 0 : rejectLossy.call(this, key, item);
+  });
+  let mark = "#";
+  while (rest.includes(mark)) mark += mark;
+  const marked = JSON.stringify(value, (_, item: unknown) =>
+    typeof item === "bigint" ? mark + format(item) : item,
+  );
+  const parts = marked.split(`"${mark}`);
+  return parts.map((part, index) => (index > 0 ? part.replace('"', "") : part)).join("");
+}
+
+/**
+ * Serializes a value that is about to be stored. Throws unless reading the result with
+ * `parseStored` and `schema` would return an equal value.
  */
 export function stringifyStored(value: unknown, schema: Schema<unknown> | undefined): string {
   if (schema === undefined && isPlain(value)) return JSON.stringify(value);
-  const text = stringify(value);
-  checkRestored(value, validate(JSON.parse(text), schema));
+  const text = stringify(value, formatStored);
+  checkRestored(value, validate(parseStored(text), schema));
   return text;
+}
+
+function formatStored(integer: bigint): string {
+  const digits = `${integer}`;
+  return !Number.isSafeInteger(+digits) && looksLikeNumber(digits) ? `${digits} ` : digits;
 }
 
 /** The deepest nesting at which a value counts as plain. The limit also stops at a cycle. */

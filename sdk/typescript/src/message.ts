@@ -109,7 +109,7 @@ export class Message {
   /**
    * Parses the value as JSON. Throws as `text` does, a `SyntaxError`, or a `ValidationError` if it
    * does not match the schema. Each of these errors is also an `InvalidRecord`. Without a schema,
-   * nothing checks that the value is a `T`.
+   * nothing checks that the value is a `T`. An integer beyond 2^53 becomes a `bigint`.
    */
   json<T = unknown>(schema?: Schema<T>): T {
     const text = this.text();

@@ -7,7 +7,7 @@ import { type Bytes, type Data, byteLength, checkData, toText } from "./bytes.js
 import { checkInteger, checkString } from "./check.js";
 import { format } from "./format.js";
 import { callHost, consumerHost, currentHost } from "./host.js";
-import { type Schema, parse, stringifyStored, validate } from "./json.js";
+import { type Schema, parseStored, stringifyStored, validate } from "./json.js";
 
 /** The severity of a line in the module's log. */
 export type Level = "trace" | "debug" | "info" | "warn" | "error";
@@ -90,7 +90,7 @@ export const state = {
    */
   getJson<T = unknown>(key: string, schema?: Schema<T>): T | undefined {
     const text = state.getText(key);
-    return text === undefined ? text : validate(parse(text), schema);
+    return text === undefined ? text : validate(parseStored(text), schema);
   },
 
   /** Sets the value of a key. */

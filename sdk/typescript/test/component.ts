@@ -71,6 +71,7 @@ export class Engine {
       delete() {},
       scan: () => this.words(0, 0),
       lookup: () => this.words(0),
+      declare: () => this.words(0, 1),
       getClocks: () => this.words(1, 0, 2, 0, 3, 0),
     },
   };

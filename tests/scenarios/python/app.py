@@ -84,9 +84,10 @@ class Conformance(StreamModule):
         late = config.parse("late", Late, Late.DEAD_LETTER)
         add = operator.add
         size = 10 * SECOND
+        chosen = config.parse("seconds", int, 10) * SECOND
         self.config = config
         self.windows: dict[str, Tumbling[int] | Hopping[int] | Sessions[int]] = {
-            "tumbling": Tumbling("tumbling", int, size=size, reduce=add, late=late),
+            "tumbling": Tumbling("tumbling", int, size=chosen, reduce=add, late=late),
             "wall": Tumbling("wall", int, size=size, reduce=add, domain=TimeDomain.PROCESSING),
             "hopping": Hopping("hopping", int, size=size, slide=5 * SECOND, reduce=add, late=late),
             "session": Sessions("session", int, gap=size, reduce=add, late=late),
@@ -269,6 +270,8 @@ class Conformance(StreamModule):
                 return or_none(Table(topic, str).get(key))
             case ["count.add", number]:
                 return str(COUNT.update(lambda count: count + number, default=0))
+            case ["count.text"]:
+                return ValueState("count", str).get("none")
             case ["note.get"]:
                 return or_none(NOTE.get())
             case ["scores.range", start, stop]:

@@ -164,15 +164,22 @@ pub(crate) const RUN_BATCH_BYTES: usize = 64 << 10;
 /// The number of batches of outputs and dead letters, including their copies, after which a lane
 /// commits.
 pub(crate) const RUN_BATCHES_MAX: usize = 1000;
-/// The number of consecutive records on which a module traps, times out or runs out of memory,
-/// after which its deployment is paused.
-pub(crate) const BROKEN_RECORDS_MAX: u32 = 20;
+/// The number of consecutive new records on which a module fails by its own fault, after which its
+/// deployment is paused.
+pub(crate) const BROKEN_RECORDS_MAX: usize = 20;
+/// The number of failing records that a circuit breaker follows. There can be more than
+/// [`BROKEN_RECORDS_MAX`], since parked records still get their attempts while new ones wait.
+pub(crate) const FOLLOWED_RECORDS_MAX: usize = 1024;
 /// The number of bytes that a lane reads from the log at once.
 pub const READ_BYTES_MAX: usize = 1 << 20;
 
 /// The maximum bytes of module state that one invocation may change, counting keys, values, and 128
 /// bytes for each key.
 pub(crate) const STATE_CALL_BYTES_MAX: usize = 2 << 20;
+/// The maximum bytes that a lane keeps for the layouts of a module's windows and other state, which
+/// is enough for about a thousand names. Further names, as of a module that derives them from its
+/// records, are not compared between versions.
+pub(crate) const LAYOUTS_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of reads from the state's disk cache in one invocation. Their time does not
 /// count toward the invocation's deadline.
 pub(crate) const STATE_CALL_DISK_READS_MAX: u64 = 20_000;

@@ -28,8 +28,8 @@ use crate::lines::SharedLines;
 use crate::meter::Meter;
 use crate::random::{Random, Seed};
 use crate::{
-    CallProgress, CancelFlag, Claim, Failure, Limits, SharedStateBackend, StateBackend, StateError,
-    failure, from_guest, to_guest,
+    CallProgress, CancelFlag, Claim, Declared, Failure, Limits, SharedStateBackend, StateBackend,
+    StateError, failure, from_guest, to_guest,
 };
 use batch::Batch;
 use wasi::Wasi;
@@ -313,6 +313,21 @@ impl keyed_state::Host for Host {
                 watermark: clocks.watermark.0,
                 processing_time: clocks.processing.0,
             })
+        })
+    }
+
+    fn declare(&mut self, name: String, layout: String) -> wasmtime::Result<Result<bool, String>> {
+        check_entry_name(&name)?;
+        check_size(
+            FailureReason::StateLimit,
+            "declares a layout",
+            layout.len(),
+            STATE_VALUE_BYTES_MAX,
+        )?;
+        Ok(match self.in_handler("keyed-state.declare", |state| state.declare(&name, &layout))? {
+            Declared::Settled => Ok(true),
+            Declared::Provisional => Ok(false),
+            Declared::Incompatible(text) => Err(text),
         })
     }
 }

@@ -71,5 +71,5 @@ pub use proposals::Origin;
 pub use random::Seed;
 pub use runtime::{Runtime, Settings};
 pub use state_backend::{
-    CallProgress, Claim, SharedStateBackend, StateBackend, StateError, StateLimitExceeded,
+    CallProgress, Claim, Declared, SharedStateBackend, StateBackend, StateError, StateLimitExceeded,
 };

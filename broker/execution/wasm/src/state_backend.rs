@@ -73,6 +73,13 @@ pub trait StateBackend: Send {
         max: u32,
     ) -> Result<Vec<Entry>, StateError>;
 
+    /// Compares the `layout` of the entries that belong to `name` with what earlier versions have
+    /// declared, as `keyed-state.declare` specifies. A backend that serves a single version can keep
+    /// the default, which accepts any layout.
+    fn declare(&mut self, _name: &str, _layout: &str) -> Result<Declared, StateError> {
+        Ok(Declared::Settled)
+    }
+
     /// Returns the latest value of `key` in the table `topic`; `None` if it has none.
     fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<&[u8]>, StateError>;
 
@@ -125,6 +132,17 @@ pub enum CallProgress {
         /// The time that the guest sees from now on.
         now: Timestamp,
     },
+}
+
+/// The result of [declaring](StateBackend::declare) the layout of a window or other state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Declared {
+    /// The layout is accepted, and stays so whatever the verdict of the attempt.
+    Settled,
+    /// The layout is accepted, but the lane remembers it only if the verdict is `done`.
+    Provisional,
+    /// The layout does not fit what another version has stored. The text is for the module's author.
+    Incompatible(String),
 }
 
 /// The result of claiming an idempotency key.

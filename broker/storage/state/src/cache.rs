@@ -50,10 +50,11 @@ pub(crate) const MISSES: &str = "logmill_state_cache_misses_total";
 pub(crate) const FLUSHES: &str = "logmill_state_cache_flushes_total";
 
 /// Returns the bytes that a key and its value count toward a module's state quota. A key of the
-/// derived index by due time costs nothing.
+/// derived index by due time costs nothing. Neither does a declared layout, which has a limit of its
+/// own and outlasts the entries that it describes.
 #[inline]
 pub fn cost(key: &[u8], value: &[u8]) -> u64 {
-    if StateKey::is_derived(key) {
+    if StateKey::is_derived(key) || StateKey::is_layout(key) {
         0
     } else {
         (KEY_OVERHEAD_BYTES + key.len() + value.len()) as u64

@@ -12,7 +12,7 @@
 use super::codec::{decode_entry, encode_entry, store};
 use super::join::EmitUnmatched;
 use super::name::Owner;
-use super::{Codec, Due, Late, Pair, TimeDomain, Timer, Unmatched, keyed};
+use super::{Codec, Due, Late, Pair, TimeDomain, Timer, Unmatched, keyed, layout};
 use crate::{Context, Message, Output, Result, Verdict};
 
 // The prefixes of the two sides' entry names, after the name of the join.
@@ -112,6 +112,7 @@ impl<L: Codec, R: Codec> AsOfJoin<L, R> {
     /// If a value cannot be encoded or decoded, or if `emit` fails for a late record.
     #[track_caller]
     pub fn left(&self, message: &Message, value: L) -> Result<Verdict> {
+        self.declare()?;
         let time_ms = keyed::event_time_ms();
         if time_ms < keyed::watermark_ms() {
             if let Some(verdict) = self.late.rejection() {
@@ -134,6 +135,7 @@ impl<L: Codec, R: Codec> AsOfJoin<L, R> {
     /// a record that is behind the watermark logs a warning.
     #[track_caller]
     pub fn right(&self, message: &Message, value: R) -> Result<Verdict> {
+        self.declare()?;
         let start_ms = keyed::event_time_ms();
         let offset = message.offset.context("the record has no offset")?;
         let value = encode_entry(self.owner.0, &value)?;
@@ -185,9 +187,20 @@ impl<L: Codec, R: Codec> AsOfJoin<L, R> {
     /// fails.
     #[track_caller]
     pub fn resume(&self, timer: &Timer) -> Result<Verdict> {
+        self.declare()?;
         self.owner.require_key::<(u64, String)>(LEFT, &timer.name)?;
         let left = decode_entry(&timer.name, &timer.value)?;
         self.pair(&timer.key, &left, timer.at_ms, Arrival::OnTime)
+    }
+
+    #[inline]
+    #[track_caller]
+    fn declare(&self) -> Result<()> {
+        layout::declare(self.owner, [0; 3], |layout| {
+            layout.add("kind", "as-of join");
+            L::describe(layout, "left");
+            R::describe(layout, "right");
+        })
     }
 
     /// Pairs a left record with the version that was current at its event time, and returns the

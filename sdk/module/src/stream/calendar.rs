@@ -2,10 +2,13 @@
 //!
 //! The time zone database is a part of the module, so a replay does not depend on the broker's.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
 use jiff::civil::Date;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Span, Timestamp, ToSpan};
 
+use super::layout::{self, Layout};
 use super::window::{Common, common_methods};
 use super::{Codec, Late, TimeDomain, Timer, Window};
 use crate::{Context, Error, Result, Verdict};
@@ -50,6 +53,8 @@ impl Period {
 pub(super) struct Periods {
     period: Period,
     zone: TimeZone,
+    /// A hash of the period and the zone, which tells declarations apart.
+    pub(super) hash: u64,
 }
 
 impl Periods {
@@ -60,7 +65,14 @@ impl Periods {
         let zone = zone.filter(|zone| zone.iana_name() == Some(name)).context(format_args!(
             "unknown time zone {name:?}; expected an IANA name such as \"Europe/Berlin\""
         ))?;
-        Ok(Self { period, zone })
+        let mut hasher = DefaultHasher::new();
+        (period as u8, name).hash(&mut hasher);
+        Ok(Self { period, zone, hash: hasher.finish() })
+    }
+
+    pub(super) fn describe(&self, layout: &mut Layout) {
+        layout.add("period", format!("{:?}", self.period).to_ascii_lowercase());
+        layout.add("zone", self.zone.iana_name().unwrap_or_default());
     }
 
     /// Returns the start (inclusive) and the end (exclusive) of the period that contains `time_ms`,
@@ -149,6 +161,7 @@ impl<T: Codec> Calendar<T> {
     /// later.
     #[track_caller]
     pub fn add(&self, value: T) -> Result<Verdict> {
+        self.declare()?;
         self.common.update(self.end_ms()?, |aggregate| self.common.merge(aggregate, value))
     }
 
@@ -159,11 +172,27 @@ impl<T: Codec> Calendar<T> {
     where
         T: Default,
     {
+        self.declare()?;
         self.common.update(self.end_ms()?, |aggregate| {
             let mut aggregate = aggregate.unwrap_or_default();
             change(&mut aggregate);
             aggregate
         })
+    }
+
+    #[inline]
+    #[track_caller]
+    fn declare(&self) -> Result<()> {
+        layout::declare(
+            self.common.owner,
+            [self.periods.hash, 0, self.common.domain as u64],
+            |layout| {
+                layout.add("kind", "calendar windows");
+                self.periods.describe(layout);
+                layout.add_clock(self.common.domain);
+                T::describe(layout, "value");
+            },
+        )
     }
 
     /// Returns the end of the window that contains the current record.
@@ -179,6 +208,7 @@ impl<T: Codec> Calendar<T> {
     /// If these windows do not [own](Self::owns) the timer, or the aggregate cannot be decoded.
     #[track_caller]
     pub fn close(&self, timer: &Timer) -> Result<Window<T>> {
+        self.declare()?;
         // Periods vary in length, so the start comes from the calendar rather than from a size.
         let window = self.common.fired(timer, 0)?;
         let (start_ms, _) = self.periods.bounds_ms(timer.at_ms)?;

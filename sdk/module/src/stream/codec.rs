@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::io::Write as _;
 
 use super::decimal;
+use super::layout::{Layout, WAYS_OUT};
 use crate::{Context, Error, Result};
 
 /// The separator after each field of a tuple but the last.
@@ -79,12 +80,28 @@ pub trait Codec: Sized {
     fn decode_part(bytes: &mut &[u8], end: u8) -> Result<Self> {
         take_part(bytes, end)
     }
+
+    /// Adds the type of the value at `path` to a layout. A type that adds nothing is not compared
+    /// between versions, so its `decode` decides what it can read.
+    #[doc(hidden)]
+    fn describe(_layout: &mut Layout, _path: &str) {}
+}
+
+/// Implements [`Codec::describe`] for a type without parts.
+macro_rules! described_as {
+    ($word:literal) => {
+        fn describe(layout: &mut Layout, path: &str) {
+            layout.add_type(path, $word);
+        }
+    };
 }
 
 /// Implements [`Codec`] with a type's `Display` and `FromStr`.
 macro_rules! as_text {
-    ($($type:ty),+) => {$(
+    ($($type:ty: $word:literal),+) => {$(
         impl Codec for $type {
+            described_as!($word);
+
             fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
                 Ok(write!(out, "{self}")?)
             }
@@ -96,13 +113,15 @@ macro_rules! as_text {
     )+};
 }
 
-as_text!(f32, f64, bool, String);
+as_text!(f32: "number", f64: "number", bool: "boolean", String: "text");
 
 /// Implements [`Codec`] for integer types. The encoding is that of `Display`, with a fast path for
 /// numbers that fit a `u64`. Digits need no escapes.
 macro_rules! integer {
     ($($type:ty),+) => {$(
         impl Codec for $type {
+            described_as!("number");
+
             #[inline]
             fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
                 match u64::try_from(*self).ok() {
@@ -150,6 +169,8 @@ fn take_integer<T: TryFrom<u64>>(bytes: &[u8]) -> Option<(T, &[u8])> {
 }
 
 impl Codec for Vec<u8> {
+    described_as!("bytes");
+
     fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
         out.extend_from_slice(self);
         Ok(())
@@ -161,6 +182,8 @@ impl Codec for Vec<u8> {
 }
 
 impl Codec for () {
+    described_as!("nothing");
+
     fn encode(&self, _out: &mut Vec<u8>) -> Result<()> {
         Ok(())
     }
@@ -185,6 +208,11 @@ impl<T: Codec> Codec for Vec<T> {
         }
         Ok(items)
     }
+
+    fn describe(layout: &mut Layout, path: &str) {
+        layout.add_type(path, "list");
+        T::describe(layout, &format!("{path}[]"));
+    }
 }
 
 macro_rules! tuple {
@@ -197,6 +225,12 @@ macro_rules! tuple {
 
             fn decode(mut bytes: &[u8]) -> Result<Self> {
                 Ok(($($field::decode_part(&mut bytes, FIELD_END)?,)+ $last::decode(bytes)?))
+            }
+
+            fn describe(layout: &mut Layout, path: &str) {
+                layout.add_type(path, &format!("tuple of {}", $last_index + 1));
+                $($field::describe(layout, &format!("{path}.{}", $index));)+
+                $last::describe(layout, &format!("{path}.{}", $last_index));
             }
         }
     };
@@ -265,7 +299,8 @@ pub(super) fn last_item_start(list: &[u8]) -> usize {
 /// Decodes the value of a state entry. `name` is the entry's name, for the error message.
 #[track_caller]
 pub(super) fn decode_entry<T: Codec>(name: &str, value: &[u8]) -> Result<T> {
-    T::decode(value).context(format_args!("invalid value in entry {name}"))
+    let decoded = T::decode(value).map_err(|error| error.with_line(WAYS_OUT));
+    decoded.context(format_args!("invalid value in entry {name}"))
 }
 
 /// Encodes the value of a state entry. `name` is the entry's name, for the error message.

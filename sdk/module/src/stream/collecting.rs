@@ -24,7 +24,7 @@ use super::calendar::{Period, Periods};
 use super::codec::{FIELD_END, decode_entry, encode_entry, store};
 use super::name::Owner;
 use super::window::{Common, LATE, OPEN, common_methods, last_end_ms, length_ms};
-use super::{Codec, Due, Entry, Late, Sessions, TimeDomain, Timer, Window, keyed};
+use super::{Codec, Due, Entry, Late, Sessions, TimeDomain, Timer, Window, keyed, layout};
 use crate::{Error, Result, Verdict};
 
 // The parts of entry names after `NAME/`. They sort after the names that `Sessions` scans.
@@ -252,11 +252,45 @@ impl<T: Codec> Collecting<T> {
 
     common_methods!();
 
+    #[inline]
+    #[track_caller]
+    fn declare(&self) -> Result<()> {
+        let Common { owner, domain, .. } = self.common;
+        // No length is 0, so each shape has its own settings.
+        let settings = match self.shape {
+            Shape::Fixed { size_ms, slide_ms } => [size_ms, slide_ms, domain as u64],
+            Shape::Sessions { gap_ms } => [gap_ms, 0, domain as u64],
+            #[cfg(feature = "calendar")]
+            Shape::Calendar(ref periods) => [0, periods.hash, domain as u64],
+        };
+        layout::declare(owner, settings, |layout| {
+            match self.shape {
+                Shape::Fixed { size_ms, slide_ms } => {
+                    layout.add("kind", "collecting windows");
+                    layout.add_length("size", size_ms);
+                    layout.add_length("slide", slide_ms);
+                }
+                Shape::Sessions { gap_ms } => {
+                    layout.add("kind", "collecting sessions");
+                    layout.add_length("gap", gap_ms);
+                }
+                #[cfg(feature = "calendar")]
+                Shape::Calendar(ref periods) => {
+                    layout.add("kind", "collecting calendar windows");
+                    periods.describe(layout);
+                }
+            }
+            layout.add_clock(domain);
+            T::describe(layout, "value");
+        })
+    }
+
     /// Adds a value to the current record's windows that are still open. Returns done without
     /// outputs, or the verdict of the [`Late`] policy if all have closed. With [`Late::Emit`], each
     /// closed window gets a separate result with only this value.
     #[track_caller]
     pub fn add(&self, value: T) -> Result<Verdict> {
+        self.declare()?;
         let Common { owner, domain, late, .. } = self.common;
         let time_ms = domain.time_ms();
         let value = encode_entry(owner.0, &value)?;
@@ -326,7 +360,7 @@ impl<T: Codec> Collecting<T> {
     fn open_session(&self, gap_ms: u64, value: &[u8]) -> Result<Option<u64>> {
         let time_ms = self.common.domain.time_ms();
         let arrival_ms = time_ms.max(self.common.domain.clock_ms());
-        match self.session_timers(gap_ms).add((arrival_ms, arrival_ms))? {
+        match self.session_timers(gap_ms).add_undeclared((arrival_ms, arrival_ms))? {
             Verdict::Done(_) => Ok(Some(arrival_ms)),
             _ => {
                 self.add_late(time_ms, time_ms + gap_ms, value)?;
@@ -364,6 +398,7 @@ impl<T: Codec> Collecting<T> {
         timer: &Timer,
         emit: impl FnOnce(Window<&Elements<T>>) -> Result<Verdict>,
     ) -> Result<Verdict> {
+        self.declare()?;
         let owner = self.common.owner;
         let name = &timer.name;
         if let Some((_, cursor)) = owner.key::<(u64, String)>(SWEEP, name) {
@@ -389,7 +424,7 @@ impl<T: Codec> Collecting<T> {
         }
 
         let (start_ms, arrivals) = if let Shape::Sessions { gap_ms } = self.shape {
-            let session = self.session_timers(gap_ms).close(timer)?;
+            let session = self.session_timers(gap_ms).close_undeclared(timer)?;
             (session.start_ms, session.value)
         } else {
             (self.common.fired(timer, 0)?.value, (0, timer.at_ms))

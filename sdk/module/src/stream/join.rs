@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use super::codec::{decode_entry, encode_entry, store};
 use super::name::Owner;
-use super::{Codec, Due, Late, TimeDomain, Timer, as_ms, keyed};
+use super::{Codec, Due, Late, TimeDomain, Timer, as_ms, keyed, layout};
 use crate::{Context, Message, Output, Result, Verdict};
 
 /// The most stored records of the other side that one step of a scan reads.
@@ -223,6 +223,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     /// If a value cannot be encoded or decoded, or `emit` fails.
     #[track_caller]
     pub fn left(&self, message: &Message, value: L) -> Result<Verdict> {
+        self.declare()?;
         let mut scan = Scan::begin(message, &self.right)?;
         if self.unmatched.is_none() {
             return self.step_left(&scan, value);
@@ -247,6 +248,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     /// If a value cannot be encoded or decoded, or `emit` fails.
     #[track_caller]
     pub fn right(&self, message: &Message, value: R) -> Result<Verdict> {
+        self.declare()?;
         self.step_right(&Scan::begin(message, &self.left)?, value)
     }
 
@@ -265,6 +267,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     /// `emit` fails.
     #[track_caller]
     pub fn resume(&self, timer: &Timer) -> Result<Verdict> {
+        self.declare()?;
         let Timer { key, name, .. } = timer;
         if name.starts_with(&self.owner.prefix(UNPAIRED)) {
             return Ok(Verdict::dead_letter("late"));
@@ -295,6 +298,18 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
         } else {
             self.step_right(&scan, decode_entry(name, &value)?)
         }
+    }
+
+    #[inline]
+    #[track_caller]
+    fn declare(&self) -> Result<()> {
+        layout::declare(self.owner, [self.left.reach_ms, self.right.reach_ms, 0], |layout| {
+            layout.add("kind", "interval join");
+            layout.add_length("bound before", self.right.reach_ms);
+            layout.add_length("bound after", self.left.reach_ms);
+            L::describe(layout, "left");
+            R::describe(layout, "right");
+        })
     }
 
     #[track_caller]

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::codec::{decode_entry, load, store};
 use super::name::Owner;
 use super::typed::Ttl;
-use super::{Codec, Due, Entry, TimeDomain, Timer, as_ms, keyed};
+use super::{Codec, Due, Entry, TimeDomain, Timer, as_ms, keyed, layout};
 use crate::{Result, Verdict};
 
 /// The most entries that one handler call deletes. With the longest record key, that is about half
@@ -217,6 +217,11 @@ impl<T: Codec> ListState<T> {
 
     #[track_caller]
     fn head(&self) -> Result<Head> {
+        // Each method begins with the head, so none reads an element without this.
+        layout::declare(self.owner, [0; 3], |layout| {
+            layout.add("kind", "list");
+            T::describe(layout, "value");
+        })?;
         let (deleted, removed, last, expiry_ms) = load(self.owner.0)?.unwrap_or_default();
         Ok(Head { deleted, removed, last, expiry_ms })
     }

@@ -4,6 +4,7 @@
 //! - The *section*, such as `late/`, separates the kinds of entries of one owner. It may be empty.
 //! - The *key* identifies an entry within its section. Its text sorts like its value.
 
+use super::layout::Layout;
 use super::{Timer, decimal};
 use crate::{Context, Result};
 
@@ -20,6 +21,10 @@ pub trait MapKey: Sized {
 
     /// Parses a key from all of `text`. Returns `None` if the text is not a key of this type.
     fn parse(text: &str) -> Option<Self>;
+
+    /// Adds the type of the key at `path` to a layout.
+    #[doc(hidden)]
+    fn describe(_layout: &mut Layout, _path: &str) {}
 }
 
 impl MapKey for u64 {
@@ -34,6 +39,10 @@ impl MapKey for u64 {
             _ => text.parse().ok(),
         }
     }
+
+    fn describe(layout: &mut Layout, path: &str) {
+        layout.add_type(path, "number");
+    }
 }
 
 impl MapKey for String {
@@ -43,6 +52,10 @@ impl MapKey for String {
 
     fn parse(text: &str) -> Option<Self> {
         Some(text.to_owned())
+    }
+
+    fn describe(layout: &mut Layout, path: &str) {
+        layout.add_type(path, "text");
     }
 }
 
@@ -56,6 +69,11 @@ impl<K: MapKey> MapKey for (u64, K) {
     fn parse(text: &str) -> Option<Self> {
         let (first, rest) = text.split_once('/')?;
         Some((u64::parse(first)?, K::parse(rest)?))
+    }
+
+    fn describe(layout: &mut Layout, path: &str) {
+        layout.add_type(path, "pair");
+        K::describe(layout, &format!("{path}.1"));
     }
 }
 

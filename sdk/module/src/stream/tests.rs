@@ -1,6 +1,7 @@
 //! Tests the stream library and the test driver; windows and joins against naive models.
 
 mod collecting;
+mod layouts;
 mod left_joins;
 mod sessions;
 

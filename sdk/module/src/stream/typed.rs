@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::codec::{decode_entry, load, store};
 use super::name::Owner;
-use super::{Codec, Due, Entry, MapKey, TimeDomain, Timer, as_ms, keyed};
+use super::{Codec, Due, Entry, MapKey, TimeDomain, Timer, as_ms, keyed, layout};
 use crate::Result;
 
 /// The time to live of a state's entries: its clock and its length in milliseconds, or `None` if
@@ -81,9 +81,19 @@ impl<T: Codec> ValueState<T> {
         self
     }
 
+    #[inline]
+    #[track_caller]
+    fn declare(&self) -> Result<()> {
+        layout::declare(self.owner, [0; 3], |layout| {
+            layout.add("kind", "value");
+            T::describe(layout, "value");
+        })
+    }
+
     /// Returns the value of the current record key, or `None` if it has none.
     #[track_caller]
     pub fn get(&self) -> Result<Option<T>> {
+        self.declare()?;
         load(self.owner.0)
     }
 
@@ -91,6 +101,7 @@ impl<T: Codec> ValueState<T> {
     /// timer.
     #[track_caller]
     pub fn set(&self, value: &T) -> Result<()> {
+        self.declare()?;
         store(self.owner.0, value, self.ttl.due())
     }
 
@@ -98,6 +109,7 @@ impl<T: Codec> ValueState<T> {
     /// live.
     #[track_caller]
     pub fn set_until(&self, value: &T, due: Due) -> Result<()> {
+        self.declare()?;
         store(self.owner.0, value, Some(due))
     }
 
@@ -107,6 +119,7 @@ impl<T: Codec> ValueState<T> {
     where
         T: Default,
     {
+        self.declare()?;
         self.ttl.update(self.owner.0, change)
     }
 
@@ -127,6 +140,7 @@ impl<T: Codec> ValueState<T> {
     /// If this state does not [own](Self::owns) the timer, or the value cannot be decoded.
     #[track_caller]
     pub fn fired(&self, timer: &Timer) -> Result<T> {
+        self.declare()?;
         let value = (timer.name == self.owner.0).then_some(&timer.value);
         decode_entry(&timer.name, self.owner.require(&timer.name, value)?)
     }
@@ -176,27 +190,41 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
         self
     }
 
+    #[inline]
+    #[track_caller]
+    fn declare(&self) -> Result<()> {
+        layout::declare(self.owner, [0; 3], |layout| {
+            layout.add("kind", "map");
+            K::describe(layout, "key");
+            V::describe(layout, "value");
+        })
+    }
+
     /// Returns the value of a map key, or `None` if the map lacks the key.
     #[track_caller]
     pub fn get(&self, key: &K) -> Result<Option<V>> {
+        self.declare()?;
         load(&self.owner.name("", key))
     }
 
     /// Sets the value of a map key. This restarts its time to live, and replaces any timer.
     #[track_caller]
     pub fn set(&self, key: &K, value: &V) -> Result<()> {
+        self.declare()?;
         store(&self.owner.name("", key), value, self.ttl.due())
     }
 
     /// Sets the value of a map key, with this timer or expiry instead of the time to live.
     #[track_caller]
     pub fn set_until(&self, key: &K, value: &V, due: Due) -> Result<()> {
+        self.declare()?;
         store(&self.owner.name("", key), value, Some(due))
     }
 
     /// [Sets](Self::set) a key unless it has a value, and returns whether it did.
     #[track_caller]
     pub fn set_if_absent(&self, key: &K, value: &V) -> Result<bool> {
+        self.declare()?;
         let name = self.owner.name("", key);
         let is_absent = keyed::get(&name).is_none();
         if is_absent {
@@ -211,6 +239,7 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
     where
         V: Default,
     {
+        self.declare()?;
         self.ttl.update(&self.owner.name("", key), change)
     }
 
@@ -234,6 +263,7 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
     ) -> impl Iterator<Item = Result<(K, V)>> + use<K, V, R> {
         let owner = self.owner;
         let caller = Location::caller();
+        let rejection = self.declare().err();
         let start = range.start_bound().map(|key| owner.name("", key));
         let end = range.end_bound().map(|key| owner.name("", key));
 
@@ -248,10 +278,12 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
 
         let entries = first.into_iter().chain(keyed::paged(owner.prefix(""), after));
         let names = (Bound::Unbounded, end);
-        entries
-            .take_while(move |entry| names.contains(&entry.name))
+        let is_declared = rejection.is_none();
+        let pairs = entries
+            .take_while(move |entry| is_declared && names.contains(&entry.name))
             .map(move |entry| decode_pair(owner, &entry.name, &entry.value))
-            .map(move |pair| pair.map_err(|error| error.or_at(caller)))
+            .map(move |pair| pair.map_err(|error| error.or_at(caller)));
+        rejection.map(Err).into_iter().chain(pairs)
     }
 
     /// Returns whether this map set the timer.
@@ -267,6 +299,7 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
     /// If this map does not [own](Self::owns) the timer, or the value cannot be decoded.
     #[track_caller]
     pub fn fired(&self, timer: &Timer) -> Result<(K, V)> {
+        self.declare()?;
         decode_pair(self.owner, &timer.name, &timer.value)
     }
 }

@@ -24,9 +24,10 @@
 use std::time::Duration;
 
 use super::codec::{FIELD_END, decode_entry, encode_entry, last_item_start, load};
+use super::layout::{self, WAYS_OUT};
 use super::name::Owner;
 use super::{Codec, Due, Late, TimeDomain, Timer, as_ms, decimal, keyed};
-use crate::{Context, Result, Verdict};
+use crate::{Context, Error, Result, Verdict};
 
 /// The text between `NAME/` and the window's end time in the entry name of an open window: there is
 /// none.
@@ -229,8 +230,20 @@ impl<T: Codec> Tumbling<T> {
         })
     }
 
+    #[inline]
+    #[track_caller]
+    fn declare(&self) -> Result<()> {
+        layout::declare(self.common.owner, [self.size_ms, 0, self.common.domain as u64], |layout| {
+            layout.add("kind", "tumbling windows");
+            layout.add_length("size", self.size_ms);
+            layout.add_clock(self.common.domain);
+            T::describe(layout, "value");
+        })
+    }
+
     #[track_caller]
     fn update(&self, change: impl FnOnce(Option<T>) -> T) -> Result<Verdict> {
+        self.declare()?;
         let end_ms = last_end_ms(self.common.domain.time_ms(), self.size_ms, self.size_ms)?;
         self.common.update(end_ms, change)
     }
@@ -241,8 +254,21 @@ impl<T: Codec> Tumbling<T> {
     /// If these windows do not [own](Self::owns) the timer, or the aggregate cannot be decoded.
     #[track_caller]
     pub fn close(&self, timer: &Timer) -> Result<Window<T>> {
-        self.common.fired(timer, self.size_ms)
+        self.declare()?;
+        let window = self.common.fired(timer, self.size_ms)?;
+        check_end(timer, self.size_ms, self.size_ms)?;
+        Ok(window)
     }
+}
+
+/// Fails unless a timer closes one of the windows of `size_ms` that begin at each multiple of
+/// `slide_ms`. This reveals another length of a version that has not declared its layouts.
+#[track_caller]
+fn check_end(timer: &Timer, size_ms: u64, slide_ms: u64) -> Result<()> {
+    if timer.at_ms.saturating_add(1) % slide_ms == size_ms % slide_ms {
+        return Ok(());
+    }
+    Err(Error::new(format!("window {} does not have the declared length; {WAYS_OUT}", timer.name)))
 }
 
 /// Returns the end of the last window that contains `time_ms`, if a window of `size_ms` begins at
@@ -336,6 +362,7 @@ impl<T: Codec + Clone> Hopping<T> {
     /// closed window gets a separate result.
     #[track_caller]
     pub fn add(&self, value: T) -> Result<Verdict> {
+        self.declare()?;
         let Common { domain, late, .. } = self.common;
         let time_ms = domain.time_ms();
         let last_ms = last_end_ms(time_ms, self.size_ms, self.slide_ms)?;
@@ -362,6 +389,22 @@ impl<T: Codec + Clone> Hopping<T> {
             entry = self.entry(OPEN, end_ms);
         }
         self.add_panes(entry, end_ms, [(last_ms, value)])
+    }
+
+    #[inline]
+    #[track_caller]
+    fn declare(&self) -> Result<()> {
+        layout::declare(
+            self.common.owner,
+            [self.size_ms, self.slide_ms, self.common.domain as u64],
+            |layout| {
+                layout.add("kind", "hopping windows");
+                layout.add_length("size", self.size_ms);
+                layout.add_length("slide", self.slide_ms);
+                layout.add_clock(self.common.domain);
+                T::describe(layout, "value");
+            },
+        )
     }
 
     /// Reads the entry of the window that ends at `end_ms`. `section` is [`OPEN`] or [`LATE`].
@@ -415,8 +458,10 @@ impl<T: Codec + Clone> Hopping<T> {
     /// encoded.
     #[track_caller]
     pub fn close(&self, timer: &Timer) -> Result<Window<T>> {
+        self.declare()?;
         let Window::<Panes<T>> { start_ms, end_ms, value: panes, is_late } =
             self.common.fired(timer, self.size_ms)?;
+        check_end(timer, self.size_ms, self.slide_ms)?;
 
         let passed_on = &panes[panes.partition_point(|(last_ms, _)| *last_ms <= end_ms)..];
         if !passed_on.is_empty() {
@@ -497,6 +542,24 @@ impl<T: Codec> Sessions<T> {
     /// of the [`Late`] policy if that session would have closed.
     #[track_caller]
     pub fn add(&self, value: T) -> Result<Verdict> {
+        self.declare()?;
+        self.add_undeclared(value)
+    }
+
+    #[inline]
+    #[track_caller]
+    fn declare(&self) -> Result<()> {
+        layout::declare(self.common.owner, [self.gap_ms, 0, self.common.domain as u64], |layout| {
+            layout.add("kind", "sessions");
+            layout.add_length("gap", self.gap_ms);
+            layout.add_clock(self.common.domain);
+            T::describe(layout, "value");
+        })
+    }
+
+    /// Adds a value like [`add`](Self::add), for a caller that has declared a layout of its own.
+    #[track_caller]
+    pub(super) fn add_undeclared(&self, value: T) -> Result<Verdict> {
         let Common { owner, domain, late, reduce } = self.common;
         let time_ms = domain.time_ms();
         let own_end_ms = last_end_ms(time_ms, self.gap_ms, 1)?;
@@ -590,6 +653,14 @@ impl<T: Codec> Sessions<T> {
     /// If these sessions do not [own](Self::owns) the timer, or the aggregate cannot be decoded.
     #[track_caller]
     pub fn close(&self, timer: &Timer) -> Result<Window<T>> {
+        self.declare()?;
+        self.close_undeclared(timer)
+    }
+
+    /// Returns a session like [`close`](Self::close), for a caller that has declared a layout of its
+    /// own.
+    #[track_caller]
+    pub(super) fn close_undeclared(&self, timer: &Timer) -> Result<Window<T>> {
         let is_late = timer.name != self.common.owner.prefix(LAST) && self.common.is_late(timer)?;
         let Session { start_ms, end_ms, aggregate } = decode_entry(&timer.name, &timer.value)?;
         Ok(Window { start_ms, end_ms, value: aggregate, is_late })

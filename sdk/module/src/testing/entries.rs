@@ -315,6 +315,11 @@ pub(crate) fn keyed_set(name: &str, value: &[u8], due: Option<Due>) {
     });
 }
 
+/// Accepts any layout, since a test has only one version of its module.
+pub(crate) fn keyed_declare(_name: &str, _layout: &str) -> Result<bool, String> {
+    Ok(true)
+}
+
 pub(crate) fn keyed_delete(name: &str) {
     with_lane(|lane| lane.change(name, None));
 }

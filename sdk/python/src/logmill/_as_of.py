@@ -10,10 +10,10 @@ latest. So the first name that sorts after a time is the version of that time. A
 its end, after the timers before that time have fired.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Generic, NamedTuple, TypeVar
 
-from . import _host, keyed, log
+from . import _host, _layout, keyed, log
 from ._codec import Codec, codec_for, decode, split_fields
 from ._join import Pair, Unmatched
 from ._message import Message, Output
@@ -63,6 +63,8 @@ class AsOfJoin(Owner, Generic[L, R]):
         late: Late = Late.DEAD_LETTER,
     ) -> None:
         super().__init__(name)
+        self._left_type = left
+        self._right_type = right
         self._left_codec = codec_for(left)
         self._right_codec = codec_for(right)
         self._timers = f"{self.name}/left/"
@@ -76,6 +78,8 @@ class AsOfJoin(Owner, Generic[L, R]):
         """Stores a value for the current record on the left side. Returns `Done()`, or the verdict
         of the `Late` policy. Call it at most once for each record.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         time_ms = keyed.event_time_ms()
         if time_ms < keyed.watermark_ms():
             if self._late is not Late.EMIT:
@@ -93,6 +97,8 @@ class AsOfJoin(Owner, Generic[L, R]):
         Among right records with equal event times, the one with the highest offset applies. Storing
         a record that is behind the watermark logs a warning.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         start_ms = keyed.event_time_ms()
         new = _Version(start_ms, None, _offset(message), True, self._right_codec.encode(value))
 
@@ -125,10 +131,17 @@ class AsOfJoin(Owner, Generic[L, R]):
         timer that is redriven after its partner has expired is late. Raises `ValueError` if this
         join did not set the timer.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         if not timer.name.startswith(self._timers):
             raise self._foreign(timer.name)
         left = decode(self._left_codec, timer.value, timer.name)
         return self._pair(timer.key, left, timer.at_ms, is_late=False)
+
+    def _describe(self) -> Iterator[str]:
+        yield "kind: as-of join"
+        yield from _layout.of_value("left", self._left_type)
+        yield from _layout.of_value("right", self._right_type)
 
     def _pair(self, key: bytes, left: L, time_ms: int, *, is_late: bool) -> Verdict:
         """Pairs a left record with the version of its event time, and returns the verdict."""

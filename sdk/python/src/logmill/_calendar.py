@@ -52,6 +52,7 @@ class Periods:
     def __init__(self, period: Period, zone: str) -> None:
         self._period = Period(period)
         self._zone = _load_zone(to_text("zone", zone))
+        self.layout = [f"period: {self._period.value}", f"zone: {zone}"]
         self._latest = (0, 0)
         """The start and end of the period that was last looked up, which most records are in."""
 
@@ -102,6 +103,9 @@ class Calendar(DisjointWindows[T]):
     ) -> None:
         super().__init__(name, type, reduce, late, domain)
         self._periods = Periods(period, zone)
+
+    def _describe_shape(self) -> list[str]:
+        return ["kind: calendar windows", *self._periods.layout]
 
     def _start_ms(self, end_ms: int) -> int:
         return self._periods.bounds_ms(end_ms - 1)[0]

@@ -8,13 +8,20 @@ followed by `;`. A backslash escapes a separator or a backslash, except in the l
 import copy
 import re
 from types import MappingProxyType, NoneType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeGuard, TypeVar
 
 from . import json
 from ._convert import to_bytes, to_text, wrong_type
 from .json import DecodeError
 
 T = TypeVar("T")
+
+WAYS_OUT = (
+    "if an earlier version has stored it with another type or length, restore that declaration, "
+    "give this one a new name, or rebuild the state with "
+    "`logmill replay MODULE --from earliest --apply`"
+)
+"""The advice for an entry that does not fit its declaration."""
 
 
 class Codec(Protocol[T]):
@@ -99,10 +106,15 @@ _CODECS: dict[object, Codec[Any]] = {
 }
 
 
+def is_codec(kind: object) -> TypeGuard[Codec[Any]]:
+    """Returns whether `kind` is a codec rather than a type."""
+    # A class such as `str` has these methods too, but for its instances.
+    return not isinstance(kind, type) and hasattr(type(kind), "decode")
+
+
 def codec_for(kind: type[T] | Codec[T]) -> Codec[T]:
     """Returns the codec for a type, or a checked wrapper if `kind` already is a codec."""
-    # A class such as `str` has these methods too, but for its instances.
-    if not isinstance(kind, type) and hasattr(type(kind), "decode"):
+    if is_codec(kind):
         return _Custom(kind)
     return _CODECS.get(kind) or _Json(kind)
 
@@ -114,7 +126,8 @@ def decode(codec: Codec[T], data: bytes, name: str, place: str = "entry") -> T:
     try:
         return codec.decode(data)
     except ValueError as error:
-        raise DecodeError(f"invalid value in {place} {name}: {error}") from None
+        advice = f"; {WAYS_OUT}" if place == "entry" else ""
+        raise DecodeError(f"invalid value in {place} {name}: {error}{advice}") from None
 
 
 def join_fields(first: bytes, rest: bytes) -> bytes:

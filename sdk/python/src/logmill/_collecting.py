@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from typing import Generic, NamedTuple, TypeVar
 
-from . import _host, keyed
+from . import _host, _layout, keyed
 from ._calendar import Period, Periods
 from ._codec import Codec, Integers, codec_for, decode, split_fields
 from ._convert import wrong_type
@@ -48,6 +48,13 @@ class _Fixed(NamedTuple):
 
     size_ms: int
     slide_ms: int
+
+
+class _SessionTimers(Sessions[tuple[int, ...]]):
+    """The sessions that keep the timers of collecting windows, which declare the layout of both."""
+
+    def _declare(self) -> None:
+        self._declared_in = _host.batch
 
 
 class _Selection(NamedTuple):
@@ -117,6 +124,7 @@ class Collecting(Owner, Generic[T]):
         super().__init__(name)
         if not isinstance(domain, TimeDomain):
             raise wrong_type("domain", "a TimeDomain", domain)
+        self._type = type
         self._codec = codec_for(type)
         self._shape = shape
         self._rejection = REJECTIONS.get(Late(late))
@@ -169,7 +177,7 @@ class Collecting(Owner, Generic[T]):
         """Declares session windows, like those of `Sessions`. Merging two sessions moves
         no values.
         """
-        timers = Sessions(name, Integers(2), gap=gap, reduce=_merge_arrivals, domain=domain)
+        timers = _SessionTimers(name, Integers(2), gap=gap, reduce=_merge_arrivals, domain=domain)
         return Collecting(name, type, timers, late, domain)
 
     @staticmethod
@@ -190,6 +198,8 @@ class Collecting(Owner, Generic[T]):
         of the `Late` policy if all have closed. With `Late.EMIT`, each closed window gets a
         separate result with only this value.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         time_ms = current_ms(self._domain)
         data = self._codec.encode(value)
 
@@ -220,6 +230,8 @@ class Collecting(Owner, Generic[T]):
         Raises `ValueError` if these windows did not set the timer, or if `emit` returns a `Drop`,
         which would keep the values forever.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         name = timer.name
         end_ms = timer.at_ms + 1
         shape = self._shape
@@ -254,6 +266,21 @@ class Collecting(Owner, Generic[T]):
                 selection = self._release(end_ms, *shape)
             self._delete(selection, timer)
         return verdict
+
+    def _describe(self) -> Iterator[str]:
+        shape = self._shape
+        if isinstance(shape, _Fixed):
+            yield "kind: collecting windows"
+            yield _layout.length("size", shape.size_ms)
+            yield _layout.length("slide", shape.slide_ms)
+        elif isinstance(shape, Periods):
+            yield "kind: collecting calendar windows"
+            yield from shape.layout
+        else:
+            yield "kind: collecting sessions"
+            yield _layout.length("gap", shape._gap_ms)
+        yield _layout.clock(self._domain)
+        yield from _layout.of_value("value", self._type)
 
     def _open(
         self, time_ms: int, last_ms: int, size_ms: int, slide_ms: int, data: bytes

@@ -16,12 +16,12 @@ late or not. That timer has its own copy of the value, for a redrive. Any pair o
 it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Generic, TypeVar
 
-from . import _host, keyed
+from . import _host, _layout, keyed
 from ._codec import Codec, codec_for, decode, join_fields, split_fields
 from ._convert import U64_MAX, duration_ms, to_datetime, wrong_type
 from ._message import Message, Output, size_of
@@ -157,6 +157,8 @@ class IntervalJoin(Owner, Generic[L, R]):
         after_ms = U64_MAX if after is None else duration_ms("after", after)
         self._left = _Side("left/", f"{self.name}/left/", codec_for(left), after_ms)
         self._right = _Side("right/", f"{self.name}/right/", codec_for(right), before_ms)
+        self._left_type = left
+        self._right_type = right
         self._resume_prefix = f"{self.name}/resume/"
         self._unpaired_prefix = f"{self.name}/unpaired/"
         self._unmatched_prefix = f"{self.name}/unmatched/"
@@ -181,6 +183,8 @@ class IntervalJoin(Owner, Generic[L, R]):
         pairs or of an unmatched record, or the dead letter `late` for a late record that got no
         output. Raises `ValueError` if this join did not set the timer.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         if timer.name.startswith(self._unpaired_prefix):
             return REJECTIONS[Late.DEAD_LETTER]
         if timer.name.startswith(self._unmatched_prefix):
@@ -200,8 +204,17 @@ class IntervalJoin(Owner, Generic[L, R]):
         scan = _Scan(own, other, timer.key, id[0], _IDS.format(id), data, is_late, is_unpaired)
         return self._step(scan, cursor.decode(), timer)
 
+    def _describe(self) -> Iterator[str]:
+        yield "kind: interval join"
+        yield _layout.length("bound before", self._right.reach_ms)
+        yield _layout.length("bound after", self._left.reach_ms)
+        yield from _layout.of_value("left", self._left_type)
+        yield from _layout.of_value("right", self._right_type)
+
     def _begin(self, own: _Side, other: _Side, message: Message, value: object) -> Verdict:
         """Runs the first step of the scan of the current record, which is on the `own` side."""
+        if self._declared_in is not _host.batch:
+            self._declare()
         time_ms = _host.current.event_time_ms()
         if message.offset is None:
             raise ValueError("the record has no offset")

@@ -10,7 +10,7 @@ Their entries are *deleted* afterward, as many as one call may, and the rest by 
 from collections.abc import Iterator
 from typing import NamedTuple, TypeVar
 
-from . import _host, keyed
+from . import _host, _layout, keyed
 from ._codec import Integers, decode
 from ._convert import U64_MAX, to_unsigned
 from ._owner import INTEGER_KEYS, clock_ms, current_ms, padded
@@ -120,7 +120,14 @@ class ListState(_State[T]):
             return None
         return Due(self._domain, head.expiry_ms, False)
 
+    def _describe(self) -> Iterator[str]:
+        yield "kind: list"
+        yield from _layout.of_value("value", self._type)
+
     def _head(self) -> _Head:
+        # Each method begins with the head, so none reads an element without this.
+        if self._declared_in is not _host.batch:
+            self._declare()
         data = keyed.get(self.name)
         return _Head() if data is None else _Head(*decode(_HEAD, data, self.name))
 

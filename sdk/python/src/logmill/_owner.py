@@ -5,6 +5,7 @@ join. After a slash follows a *key*, whose text sorts like its value.
 """
 
 import typing
+from collections.abc import Iterable
 from typing import Any, Protocol, runtime_checkable
 
 from . import _host
@@ -49,6 +50,22 @@ class Owner:
         of its entries begin with it.
         """
         self._prefix = f"{name}/"
+        self._layout = ""
+        self._declared_in: object = None
+        """The batch for which the broker has accepted the layout. A method that reads or writes a
+        value calls `_declare` unless this is the current one.
+        """
+
+    def _describe(self) -> Iterable[str]:
+        """Returns the lines of the layout."""
+        raise NotImplementedError
+
+    def _declare(self) -> None:
+        """Raises `ValueError` if an earlier version has stored this name with another layout."""
+        # A type may refer to a class that is defined after this object was created.
+        self._layout = self._layout or "\n".join(self._describe())
+        if _host.current.keyed_declare(self.name, self._layout):
+            self._declared_in = _host.batch
 
     def owns(self, timer: Timer) -> bool:
         """Returns whether this state, window or join set the timer."""

@@ -9,7 +9,7 @@ from datetime import timedelta
 from itertools import chain
 from typing import Any, Generic, TypeVar, overload
 
-from . import _host, keyed
+from . import _host, _layout, keyed
 from ._codec import Codec, codec_for, copy_default, decode
 from ._convert import U64_MAX, duration_ms, wrong_type
 from ._owner import Owner, clock_ms, key_format
@@ -34,16 +34,21 @@ class _State(Owner, Generic[T]):
         super().__init__(name)
         if not isinstance(domain, TimeDomain):
             raise wrong_type("domain", "a TimeDomain", domain)
+        self._type = type
         self._codec = codec_for(type)
         self._ttl_ms = None if ttl is None else duration_ms("ttl", ttl)
         self._domain = domain
 
     def _load(self, name: str, default: D) -> T | D:
+        if self._declared_in is not _host.batch:
+            self._declare()
         data = _host.current.keyed_get(name)
         return copy_default(default) if data is None else decode(self._codec, data, name)
 
     def _store(self, name: str, value: T, due: Due | None) -> T:
         """Writes an entry, with `due` or else a renewed time to live. Returns `value`."""
+        if self._declared_in is not _host.batch:
+            self._declare()
         if due is not None:
             keyed.set(name, self._codec.encode(value), due)  # Checks `due`.
             return value
@@ -92,9 +97,15 @@ class ValueState(_State[T]):
         """Returns the value that was stored with a timer. Raises `ValueError` if this state did not
         set the timer.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         if timer.name != self.name:
             raise self._foreign(timer.name)
         return decode(self._codec, timer.value, timer.name)
+
+    def _describe(self) -> Iterator[str]:
+        yield "kind: value"
+        yield from _layout.of_value("value", self._type)
 
 
 class MapState(_State[T], Generic[K, T]):
@@ -115,6 +126,7 @@ class MapState(_State[T], Generic[K, T]):
         domain: TimeDomain = TimeDomain.PROCESSING,
     ) -> None:
         super().__init__(name, type, ttl=ttl, domain=domain)
+        self._key_type = key_type
         self._keys = key_format(key_type)
 
     @overload
@@ -151,6 +163,8 @@ class MapState(_State[T], Generic[K, T]):
         """Iterates over the keys and values from `start` up to but not including `stop`, in
         ascending order. It reads pages as it goes.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         after = None if start is None else self._name(start)
         end = None if stop is None else self._name(stop)
         # A scan begins after a name, so the start needs a read of its own.
@@ -166,13 +180,22 @@ class MapState(_State[T], Generic[K, T]):
         """Returns the map key and the value that were stored with a timer. Raises `ValueError` if
         this map did not set the timer.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         return self._pair(timer.name, timer.value)
 
     def __contains__(self, key: K) -> bool:
+        if self._declared_in is not _host.batch:
+            self._declare()
         return keyed.get(self._name(key)) is not None
 
     def __iter__(self) -> Iterator[K]:
         return (key for key, _ in self.items())
+
+    def _describe(self) -> Iterator[str]:
+        yield "kind: map"
+        yield from _layout.of_key("key", self._key_type)
+        yield from _layout.of_value("value", self._type)
 
     def _name(self, key: K) -> str:
         return self._prefix + self._keys.format(key)

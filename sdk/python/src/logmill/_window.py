@@ -19,14 +19,23 @@ converse does not hold: the latest session may be under its slot, where a scan f
 """
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum
 from typing import Generic, TypeVar
 
-from . import _host, keyed
-from ._codec import Codec, codec_for, copy_default, decode, join_items, split_fields, split_items
+from . import _host, _layout, keyed
+from ._codec import (
+    WAYS_OUT,
+    Codec,
+    codec_for,
+    copy_default,
+    decode,
+    join_items,
+    split_fields,
+    split_items,
+)
 from ._convert import U64_MAX, duration_ms, to_datetime, wrong_type
 from ._owner import INTEGER_KEYS, Owner, clock_ms, current_ms, padded
 from ._verdict import DONE, DeadLetter, Drop, Verdict
@@ -97,11 +106,21 @@ class _Windows(Owner, Generic[T]):
         super().__init__(name)
         if not isinstance(domain, TimeDomain):
             raise wrong_type("domain", "a TimeDomain", domain)
+        self._type = type
         self._codec = codec_for(type)
         self._reduce = reduce
         self._rejection = REJECTIONS.get(Late(late))
         self._domain = domain
         self._late_prefix = f"{self.name}/late/"
+
+    def _describe_shape(self) -> list[str]:
+        """Returns the lines of the layout that say how these windows divide time."""
+        raise NotImplementedError
+
+    def _describe(self) -> Iterator[str]:
+        yield from self._describe_shape()
+        yield _layout.clock(self._domain)
+        yield from _layout.of_value("value", self._type)
 
     def _load(self, prefix: str, end_ms: int) -> tuple[str, bytes | None]:
         """Returns the entry name of the window that ends at `end_ms`, and its value if
@@ -151,6 +170,8 @@ class DisjointWindows(_Windows[T]):
         """Returns the window that a timer closes. Raises `ValueError` if these windows did not set
         the timer.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         is_late = self._is_late(timer)
         end_ms = timer.at_ms + 1
         value = decode(self._codec, timer.value, timer.name)
@@ -160,6 +181,8 @@ class DisjointWindows(_Windows[T]):
         """Updates the current record's window. Without `change`, reduces its aggregate with
         `value`. Otherwise applies `change` to the aggregate, which defaults to `value`.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         end_ms = self._end_ms(current_ms(self._domain))
         name, data = self._load(self._prefix, end_ms)
         if data is None and end_ms <= clock_ms(self._domain):
@@ -193,6 +216,17 @@ class Tumbling(DisjointWindows[T]):
     ) -> None:
         super().__init__(name, type, reduce, late, domain)
         self._size_ms = length_ms("size", size)
+
+    def close(self, timer: Timer) -> Window[T]:
+        """Returns the window that a timer closes. Raises `ValueError` if these windows did not set
+        the timer.
+        """
+        window = super().close(timer)
+        _check_end(timer, self._size_ms, self._size_ms)
+        return window
+
+    def _describe_shape(self) -> list[str]:
+        return ["kind: tumbling windows", _layout.length("size", self._size_ms)]
 
     def _start_ms(self, end_ms: int) -> int:
         return max(end_ms - self._size_ms, 0)
@@ -232,6 +266,8 @@ class Hopping(_Windows[T]):
         """Adds a value to the open windows of the current record. Returns `Done()`, or the verdict
         of the `Late` policy if all have closed.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         time_ms = current_ms(self._domain)
         last_ms = last_end_ms(time_ms, self._size_ms, self._slide_ms)
         data = self._codec.encode(value)
@@ -258,8 +294,11 @@ class Hopping(_Windows[T]):
         discards that change, so the following windows would lack this window's records. Raises
         `ValueError` if these windows did not set the timer.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         is_late = self._is_late(timer)
         end_ms = timer.at_ms + 1
+        _check_end(timer, self._size_ms, self._slide_ms)
         panes = [_split_pane(timer.name, item) for item in split_items(timer.name, timer.value)]
         if not panes:
             raise self._foreign(timer.name)
@@ -269,6 +308,10 @@ class Hopping(_Windows[T]):
         values = [decode(self._codec, data, timer.name) for _, data in panes]
         value = functools.reduce(self._reduce, values)
         return Window(max(end_ms - self._size_ms, 0), end_ms, value, is_late)
+
+    def _describe_shape(self) -> list[str]:
+        size = _layout.length("size", self._size_ms)
+        return ["kind: hopping windows", size, _layout.length("slide", self._slide_ms)]
 
     def _first_end_ms(self, time_ms: int) -> int:
         """Returns the end of the earliest window that ends after `time_ms`."""
@@ -323,6 +366,8 @@ class Sessions(_Windows[T]):
         """Adds a value to the session of the current record. Returns `Done()`, or the verdict of
         the `Late` policy if that session would have closed.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         time_ms = current_ms(self._domain)
         own_end_ms = last_end_ms(time_ms, self._gap_ms, 1)
 
@@ -340,9 +385,14 @@ class Sessions(_Windows[T]):
         """Returns the session that a timer closes. Raises `ValueError` if these sessions did not
         set the timer.
         """
+        if self._declared_in is not _host.batch:
+            self._declare()
         is_late = timer.name != self._last and self._is_late(timer)
         start_ms, end_ms, data = _split_session(timer.name, timer.value)
         return Window(start_ms, end_ms, decode(self._codec, data, timer.name), is_late)
+
+    def _describe_shape(self) -> list[str]:
+        return ["kind: sessions", _layout.length("gap", self._gap_ms)]
 
     def _merge(self, time_ms: int, own_end_ms: int, value: T) -> Verdict:
         """Merges a record's own session, from `time_ms` to `own_end_ms`, with the open sessions
@@ -401,6 +451,15 @@ class Sessions(_Windows[T]):
         # The ends of two sessions are at least a gap apart, so rounding keeps names unique and
         # sorted, and most records don't rename their session.
         return end_ms - end_ms % self._gap_ms
+
+
+def _check_end(timer: Timer, size_ms: int, slide_ms: int) -> None:
+    """Raises `ValueError` unless a timer closes one of the windows of `size_ms` that begin at each
+    multiple of `slide_ms`. This reveals another length of a version that has not declared its
+    layouts.
+    """
+    if (timer.at_ms + 1 - size_ms) % slide_ms:
+        raise ValueError(f"window {timer.name} does not have the declared length; {WAYS_OUT}")
 
 
 def _split_session(name: str, data: bytes) -> tuple[int, int, bytes]:

@@ -4,7 +4,7 @@
  */
 
 import type { Config } from "../config.js";
-import type { Host } from "../host.js";
+import { type Host, beginBatch } from "../host.js";
 import { InvalidRecord } from "../invalid-record.js";
 import type { Message } from "../message.js";
 import { type ModuleClass, kindOf } from "../module.js";
@@ -93,6 +93,7 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
    */
   function respond(result: Address, offset: number, store: (at: Address) => void): void {
     enter(core);
+    beginBatch();
     storeBoolean(result, false);
     try {
       store(result + offset);
@@ -152,6 +153,7 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
 
     handleBatch(address: Address, length: number): void {
       enter(core);
+      beginBatch();
       const { settle } = core.batchSource!;
       while (length > 0) {
         try {

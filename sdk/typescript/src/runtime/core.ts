@@ -77,6 +77,7 @@ export interface Core {
     scan(...range: [...List, ...OptionalList, max: number]): Address;
     lookup(...tableAndKey: [...List, ...List]): Address;
     getClocks(): Address;
+    declare(...nameAndLayout: [...List, ...List]): Address;
   };
   batchSource?: { settle(...verdict: List): Address };
 }

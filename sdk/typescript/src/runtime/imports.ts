@@ -167,6 +167,16 @@ function toStreamHost({ keyedState: keyed }: Core, putName: PutName): StreamHost
       const keyBytes = append(key);
       return takeValue(keyed.lookup(buffer, topicBytes, buffer + topicBytes, keyBytes));
     },
+    declare(name, layout) {
+      const nameBytes = putName(name);
+      const layoutBytes = append(layout);
+      const result = keyed.declare(buffer, nameBytes, buffer + nameBytes, layoutBytes);
+      const answer = takeResult(result, (at) =>
+        heap[at] ? takeTextAt(at + 4) : heap[at + 4] !== 0,
+      );
+      if (typeof answer === "string") throw new Error(answer);
+      return answer;
+    },
     eventTimeMs: () => takeResult(keyed.getClocks(), readU64),
     watermarkMs: () => takeResult(keyed.getClocks(), (at) => readU64(at + 8)),
     processingTimeMs: () => takeResult(keyed.getClocks(), (at) => readU64(at + 16)),

@@ -4,6 +4,7 @@
  */
 
 import { kindOf } from "../module.js";
+import { type SourceTypes, setSourceTypes } from "../stream/layout.js";
 import { createExports } from "./component.js";
 import { replaceGlobals } from "./globals.js";
 import { type LineMap, createLocator } from "./lines.js";
@@ -15,9 +16,15 @@ import { describe, parseStack, setLocator } from "./trace.js";
  * The data that the builder passes to the runtime, and back. It is defined on the first line of the
  * bundle.
  */
-declare const $logmill: { map: LineMap; properties: Properties; runtime?: object };
+declare const $logmill: {
+  map: LineMap;
+  properties: Properties;
+  types: SourceTypes;
+  runtime?: object;
+};
 
 setLocator(createLocator($logmill.map));
+setSourceTypes($logmill.types);
 replaceGlobals();
 if (Object.keys($logmill.properties).length > 0) addPropertyEscapes($logmill.properties);
 mapStacks();

@@ -21,6 +21,7 @@ import { Codec, chooseCodec, decode, encode, store } from "./codec.js";
 import { tuple } from "./composite.js";
 import { ENCODED, type JoinOptions, checkJoin } from "./join.js";
 import { Due, type Timer, keyed } from "./keyed.js";
+import { Layout } from "./layout.js";
 import { MapKey, Owner, foreignEntry } from "./name.js";
 import { type Late, checkLate, nameAt, rejectLate } from "./window.js";
 
@@ -55,14 +56,17 @@ export class AsOfJoin<L, R> extends Owner {
   readonly #left: Codec<L>;
   readonly #right: Codec<R>;
   readonly #late: Late;
+  readonly #layout: Layout;
   readonly #emit: JoinOptions<L, R>["emit"];
   readonly #unmatched: JoinOptions<L, R>["unmatched"];
 
   constructor(name: string, options: Omit<JoinOptions<L, R>, "beforeMs" | "afterMs">) {
     super(name);
     checkJoin(name, options, []);
-    this.#left = chooseCodec(options.left ?? {});
-    this.#right = chooseCodec(options.right ?? {});
+    const { left = {}, right = {} } = options;
+    this.#left = chooseCodec(left);
+    this.#right = chooseCodec(right);
+    this.#layout = new Layout(name, ["kind: as-of join"], { left, right });
     this.#late = checkLate(options.late);
     this.#emit = options.emit;
     this.#unmatched = options.unmatched;
@@ -73,6 +77,7 @@ export class AsOfJoin<L, R> extends Owner {
    * of the late policy. Call it at most once for each record.
    */
   left({ key, topic, partition, offset }: Message, value: L): Verdict {
+    this.#layout.declareWith("left", value);
     const atMs = keyed.eventTimeMs();
     if (atMs < keyed.watermarkMs()) {
       if (this.#late !== "emit") return this.#reject();
@@ -89,6 +94,7 @@ export class AsOfJoin<L, R> extends Owner {
    * `left`. Among right records with equal event times, the one with the highest offset applies.
    */
   right(message: Message, value: R): Verdict {
+    this.#layout.declareWith("right", value);
     const startMs = keyed.eventTimeMs();
     const offset = checkInteger("the record's offset", message.offset);
     const data = encode(this.#right, this.name, value);
@@ -125,6 +131,7 @@ export class AsOfJoin<L, R> extends Owner {
    * its partner has expired is late. Throws if this join did not set the timer.
    */
   resume({ key, name, value, atMs }: Timer): Verdict {
+    this.#layout.declareForTimer();
     if (!name.startsWith(this.#timers)) throw foreignEntry(this.name, name);
     return this.#pair(key, decode(this.#left, name, value), atMs, false);
   }

@@ -1,6 +1,7 @@
 /** Windows that follow the calendar of a time zone. They are stored like tumbling windows. */
 
 import { checkChoice, checkString, mismatch, show } from "../check.js";
+import type { Layout } from "./layout.js";
 import { DisjointWindows, type Grid, type WindowOptions, tooLarge } from "./window.js";
 
 const DAY_MS = 86_400_000;
@@ -57,6 +58,11 @@ export class Periods implements Grid {
       );
     }
     this.#zone = found;
+  }
+
+  /** Returns the lines of a layout for these periods. */
+  describe(): string[] {
+    return [`period: ${this.#period}`, `zone: ${this.#zone.name}`];
   }
 
   endMs(atMs: number): number {
@@ -118,10 +124,13 @@ function firstDay(period: Period, date: Date, ahead: number): number {
  */
 export class Calendar<T> extends DisjointWindows<T> {
   protected readonly grid: Grid;
+  protected readonly layout: Layout;
 
   /** Declares calendar windows. Throws if the time zone is unknown. */
   constructor(name: string, options: WindowOptions<T> & CalendarOptions) {
     super(name, options, CALENDAR_FIELDS, (codec) => codec);
-    this.grid = new Periods(options);
+    const periods = new Periods(options);
+    this.grid = periods;
+    this.layout = this.createLayout(options, "kind: calendar windows", ...periods.describe());
   }
 }

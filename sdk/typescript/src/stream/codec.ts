@@ -7,6 +7,7 @@ import {
   type Schema,
   checkRestored,
   parse,
+  parseStored,
   stringify,
   stringifyStored,
   validate,
@@ -35,10 +36,18 @@ export interface CodecOptions<T> {
   codec?: Codec<T> | undefined;
 }
 
+/** The advice for an entry that does not fit its declaration. */
+export const WAYS_OUT =
+  "if an earlier version has stored it with another type or length, restore that declaration, " +
+  "give this one a new name, or rebuild the state with " +
+  "`logmill replay MODULE --from earliest --apply`";
+
 const JSON_CODEC: Codec<unknown> = {
-  encode: stringify,
+  encode: (value) => stringify(value),
   decode: decoder(parse),
 };
+/** The counterpart of `JSON_CODEC` for entries, which may have a `number` beyond 2^53. */
+const STORED_JSON: Codec<unknown> = { ...JSON_CODEC, decode: decoder(parseStored) };
 
 /**
  * Returns a `decode` function that passes the text to `parseText`, with a shortcut for plain
@@ -48,8 +57,8 @@ function decoder(parseText: (text: string) => unknown): Codec<unknown>["decode"]
   return (bytes) => {
     const text = toText("the value", bytes);
     const number = +text;
-    // The conversion accepts more than JSON does, such as `0x1` and `Infinity`.
-    return number - number === 0 && `${number}` === text ? number : parseText(text);
+    // The conversion accepts more than JSON does, such as `0x1`, and rounds large integers.
+    return number < 1e15 && number > -1e15 && `${number}` === text ? number : parseText(text);
   };
 }
 
@@ -101,7 +110,7 @@ const JSON_START = /^\s*(?:[-\d"[{]|true|false|null)/;
 function parseOrKeep(text: string): unknown {
   try {
     // An object needs no regular expression.
-    return text[0] === "{" || JSON_START.test(text) ? parse(text) : text;
+    return text[0] === "{" || JSON_START.test(text) ? parseStored(text) : text;
   } catch {
     return text;
   }
@@ -121,15 +130,17 @@ export const CODEC_FIELDS = ["schema", "codec"];
  * Returns the codec that a user's options select. It rejects values that could not be read back,
  * and applies the schema, if any.
  */
-export function chooseCodec<T>(options: CodecOptions<T>, fallback = DEFAULT as Codec<T>): Codec<T> {
-  const { schema, codec = fallback } = options;
-  const isJson = codec === DEFAULT || codec === JSON_CODEC;
+export function chooseCodec<T>(options: CodecOptions<T>): Codec<T> {
+  const { schema, codec: chosen = DEFAULT } = options;
+  const codec = (chosen === JSON_CODEC ? STORED_JSON : chosen) as Codec<T>;
+  const isJson = codec === DEFAULT || codec === STORED_JSON;
   if (schema === undefined) {
     if (!isJson) return codec;
     return {
       encode(value) {
         if (typeof value === "number" && value - value === 0) return `${value}`;
-        return typeof value === "object" ? stringifyStored(value, schema) : codec.encode(value);
+        const isChecked = typeof value === "object" || typeof value === "bigint";
+        return isChecked ? stringifyStored(value, schema) : codec.encode(value);
       },
       decode: codec.decode,
     };
@@ -137,7 +148,8 @@ export function chooseCodec<T>(options: CodecOptions<T>, fallback = DEFAULT as C
   return {
     encode(value) {
       // A value that cannot be read back would fail each later record of its key.
-      if (isJson && typeof value === "object") return stringifyStored(value, schema);
+      const isChecked = typeof value === "object" || typeof value === "bigint";
+      if (isJson && isChecked) return stringifyStored(value, schema);
       const bytes = toBytes("an encoded value", codec.encode(value));
       const read = validate(codec.decode(bytes), schema);
       if (isJson) checkRestored(value, read);
@@ -155,7 +167,7 @@ export function decode<T>(codec: Codec<T>, name: string, bytes: Bytes, place = "
   try {
     return codec.decode(bytes);
   } catch (cause) {
-    throw withContext(`invalid value in ${place} ${name}`, cause);
+    throw withContext(`invalid value in ${place} ${name}`, cause, place === "entry");
   }
 }
 
@@ -173,7 +185,9 @@ export function encode<T>(codec: Codec<T>, name: string, value: T): Data {
   try {
     return checkData("an encoded value", codec.encode(value));
   } catch (cause) {
-    throw withContext(`cannot encode entry ${name}`, cause);
+    // Arithmetic with a field that an earlier version has not stored results in NaN.
+    const isNotANumber = cause instanceof TypeError && cause.message.startsWith("NaN");
+    throw withContext(`cannot encode entry ${name}`, cause, isNotANumber);
   }
 }
 
@@ -187,6 +201,7 @@ export function store<T>(codec: Codec<T>, name: string, value: T, due: Due | und
   (currentHost.stream ?? streamHost(ENTRIES)).set(name, data, checked);
 }
 
-function withContext(context: string, cause: unknown): Error {
-  return new Error(cause instanceof Error ? `${context}: ${cause.message}` : context, { cause });
+function withContext(context: string, cause: unknown, mayBeEarlier: boolean): Error {
+  const text = cause instanceof Error ? `${context}: ${cause.message}` : context;
+  return new Error(mayBeEarlier ? `${text}; ${WAYS_OUT}` : text, { cause });
 }

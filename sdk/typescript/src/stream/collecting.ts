@@ -34,6 +34,7 @@ import {
   keyed,
   timeMs,
 } from "./keyed.js";
+import { Layout, clock, length } from "./layout.js";
 import { MapKey, Owner, requireKey } from "./name.js";
 import {
   type Late,
@@ -89,6 +90,18 @@ type Shape =
   | { kind: "sessions"; gapMs: number; timers: Sessions<Arrivals> }
   | { kind: "calendar"; periods: Periods };
 
+function describe(shape: Shape): string[] {
+  if (shape.kind === "sessions") return ["kind: collecting sessions", length("gap", shape.gapMs)];
+  if (shape.kind === "calendar")
+    return ["kind: collecting calendar windows", ...shape.periods.describe()];
+  return ["kind: collecting windows", length("size", shape.sizeMs), length("slide", shape.slideMs)];
+}
+
+/** The sessions that keep the timers of collecting windows, which declare the layout of both. */
+class SessionTimers extends Sessions<Arrivals> {
+  protected override readonly layout = new Layout(this.name, []);
+}
+
 /** The options of all kinds of collecting windows. */
 export type CollectingOptions<T> = Omit<WindowOptions<T>, "reduce">;
 
@@ -110,6 +123,7 @@ export class Collecting<T> extends Owner {
   readonly #domain: TimeDomain;
   readonly #late: Late;
   readonly #codec: Codec<T>;
+  readonly #layout: Layout;
   /**
    * The codec of a value with a number before it: the delay of an element, or the start of a late
    * result's window.
@@ -123,6 +137,7 @@ export class Collecting<T> extends Owner {
     this.#late = checkLate(options.late);
     this.#codec = chooseCodec(options);
     this.#timed = tuple(TIME, this.#codec);
+    this.#layout = new Layout(name, [...describe(shape), clock(this.#domain)], { value: options });
   }
 
   /** Declares windows of a fixed size that do not overlap, like those of `Tumbling`. */
@@ -154,7 +169,12 @@ export class Collecting<T> extends Owner {
   ): Collecting<T> {
     checkOptions(name, options, ["gapMs"]);
     const { gapMs, domain } = options;
-    const timers = new Sessions(name, { gapMs, domain, codec: ARRIVALS, reduce: mergeArrivals });
+    const timers = new SessionTimers(name, {
+      gapMs,
+      domain,
+      codec: ARRIVALS,
+      reduce: mergeArrivals,
+    });
     return new Collecting(name, options, { kind: "sessions", gapMs, timers });
   }
 
@@ -170,6 +190,7 @@ export class Collecting<T> extends Owner {
    * separate result with only this value.
    */
   add(value: T): Verdict {
+    this.#layout.declareWith("value", value);
     const atMs = timeMs(this.#domain);
     const arrivalMs = this.#open(atMs, value);
     if (arrivalMs === undefined) return this.#late === "emit" ? done([]) : rejectLate(this.#late);
@@ -189,6 +210,7 @@ export class Collecting<T> extends Owner {
    * the values forever.
    */
   close(timer: Timer, emit: (window: Window<Iterable<T>>) => Verdict): Verdict {
+    this.#layout.declareForTimer();
     const { name } = timer;
     const endMs = timer.atMs + 1;
     if (name.startsWith(this.#sweeps)) {

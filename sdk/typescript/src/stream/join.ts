@@ -34,6 +34,7 @@ import {
 } from "./codec.js";
 import { tuple } from "./composite.js";
 import { Cursor, Due, type Timer, keyed, nextStep } from "./keyed.js";
+import { Layout, length } from "./layout.js";
 import { MapKey, Owner, requireKey } from "./name.js";
 import { type Late, checkLate, rejectLate } from "./window.js";
 
@@ -181,6 +182,7 @@ export class IntervalJoin<L, R> extends Owner {
   readonly #left: Side;
   readonly #right: Side;
   readonly #late: Late;
+  readonly #layout: Layout;
   readonly #emit: JoinOptions<L, R>["emit"];
   readonly #unmatched: JoinOptions<L, R>["unmatched"];
   readonly #unmatchedPrefix = `${this.name}/unmatched/`;
@@ -196,6 +198,9 @@ export class IntervalJoin<L, R> extends Owner {
       checkReach("beforeMs", options.beforeMs),
       options.right,
     );
+    const { beforeMs, afterMs, left = {}, right = {} } = options;
+    const bounds = [length("bound before", beforeMs), length("bound after", afterMs)];
+    this.#layout = new Layout(name, ["kind: interval join", ...bounds], { left, right });
     this.#late = checkLate(options.late);
     this.#emit = options.emit;
     this.#unmatched = options.unmatched;
@@ -206,6 +211,7 @@ export class IntervalJoin<L, R> extends Owner {
    * or the verdict of the late policy. Call it at most once for each record.
    */
   left(message: Message, value: L): Verdict {
+    this.#layout.declareWith("left", value);
     return this.#begin(this.#left, message, value);
   }
 
@@ -214,6 +220,7 @@ export class IntervalJoin<L, R> extends Owner {
    * `left`. Call it at most once for each record.
    */
   right(message: Message, value: R): Verdict {
+    this.#layout.declareWith("right", value);
     return this.#begin(this.#right, message, value);
   }
 
@@ -223,6 +230,7 @@ export class IntervalJoin<L, R> extends Owner {
    * the dead letter `late`.
    */
   resume(timer: Timer): Verdict {
+    this.#layout.declareForTimer();
     if (timer.name.startsWith(`${this.name}/unpaired/`)) return rejectLate("dead-letter");
     if (timer.name.startsWith(this.#unmatchedPrefix)) return this.#emitUnmatched(timer);
     const own = timer.name.startsWith(this.#left.timers) ? this.#left : this.#right;

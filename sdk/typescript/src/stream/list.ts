@@ -13,6 +13,7 @@ import { type Verdict, done } from "../verdict.js";
 import { CODEC_FIELDS, Codec, chooseCodec, decode, load, store } from "./codec.js";
 import { tuple } from "./composite.js";
 import { Cursor, Due, type Entry, type Timer, keyed, nextStep } from "./keyed.js";
+import { Layout } from "./layout.js";
 import { MapKey, Owner, foreignEntry, requireKey } from "./name.js";
 import { type StateOptions, type Ttl, checkTtl, expiry } from "./typed.js";
 import { nameAt } from "./window.js";
@@ -48,17 +49,20 @@ export class ListState<T> extends Owner implements Iterable<T> {
   readonly #prefix = `${this.name}/`;
   readonly #timer = `${this.name}/sweep`;
   readonly #codec: Codec<T>;
+  readonly #layout: Layout;
   readonly #ttl: Ttl;
 
   constructor(name: string, options: StateOptions<T> = {}) {
     super(name);
     checkFields(`the options of ${name}`, options, [...CODEC_FIELDS, "ttl"]);
     this.#codec = chooseCodec(options);
+    this.#layout = new Layout(name, ["kind: list"], { value: options });
     this.#ttl = checkTtl(options.ttl);
   }
 
   /** Appends an element. */
   push(value: T): void {
+    this.#layout.declareWith("value", value);
     const head = this.#head();
     // A list that has a permanent element stays permanent.
     const ttl = head.last === 0 || head.expiryMs > 0 ? this.#ttl : undefined;
@@ -135,6 +139,8 @@ export class ListState<T> extends Owner implements Iterable<T> {
   }
 
   #head(): Head {
+    // Each method begins with the head, so none reads an element without this.
+    this.#layout.declare();
     const fields = load(HEAD, this.name) ?? [0, 0, 0, 0];
     return { deleted: fields[0], removed: fields[1], last: fields[2], expiryMs: fields[3] };
   }

@@ -30,8 +30,11 @@ const integer: MapKey<number> = {
     const digits = `${checkInteger("a key", key)}`;
     return PADDING[digits.length] + digits;
   },
-  parse: (text) => (DIGITS.test(text) ? Number(text) : undefined),
+  parse: (text) => (DIGITS.test(text) && Number.isSafeInteger(+text) ? +text : undefined),
 };
+
+/** The word for each provided type of keys in a layout. */
+export const KEY_WORDS = new WeakMap<object, string>().set(string, "text").set(integer, "number");
 
 /** The provided types of keys. */
 export const MapKey = {
@@ -41,7 +44,7 @@ export const MapKey = {
 
   /** Returns the type of keys that are pairs of an integer and another key, separated by `/`. */
   pair<K>(second: MapKey<K>): MapKey<[number, K]> {
-    return {
+    const pair: MapKey<[number, K]> = {
       format: (key) => `${integer.format(key[0])}/${second.format(key[1])}`,
       parse(text) {
         const slash = text.indexOf("/");
@@ -51,6 +54,8 @@ export const MapKey = {
         return first === undefined || rest === undefined ? undefined : [first, rest];
       },
     };
+    KEY_WORDS.set(pair, "pair");
+    return pair;
   },
 };
 

@@ -3,7 +3,8 @@
 import { type Data, checkData } from "../bytes.js";
 import { checkFields, checkString } from "../check.js";
 import { streamHost } from "../host.js";
-import { CODEC_FIELDS, Codec, type CodecOptions, chooseCodec, decode } from "./codec.js";
+import { type Schema, validate } from "../json.js";
+import { CODEC_FIELDS, Codec, type CodecOptions, decode } from "./codec.js";
 
 /** The latest value of each key of a topic. Values are JSON unless the options have a codec. */
 export class Table<T = unknown> {
@@ -13,7 +14,8 @@ export class Table<T = unknown> {
   constructor(topic: string, options: CodecOptions<T> = {}) {
     checkFields("the options of a table", options, CODEC_FIELDS);
     this.topic = checkString("a topic", topic);
-    this.#codec = chooseCodec(options, Codec.json());
+    const { codec = Codec.json<T>(), schema } = options;
+    this.#codec = schema === undefined ? codec : validating(codec, schema);
   }
 
   /**
@@ -25,4 +27,8 @@ export class Table<T = unknown> {
     const bytes = streamHost("tables").lookUp(this.topic, checkData("a key", key));
     return bytes && decode(this.#codec, this.topic, bytes, "table");
   }
+}
+
+function validating<T>(codec: Codec<T>, schema: Schema<T>): Codec<T> {
+  return { ...codec, decode: (bytes) => validate(codec.decode(bytes), schema) };
 }

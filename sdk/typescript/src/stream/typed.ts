@@ -27,7 +27,8 @@ import {
   keyed,
   timeMs,
 } from "./keyed.js";
-import { MapKey, Owner, foreignEntry, requireKey } from "./name.js";
+import { Layout } from "./layout.js";
+import { KEY_WORDS, MapKey, Owner, foreignEntry, requireKey } from "./name.js";
 
 /** The options of a `ValueState`, `MapState` or `ListState`. */
 export interface StateOptions<T> extends CodecOptions<T> {
@@ -56,17 +57,20 @@ export function expiry(ttl: NonNullable<Ttl>): Due {
 /** One value for each record key. */
 export class ValueState<T> extends Owner {
   readonly #codec: Codec<T>;
+  readonly #layout: Layout;
   readonly #ttl: Ttl;
 
   constructor(name: string, options: StateOptions<T> = {}) {
     super(name);
     checkFields(`the options of ${name}`, options, [...CODEC_FIELDS, "ttl"]);
     this.#codec = chooseCodec(options);
+    this.#layout = new Layout(name, ["kind: value"], { value: options });
     this.#ttl = checkTtl(options.ttl);
   }
 
   /** Returns a copy of the value. To store a change, call `set`. */
   get(): T | undefined {
+    this.#layout.declare();
     return load(this.#codec, this.name);
   }
 
@@ -75,6 +79,7 @@ export class ValueState<T> extends Owner {
    * live.
    */
   set(value: T, due?: Due): void {
+    this.#layout.declareWith("value", value);
     store(this.#codec, this.name, value, due ?? (this.#ttl && expiry(this.#ttl)));
   }
 
@@ -92,6 +97,7 @@ export class ValueState<T> extends Owner {
 
   /** Returns the value that was stored with a timer. Throws if this state did not set the timer. */
   fired(timer: Timer): T {
+    this.#layout.declareForTimer();
     if (timer.name !== this.name) throw foreignEntry(this.name, timer.name);
     return decode(this.#codec, timer.name, timer.value);
   }
@@ -113,6 +119,7 @@ export class MapState<K, V> extends Owner implements Iterable<[K, V]> {
   readonly #prefix = `${this.name}/`;
   readonly #key: MapKey<K>;
   readonly #codec: Codec<V>;
+  readonly #layout: Layout;
   readonly #ttl: Ttl;
 
   constructor(name: string, options: StateOptions<V> & { key?: MapKey<K> | undefined } = {}) {
@@ -120,21 +127,27 @@ export class MapState<K, V> extends Owner implements Iterable<[K, V]> {
     checkFields(`the options of ${name}`, options, [...CODEC_FIELDS, "ttl", "key"]);
     this.#key = options.key ?? (MapKey.string as MapKey<unknown> as MapKey<K>);
     this.#codec = chooseCodec(options);
+    const keyWord = KEY_WORDS.get(this.#key);
+    const lines = keyWord ? ["kind: map", `type of key: ${keyWord}`] : ["kind: map"];
+    this.#layout = new Layout(name, lines, { value: options });
     this.#ttl = checkTtl(options.ttl);
   }
 
   /** Returns a copy of the value of a key. To store a change, call `set`. */
   get(key: K): V | undefined {
+    this.#layout.declare();
     return load(this.#codec, this.#nameOf(key));
   }
 
   /** Returns whether a key has a value. */
   has(key: K): boolean {
+    this.#layout.declare();
     return keyed.get(this.#nameOf(key)) !== undefined;
   }
 
   /** Sets the value of a map key. `due` is a timer or expiry that replaces the time to live. */
   set(key: K, value: V, due?: Due): void {
+    this.#layout.declareWith("value", value);
     store(this.#codec, this.#nameOf(key), value, due ?? (this.#ttl && expiry(this.#ttl)));
   }
 
@@ -160,6 +173,7 @@ export class MapState<K, V> extends Owner implements Iterable<[K, V]> {
   /** Iterates over a range of keys and their values, in ascending order. It reads pages as it goes. */
   *entries(range: KeyRange<K> = {}): Generator<[K, V], void> {
     checkFields("a range", range, ["gt", "gte", "lt", "lte"]);
+    this.#layout.declare();
     const gt = this.#bound(range.gt);
     const gte = this.#bound(range.gte);
     const lt = this.#bound(range.lt);
@@ -193,6 +207,7 @@ export class MapState<K, V> extends Owner implements Iterable<[K, V]> {
    * the timer.
    */
   fired(timer: Timer): [K, V] {
+    this.#layout.declareForTimer();
     return this.#decode(timer);
   }
 

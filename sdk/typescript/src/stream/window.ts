@@ -26,6 +26,7 @@ import {
   CODEC_FIELDS,
   Codec,
   type CodecOptions,
+  WAYS_OUT,
   chooseCodec,
   decode,
   encode,
@@ -43,6 +44,7 @@ import {
   keyed,
   timeMs,
 } from "./keyed.js";
+import { Layout, clock, length } from "./layout.js";
 import { MapKey, Owner, foreignEntry, requireKey } from "./name.js";
 
 /**
@@ -99,6 +101,7 @@ abstract class Windows<T, Stored> extends Owner {
   protected readonly late: Late;
   protected readonly reduce: (earlier: T, later: T) => T;
   protected readonly codec: Codec<Stored>;
+  protected abstract readonly layout: Layout;
   protected readonly openPrefix = `${this.name}/`;
   protected readonly latePrefix = `${this.name}/late/`;
 
@@ -124,6 +127,11 @@ abstract class Windows<T, Stored> extends Owner {
     this.codec = wrap(chooseCodec(options));
   }
 
+  /** Creates the layout of these windows, given the lines that say how they divide time. */
+  protected createLayout(options: CodecOptions<T>, ...shape: string[]): Layout {
+    return new Layout(this.name, [...shape, clock(this.domain)], { value: options });
+  }
+
   protected merge(earlier: T | undefined, value: T): T {
     return earlier === undefined ? value : this.reduce(earlier, value);
   }
@@ -139,6 +147,7 @@ abstract class Windows<T, Stored> extends Owner {
    * windows did not set the timer.
    */
   protected fired(timer: Timer, sizeMs: number): Window<Stored> {
+    this.layout.declareForTimer();
     const isLate = timer.name.startsWith(this.latePrefix);
     requireKey(MapKey.integer, isLate ? this.latePrefix : this.openPrefix, timer.name);
     const endMs = timer.atMs + 1;
@@ -168,6 +177,15 @@ export function lastEndMs(atMs: number, sizeMs: number, slideMs: number): number
   return endMs;
 }
 
+/**
+ * Throws unless a timer closes one of the windows of `sizeMs` that begin at each multiple of
+ * `slideMs`. This reveals another length of a version that has not declared its layouts.
+ */
+function checkEnd(timer: Timer, sizeMs: number, slideMs: number): void {
+  if ((timer.atMs + 1 - sizeMs) % slideMs === 0) return;
+  throw new Error(`window ${timer.name} does not have the declared length; ${WAYS_OUT}`);
+}
+
 /** A division of time into windows that do not overlap. */
 export interface Grid {
   /** Returns the end of the window that contains a time. */
@@ -185,6 +203,7 @@ export abstract class DisjointWindows<T> extends Windows<T, T> {
    * the late policy if the window has closed.
    */
   add(value: T): Verdict {
+    this.layout.declareWith("value", value);
     return this.aggregate((earlier) => this.merge(earlier, value));
   }
 
@@ -193,6 +212,7 @@ export abstract class DisjointWindows<T> extends Windows<T, T> {
    * undefined in a new window. Returns the same verdicts as `add`.
    */
   aggregate(change: (aggregate: T | undefined) => T): Verdict {
+    this.layout.declare();
     const endMs = this.grid.endMs(timeMs(this.domain));
     let name = nameAt(this.openPrefix, endMs);
     let aggregate = load(this.codec, name);
@@ -201,7 +221,9 @@ export abstract class DisjointWindows<T> extends Windows<T, T> {
       name = nameAt(this.latePrefix, endMs);
       aggregate = load(this.codec, name);
     }
-    return this.store(name, change(aggregate), endMs);
+    const value = change(aggregate);
+    this.layout.declareWith("value", value);
+    return this.store(name, value, endMs);
   }
 
   /** Returns the window that a timer closes. Throws if these windows did not set it. */
@@ -231,10 +253,25 @@ class FixedGrid implements Grid {
 /** Windows of a fixed size that don't overlap, aligned to the Unix epoch. */
 export class Tumbling<T> extends DisjointWindows<T> {
   protected readonly grid: Grid;
+  protected readonly layout: Layout;
+  readonly #sizeMs: number;
 
   constructor(name: string, options: WindowOptions<T> & { sizeMs: number }) {
     super(name, options, ["sizeMs"], (codec) => codec);
     this.grid = new FixedGrid(options.sizeMs);
+    this.#sizeMs = options.sizeMs;
+    this.layout = this.createLayout(
+      options,
+      "kind: tumbling windows",
+      length("size", this.#sizeMs),
+    );
+  }
+
+  /** Returns the window that a timer closes. Throws if these windows did not set it. */
+  override close(timer: Timer): Window<T> {
+    const window = this.fired(timer, this.#sizeMs);
+    checkEnd(timer, this.#sizeMs, this.#sizeMs);
+    return window;
   }
 }
 
@@ -252,6 +289,7 @@ type Panes<T> = [lastMs: number, value: T][];
  * the following windows lack its records; a redrive adds them.
  */
 export class Hopping<T> extends Windows<T, Panes<T>> {
+  protected readonly layout: Layout;
   readonly #sizeMs: number;
   readonly #slideMs: number;
 
@@ -261,6 +299,8 @@ export class Hopping<T> extends Windows<T, Panes<T>> {
     this.#slideMs = checkInteger("slideMs", options.slideMs, 1);
     if (this.#slideMs > this.#sizeMs)
       throw mismatch("slideMs", `at most the size, ${this.#sizeMs}`, this.#slideMs);
+    const lengths = [length("size", this.#sizeMs), length("slide", this.#slideMs)];
+    this.layout = this.createLayout(options, "kind: hopping windows", ...lengths);
   }
 
   /**
@@ -269,6 +309,7 @@ export class Hopping<T> extends Windows<T, Panes<T>> {
    * separate result.
    */
   add(value: T): Verdict {
+    this.layout.declareWith("value", value);
     const atMs = timeMs(this.domain);
     const lastMs = lastEndMs(atMs, this.#sizeMs, this.#slideMs);
     let endMs = this.#firstEndAfter(atMs, lastMs);
@@ -295,6 +336,7 @@ export class Hopping<T> extends Windows<T, Panes<T>> {
    */
   close(timer: Timer): Window<T> {
     const { startMs, endMs, value: panes, isLate } = this.fired(timer, this.#sizeMs);
+    checkEnd(timer, this.#sizeMs, this.#slideMs);
     if (panes.length === 0) throw foreignEntry(this.name, timer.name);
 
     let closed = 0;
@@ -358,6 +400,7 @@ type Session<T> = [startMs: number, endMs: number, value: T];
  * two. A session that has closed is not reopened.
  */
 export class Sessions<T> extends Windows<T, Session<T>> {
+  protected readonly layout: Layout;
   readonly #gapMs: number;
   /** The entry name of the latest session. It sorts after all slots, and before late results. */
   readonly #last = `${this.name}/last`;
@@ -365,6 +408,7 @@ export class Sessions<T> extends Windows<T, Session<T>> {
   constructor(name: string, options: WindowOptions<T> & { gapMs: number }) {
     super(name, options, ["gapMs"], (codec) => tuple(TIME, TIME, codec));
     this.#gapMs = checkInteger("gapMs", options.gapMs, 1);
+    this.layout = this.createLayout(options, "kind: sessions", length("gap", this.#gapMs));
   }
 
   /**
@@ -372,6 +416,7 @@ export class Sessions<T> extends Windows<T, Session<T>> {
    * the late policy if that session would have closed.
    */
   add(value: T): Verdict {
+    this.layout.declareWith("value", value);
     const atMs = timeMs(this.domain);
     const ownEndMs = lastEndMs(atMs, this.#gapMs, 1);
 
@@ -427,6 +472,7 @@ export class Sessions<T> extends Windows<T, Session<T>> {
 
   /** Returns the session that a timer closes. Throws if these sessions did not set it. */
   close(timer: Timer): Window<T> {
+    this.layout.declareForTimer();
     const { value: session, isLate } =
       timer.name === this.#last
         ? { value: decode(this.codec, timer.name, timer.value), isLate: false }

@@ -141,6 +141,8 @@ export class Run {
       const rowId = JSON.stringify([topic, keyId(key)]);
       return this.#subject.history.readRow(rowId, table.get(keyId(key)))?.slice();
     },
+    // A test has only one version of its module.
+    declare: () => true,
     eventTimeMs: () => this.#subject.eventTimeMs,
     watermarkMs: () => this.#lane.clockMs("event"),
     processingTimeMs: () => this.#lane.clockMs("processing"),

@@ -68,6 +68,7 @@ impl StreamModule for Conformance {
         };
         let seconds = Duration::from_secs;
         let sum = |a, b| a + b;
+        let size = seconds(config.get("seconds").unwrap_or("10").parse()?);
         let join = |name| IntervalJoin::new(name, seconds(2), seconds(5), paired).late(late);
         let collecting = [
             ("all-tumbling", Collecting::tumbling("all-tumbling", TEN_SECONDS)),
@@ -77,7 +78,7 @@ impl StreamModule for Conformance {
         ];
         Ok(Self {
             config: config.clone(),
-            tumbling: Tumbling::new("tumbling", TEN_SECONDS, sum).late(late),
+            tumbling: Tumbling::new("tumbling", size, sum).late(late),
             wall: Tumbling::new("wall", TEN_SECONDS, sum).in_processing_time(),
             hopping: Hopping::new("hopping", TEN_SECONDS, seconds(5), sum).late(late),
             sessions: Sessions::new("session", TEN_SECONDS, sum).late(late),
@@ -296,6 +297,7 @@ impl Conformance {
             "names" => list(keyed::entries(name, None).map(|entry| entry.name)),
             "table" => or_none(Table::<String>::new(name).get(args.text(2))?),
             "count.add" => COUNT.update(|count| *count += args.integer(1))?.to_string(),
+            "count.text" => or_none(ValueState::<String>::new("count").get()?),
             "note.get" => or_none(NOTE.get()?),
             "scores.range" => {
                 let scores = SCORES.range(args.number(1)..args.number(2));

@@ -77,8 +77,9 @@ type Effect = Verdict | string | void;
 export default class Conformance extends StreamModule {
   calls = 0;
   late = this.config.get("late") as Late | undefined;
+  sizeMs = (this.config.number("seconds") ?? 10) * 1000;
   windows = {
-    tumbling: new Tumbling("tumbling", { sizeMs: 10_000, reduce, late: this.late }),
+    tumbling: new Tumbling("tumbling", { sizeMs: this.sizeMs, reduce, late: this.late }),
     wall: new Tumbling("wall", { sizeMs: 10_000, reduce, domain: "processing" }),
     hopping: new Hopping("hopping", { sizeMs: 10_000, slideMs: 5000, reduce, late: this.late }),
     session: new Sessions("session", { gapMs: 10_000, reduce, late: this.late }),
@@ -279,6 +280,8 @@ function stateCommand([name, a, b, c, d]: Command): Effect {
       return orNone(new Table(a, { codec: Codec.text }).get(b));
     case "count.add":
       return String(count.update((sum = 0) => sum + a));
+    case "count.text":
+      return new ValueState("count", { codec: Codec.text }).get() ?? "none";
     case "count.delete":
       return count.delete();
     case "note.get":

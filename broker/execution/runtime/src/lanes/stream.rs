@@ -44,6 +44,9 @@ pub struct StreamContext {
     /// Checks that each key is in the right lane. Shared by the lanes of the deployment; `None` if
     /// keys are not checked.
     pub partitioners: Option<Arc<Partitioners>>,
+    /// A hash of the module and its configuration, by which a lane tells whose declaration of a window
+    /// it has. The consumer that gets this context sets it.
+    pub version_hash: u64,
 }
 
 /// The times, and the timer if any, of one invocation of a stream module.
@@ -72,7 +75,7 @@ impl StreamContext {
     pub fn new(spec: &StreamSpec, catalog: &Catalog) -> Self {
         let table = |name: &TopicName| Some((name.clone(), catalog.topic(name)?.id));
         let tables = spec.tables.iter().filter_map(table).collect();
-        Self { spec: spec.clone(), tables, partitioners: None }
+        Self { spec: spec.clone(), tables, partitioners: None, version_hash: 0 }
     }
 
     /// Whether the lane derives its watermark from the event times of its records, rather than

@@ -83,6 +83,16 @@ pub struct Guest {
 }
 
 impl Guest {
+    /// Returns a hash of the module and its configuration. Unlike the number of a version, it also
+    /// identifies a module that is only being replayed.
+    pub(crate) fn hash(&self) -> u64 {
+        let mut text = self.module.description().digest.to_string();
+        for (name, value) in self.config.iter() {
+            text.extend(["\0", name.as_str(), "\0", value.as_str()]);
+        }
+        xxhash_rust::xxh3::xxh3_64(text.as_bytes())
+    }
+
     /// Creates and initializes an instance.
     pub(crate) fn instance(&self, call: CallContext<'_>) -> Result<Instance, Failure> {
         let Self { world, ref config, ref cancel, .. } = *self;

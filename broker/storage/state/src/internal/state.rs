@@ -2,8 +2,8 @@
 //!
 //! The state of a lane is one sorted map from *state keys* to bytes, and each record changes one key.
 //! It holds the module's *plain* keys; the *entries* of a stream module, which are named values or
-//! timers that belong to a record key, and may have a due time; the *rows* of its tables; and call
-//! histories.
+//! timers that belong to a record key, and may have a due time; the *rows* of its tables; call
+//! histories; and the layouts that the module has declared for its windows and other state.
 //!
 //! The first byte of a state key shows its kind, since no UTF-8 text begins with 0xF8 or more.
 //! Integers are big-endian. A record key is *escaped*, so that it can be followed by a name and still
@@ -17,6 +17,8 @@
 //! | 0xFA, topic ID u64, record key | the latest value of the key in a table |
 //! | 0xFB, 0, topic ID u64, partition u32, offset u64 | the [`CallHistory`](super::CallHistory) of the record or timer at that position |
 //! | 0xFB, 1, the same position, kind u8, chunk u16, name of a call | a chunk of a [`CallPart`](super::CallPart) |
+//! | 0xFB, 2 | the number of bytes that the following keys use |
+//! | 0xFB, 2, the hash of a name u128 | the layout that the module has declared under that name |
 //! | 0xFC, clock u8, due time u64, and the key of an entry | empty: the index by due time, which is derived and never logged |
 
 use bytes::{Buf, BufMut, Bytes};
@@ -26,6 +28,7 @@ use logmill_model::{
 };
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
+use crate::fingerprints;
 
 const STATE: Kind = Kind(21, "state record");
 
@@ -35,6 +38,9 @@ const REARMED: u8 = 0xF9;
 const TABLE: u8 = 0xFA;
 pub(super) const CALLS: u8 = 0xFB;
 const INDEX: u8 = 0xFC;
+/// The start of the keys of declared layouts. They share their first byte with call histories, since
+/// the index must sort last.
+const LAYOUTS: &[u8] = &[CALLS, 2];
 /// The size of the part of an index key that precedes the key of its entry: the kind, the clock and
 /// the due time.
 const INDEX_HEAD_BYTES: usize = 10;
@@ -137,12 +143,20 @@ impl<'a> StateKey<'a> {
     pub const PLAIN_END: &'static [u8] = &[ENTRY];
     /// The exclusive upper bound of the keys that a module sets itself: its plain keys and entries.
     pub const MODULE_END: &'static [u8] = &[REARMED];
-    /// The exclusive upper bound of the keys that a repair replaces: all except table rows, call
-    /// histories and the index.
+    /// The exclusive upper bound of the keys that a repair replaces, besides the
+    /// [layouts](Self::LAYOUTS). It leaves table rows, call histories and the index as they are.
     pub const REPAIRED_END: &'static [u8] = &[TABLE];
 
     /// The inclusive lower and the exclusive upper bound of the keys of call histories.
-    pub const CALLS: (&'static [u8], &'static [u8]) = (&[CALLS], &[INDEX]);
+    pub const CALLS: (&'static [u8], &'static [u8]) = (&[CALLS], LAYOUTS);
+    /// The inclusive lower and the exclusive upper bound of the keys of declared layouts.
+    pub const LAYOUTS: (&'static [u8], &'static [u8]) = (LAYOUTS, &[INDEX]);
+
+    /// Returns the state key of the layout that a module has declared under `name`. It has only a
+    /// hash, since a module may derive the name from a record, which an erasure must not leave behind.
+    pub fn layout(name: &str) -> Vec<u8> {
+        [LAYOUTS, &fingerprints::from_key(name.as_bytes()).to_be_bytes()[..]].concat()
+    }
 
     /// Returns the state key that lists the *rearmed* timers of a record `key`: those that had
     /// already fired and sent HTTP requests, but that a repair has made pending again. With an
@@ -262,7 +276,13 @@ impl<'a> StateKey<'a> {
 
     /// Whether a state key belongs to a call history.
     pub fn is_call(key: &[u8]) -> bool {
-        key.first() == Some(&CALLS)
+        key.first() == Some(&CALLS) && !Self::is_layout(key)
+    }
+
+    /// Whether a state key belongs to the declared layouts.
+    #[inline]
+    pub fn is_layout(key: &[u8]) -> bool {
+        key.starts_with(LAYOUTS)
     }
 
     /// Returns the lowest key that sorts above all keys that begin with `prefix`; `None` if there

@@ -5,6 +5,8 @@ generates.
 import importlib
 from typing import Any, NoReturn
 
+from componentize_py_types import Err
+
 from .. import _trace
 from .._host import Pending, unavailable
 from ..http import CallError, Request, Response, Secret
@@ -152,6 +154,12 @@ class Broker:
         if len(name) > _SHORT_NAME_CHARACTERS:
             _log_excess(name)
         _keyed.delete(name)
+
+    def keyed_declare(self, name: str, layout: str) -> Any:
+        try:
+            return _keyed.declare(name, layout)
+        except Err as error:
+            raise ValueError(error.value) from None
 
     def event_time_ms(self) -> Any:
         if _IS_STREAM_MODULE and self.encoded_attempt:

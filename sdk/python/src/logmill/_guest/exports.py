@@ -57,6 +57,7 @@ class Exports:
         """Handles the encoded `attempt`, and then each one that the broker returns for a
         verdict.
         """
+        _host.batch = object()
         handle = self.module.handle
         while attempt:
             _broker.encoded_attempt = attempt
@@ -110,6 +111,7 @@ def _attempt(handler: object, call: Callable[[], T]) -> T:
     """Returns the result of `call`, or converts its exception into the error of a WIT `result`.
     `handler` is the module's method, which a trace names if it has no other location.
     """
+    _host.batch = object()
     try:
         return call()
     except Pending:

@@ -203,6 +203,10 @@ class Imports:
     def keyed_delete(self, name: str) -> None:
         self.lane.change(self._stream_attempt(), name, None, None)
 
+    def keyed_declare(self, name: str, layout: str) -> bool:
+        """Accepts any layout, since a test has only one version of its module."""
+        return True
+
     def keyed_scan(self, prefix: str, after: str | None, limit: int) -> list[Entry]:
         return self.lane.scan(self._stream_attempt(), prefix, after, limit)
 

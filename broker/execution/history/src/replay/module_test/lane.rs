@@ -69,6 +69,7 @@ impl TestLane {
             spec: stream.clone(),
             tables: stream.tables.iter().cloned().zip(ids).collect(),
             partitioners: None,
+            version_hash: 0,
         });
 
         let states: Vec<_> = inputs.iter().map(|_| LaneState::in_memory()).collect();

@@ -195,7 +195,11 @@ fn read_both<'a>(
     repaired: &'a LaneState,
     candidates: Option<&'a LaneState>,
 ) -> impl Iterator<Item = Result<KeyValues>> {
-    let scan = |state| entries(state, Bytes::new(), Bytes::from_static(StateKey::REPAIRED_END));
+    let scan = |state| {
+        let (start, end) = StateKey::LAYOUTS;
+        let layouts = entries(state, start.into(), end.into());
+        entries(state, Bytes::new(), StateKey::REPAIRED_END.into()).chain(layouts)
+    };
     if let Some(candidates) = candidates {
         return Either::Left(scan(candidates).map(move |entry| {
             let (key, _) = entry?;

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use logmill_model::{Clocks, Due, Entry, HttpCall, Timer, Timestamp};
 use logmill_state::internal::StateKey;
 use logmill_state::store::{DiskReads, LaneState};
-use logmill_wasm::{CallProgress, Claim, StateBackend, StateError, StateLimitExceeded};
+use logmill_wasm::{CallProgress, Claim, Declared, StateBackend, StateError, StateLimitExceeded};
 
 use super::PrivateState;
 use crate::replay::Result;
@@ -162,6 +162,10 @@ impl StateBackend for PrivateState {
             self.touch(&entry.name);
         }
         Ok(found)
+    }
+
+    fn declare(&mut self, name: &str, layout: &str) -> Result<Declared, StateError> {
+        self.store.declare(name, layout)
     }
 
     fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<&[u8]>, StateError> {
