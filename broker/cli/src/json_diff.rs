@@ -1,6 +1,6 @@
 //! Lists the fields in which two JSON documents differ.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 
 use serde_json::Value;
@@ -8,6 +8,8 @@ use serde_json::value::RawValue;
 
 /// The maximum number of changed fields that are listed for one JSON value.
 const FIELDS_MAX: usize = 20;
+/// 2^53, from which on a double stands for several integers.
+const EXACT_END: f64 = 9_007_199_254_740_992.0;
 
 /// A JSON value without its layout. Unlike a [`Value`], it keeps all digits of a number, so a program
 /// that has rounded an amount or a long ID is seen to have changed it.
@@ -43,6 +45,20 @@ impl Json {
             _ => Self::Scalar(text.to_owned()),
         })
     }
+
+    /// Returns the text of each scalar at any depth, without the quotes of a string.
+    fn scalars(&self) -> BTreeSet<&str> {
+        let mut scalars = BTreeSet::new();
+        let mut pending = vec![self];
+        while let Some(json) = pending.pop() {
+            match json {
+                Self::Object(fields) => pending.extend(fields.values()),
+                Self::Array(items) => pending.extend(items),
+                Self::Scalar(text) => _ = scalars.insert(text.trim_matches('"')),
+            }
+        }
+        scalars
+    }
 }
 
 impl fmt::Display for Json {
@@ -64,6 +80,28 @@ impl fmt::Display for Json {
 /// Whether both values are JSON, and differ at most in whitespace, escapes and the order of fields.
 pub(crate) fn is_same_json(old: &[u8], new: &[u8]) -> bool {
     Json::parse(old).is_some_and(|old| Some(old) == Json::parse(new))
+}
+
+/// Finds an integer of `old` that `new` has only as a double would print it, in any field. Returns
+/// both texts.
+pub(crate) fn rounded_integer(old: &[u8], new: &[u8]) -> Option<(String, String)> {
+    let (old, new) = (Json::parse(old)?, Json::parse(new)?);
+    let (old, new) = (old.scalars(), new.scalars());
+    let is_integer = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
+    let large = |text: &str| text.parse::<f64>().ok().filter(|double| double.abs() >= EXACT_END);
+
+    let mut doubles = HashMap::new();
+    for &text in &new {
+        let Some(double) = large(text) else { continue };
+        // Any other integer is the result of exact arithmetic.
+        if !is_integer(text) || text == double.to_string() || text == format!("{double:.0}") {
+            doubles.insert(double.to_bits(), text);
+        }
+    }
+    let mut lost = old.difference(&new).filter(|text| is_integer(text));
+    lost.find_map(|&text| {
+        Some((text.to_owned(), (*doubles.get(&large(text)?.to_bits())?).to_owned()))
+    })
 }
 
 /// Returns one line for each field that differs between two JSON objects or two JSON arrays.

@@ -34,6 +34,9 @@ const JOURNAL_FILE_BYTES: ByteSize = ByteSize::mib(32);
 /// and shows the logs and verdicts of the modules. Repeated lines are summarized;
 /// `logmill module logs` has all of them. It applies the project again when a file changes, also after
 /// an error. Type r and Enter to feed the input again; press Ctrl-C to stop.
+///
+/// Like `logmill module test`, it reports a module whose results for the input or the test file depend
+/// on its variables.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dev\n  logmill dev examples/github-triage")]
 pub(crate) struct Args {

@@ -9,8 +9,8 @@ use std::fs::File;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use logmill_build::Project;
 use logmill_build::project::Declarations;
+use logmill_build::{Built, Project};
 use logmill_client::{Client, Error, ErrorCode};
 use logmill_engine::clock::Clock;
 use logmill_model::{DeploymentName, EnvironmentName, Timestamp, counted};
@@ -22,6 +22,7 @@ use super::screen::Screen;
 use super::sources::{self, Event};
 use super::watch::Scope;
 use crate::commands::apply;
+use crate::commands::module::test::variables::{self, Finding};
 use crate::commands::produce::{Sent, send_all};
 use crate::error::message;
 use crate::input::Records;
@@ -69,6 +70,11 @@ struct Running {
     /// For each deployed module, the task that reports its log and its attempts. A task returns the
     /// module's name and the error that has ended it.
     followers: TaskSet<(DeploymentName, Result<()>)>,
+    /// The search for results that depend on variables. It has at most one task, since that cannot be
+    /// interrupted.
+    check: TaskSet<Result<Vec<Finding>>>,
+    /// The applied project and its components, while their check has not begun.
+    unchecked: Option<(Project, Vec<Built>)>,
     events: mpsc::Sender<Event>,
 }
 
@@ -90,6 +96,8 @@ pub(super) async fn run(session: &mut Session, project: Development) -> Result<(
         is_fed: false,
         followed: HashSet::new(),
         followers: TaskSet::new("dev"),
+        check: TaskSet::new("dev"),
+        unchecked: None,
         events: sender.clone(),
     };
     Box::pin(running.apply(session)).await?;
@@ -103,7 +111,13 @@ pub(super) async fn run(session: &mut Session, project: Development) -> Result<(
         if events.is_empty() {
             session.output.flush()?;
         }
+        if running.check.is_empty()
+            && let Some((project, components)) = running.unchecked.take()
+        {
+            running.check.spawn(variables::find(project, components));
+        }
         tokio::select! {
+            Some(found) = running.check.join_next() => running.show_findings(&mut session.output, found?)?,
             Some(event) = events.recv() => Box::pin(running.handle(session, event)).await?,
             Some(ended) = running.followers.join_next() => {
                 let (name, result) = ended?;
@@ -162,8 +176,8 @@ impl Running {
         let declarations = Declarations::load(dir, environment.as_str())?;
         self.modules = declarations.modules.iter().map(|module| module.name.clone()).collect();
 
-        let input = Project::new(dir, &declarations).input;
-        let input = input.as_ref().map(ProjectInput::new).transpose()?;
+        let project = Project::new(dir, &declarations);
+        let input = project.input.as_ref().map(ProjectInput::new).transpose()?;
         if let Some(ProjectInput { file, .. }) = &input {
             builds.inputs.paths.insert(std::path::absolute(file)?);
             File::open(file)
@@ -173,6 +187,27 @@ impl Running {
         let environment = environment.clone();
         apply::develop(session, dir, &declarations, environment, *may_destroy, builds).await?;
         self.input = input;
+
+        let mut components = Vec::new();
+        for module in &project.modules {
+            components.push(builds.component(module).await?);
+        }
+        self.unchecked = Some((project, components));
+        Ok(())
+    }
+
+    /// Shows the results that depend on variables, unless a later version has been applied meanwhile.
+    fn show_findings(&self, output: &mut Output, found: Result<Vec<Finding>>) -> Result<()> {
+        match found {
+            _ if self.unchecked.is_some() => {}
+            Ok(findings) => {
+                findings.iter().try_for_each(|finding| output.show(finding, finding))?
+            }
+            Err(error) => terminal::note(&format!(
+                "cannot check whether the results depend on variables: {}",
+                describe(error)?
+            )),
+        }
         Ok(())
     }
 

@@ -2,15 +2,15 @@
 //!
 //! Each *line* of the input or test file is a step, and its *result* is what a module did for it.
 //! The results are compared with those in the module's file of expected results. The first lines
-//! are then run again with a *fresh* WebAssembly instance for every call. A different result shows
-//! that the module keeps data in its instance's memory, and so is not deterministic.
+//! are then run again, to find results that depend on [variables].
 
 mod run;
 mod steps;
+pub(crate) mod variables;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use itertools::Itertools as _;
@@ -30,14 +30,6 @@ use steps::Steps;
 
 /// The maximum number of differing results that are shown per module, and likewise of failures.
 const SHOWN_MAX: usize = 10;
-/// The number of initial lines that are always run again with fresh instances.
-const FRESH_LINES_MIN: u64 = 5;
-/// The most initial lines that are run again with fresh instances. Fewer are if that takes longer
-/// than [`FRESH_TIME`].
-const FRESH_LINES_MAX: u64 = 100;
-/// The time after which the run with fresh instances stops, once it has done [`FRESH_LINES_MIN`]
-/// lines. A fresh instance of an interpreter is slow, since it has to load its program.
-const FRESH_TIME: Duration = Duration::from_secs(1);
 
 /// Run a directory's modules on its input, and compare the results with the expected ones
 ///
@@ -83,17 +75,11 @@ impl Args {
                 .collect::<Result<Vec<_>>>()?;
             let mut used = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
             let mut fresh = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
-            let outcome = run::run(&mut used, &steps, Instances::Reused, |_| true).and_then(|_| {
-                let started = Instant::now();
-                let continues = |line| {
-                    line <= FRESH_LINES_MIN
-                        || (line <= FRESH_LINES_MAX && started.elapsed() < FRESH_TIME)
-                };
-                run::run(&mut fresh, &steps, Instances::Fresh, continues)
-            });
-            Ok((used, fresh, outcome))
+            let outcome = run::run(&mut used, &steps, Instances::Reused, |_| true)
+                .and_then(|_| run::run(&mut fresh, &steps, Instances::Fresh, variables::budget()));
+            Ok((used, fresh, steps, outcome))
         };
-        let (used, fresh, outcome) =
+        let (used, fresh, steps, outcome) =
             logmill_task::blocking(work).await.context("the test was canceled")??;
 
         if outcome.is_err() || self.update {
@@ -110,13 +96,8 @@ impl Args {
             if differences > 0 {
                 failed.push(format!("{} of {name} differ", counted(differences as u64, "result")));
             }
-            let mut compared = used.results.range(..=last_fresh);
-            let differing = compared.find(|(line, result)| fresh.results.get(line) != Some(result));
-            if let Some((line, _)) = differing {
-                failed.push(format!(
-                    "{name} is not deterministic: a fresh instance returns a different result on line {line}; keep data in module state instead of instance memory"
-                ));
-            }
+            let finding = variables::compare(&used, &fresh, &steps, last_fresh);
+            failed.extend(finding.as_ref().map(ToString::to_string));
         }
         if failed.is_empty() { Ok(()) } else { Err(Failure::Negative(failed.join("; ")).into()) }
     }

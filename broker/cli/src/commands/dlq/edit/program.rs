@@ -9,7 +9,7 @@ use serde::de::IgnoredAny;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
-use crate::json_diff::is_same_json;
+use crate::json_diff::{is_same_json, rounded_integer};
 use crate::{Result, usage};
 
 /// The number of bytes of the program's stderr that are kept to explain its failure.
@@ -110,6 +110,10 @@ fn compare(old: &[u8], mut printed: Vec<u8>) -> Transformed {
     } else if json_values_in(old) == Some(1) && json_values_in(&printed) > Some(1) {
         // A comma in place of a pipe makes jq print several results, which no module could read.
         Transformed::Failed("it printed several JSON values for one record".to_owned())
+    } else if let Some((exact, rounded)) = rounded_integer(old, &printed) {
+        Transformed::Failed(format!(
+            "it rounded {exact} to {rounded}; use a program that keeps large integers, such as jq 1.7, or --value-file"
+        ))
     } else {
         Transformed::Changed(printed.into())
     }
@@ -146,6 +150,23 @@ mod tests {
     fn several_json_values_do_not_replace_one() {
         assert!(matches!(compare(b"{}", b"{}\n{}\n".into()), Transformed::Failed(_)));
         assert_eq!(compare(b"1 2", b"2 3".into()), Transformed::Changed("2 3".into()));
+    }
+
+    #[test]
+    fn a_program_may_change_a_large_integer_but_not_round_it() {
+        let old = br#"{"id": 1234567890123456789, "n": 1}"#;
+        for (printed, is_rounded) in [
+            (r#"{"id":1234567890123456800,"n":2}"#, true),
+            (r#"{"id":1234567890123456768,"n":1}"#, true),
+            (r#"{"user":{"id":1.2345678901234568e+18}}"#, true),
+            (r#"{"id":"1234567890123456800","n":1}"#, true),
+            (r#"{"id":"1234567890123456789","n":1}"#, false),
+            (r#"{"id":1234567890123456790,"n":1}"#, false),
+            (r#"{"n":1}"#, false),
+        ] {
+            let result = compare(old, printed.into());
+            assert_eq!(matches!(result, Transformed::Failed(_)), is_rounded, "{printed}");
+        }
     }
 
     #[tokio::test]

@@ -124,23 +124,38 @@ type Fields = BTreeMap<String, IgnoredAny>;
 impl Steps {
     /// Reads the project's test file, or else its sample input. Returns `None` if it has neither.
     pub(super) async fn read(project: &Project) -> Result<Option<Self>> {
-        if let Some(file) = &project.test {
-            let text = std::fs::read(file).and_then(decode_text);
-            let text = text.with_context(|| format!("cannot read {}", file.display()))?;
-            let mut lines = Vec::new();
-            for (number, line) in (1..).zip(text.lines()) {
-                if !line.trim().is_empty() {
-                    let place = || format!("{}, line {number}", file.display());
-                    lines.push((number, Step::parse(line).with_context(place)?));
-                }
-            }
-            return Ok(Some(Self { file: file.clone(), input_topic: None, lines }));
+        match Self::read_test(project)? {
+            Some(steps) => Ok(Some(steps)),
+            None => Self::read_input(project, u64::MAX).await,
         }
+    }
 
+    /// Reads the project's test file, if it has one.
+    pub(super) fn read_test(project: &Project) -> Result<Option<Self>> {
+        let Some(file) = &project.test else { return Ok(None) };
+        let text = std::fs::read(file).and_then(decode_text);
+        let text = text.with_context(|| format!("cannot read {}", file.display()))?;
+        let mut lines = Vec::new();
+        for (number, line) in (1..).zip(text.lines()) {
+            if !line.trim().is_empty() {
+                let place = || format!("{}, line {number}", file.display());
+                lines.push((number, Step::parse(line).with_context(place)?));
+            }
+        }
+        Ok(Some(Self { file: file.clone(), input_topic: None, lines }))
+    }
+
+    /// Reads the project's sample input, if it has one, at least up to the line `last`.
+    pub(super) async fn read_input(project: &Project, last: u64) -> Result<Option<Self>> {
         let Some(input) = &project.input else { return Ok(None) };
         let ProjectInput { topic, file, mapping } = ProjectInput::new(input)?;
-        let lines = Records::open(&file, mapping)?.read_all().await;
-        let lines = lines.with_context(|| file.display().to_string())?;
+        let mut records = Records::open(&file, mapping)?;
+        let mut lines = Vec::<Line>::new();
+        while lines.last().is_none_or(|line| line.number < last)
+            && let Some(group) = records.next().await
+        {
+            lines.extend(group.with_context(|| file.display().to_string())?);
+        }
         let step = |Line { number, record }| {
             let create_ts = Some(record.create_ts);
             (number, Step::Record { topic: topic.clone(), record, create_ts })
