@@ -1,6 +1,6 @@
 need_python "pika, confluent_kafka, google.cloud.pubsub_v1, redis" 'pika>=1.5' confluent-kafka google-cloud-pubsub redis
 
-step logmill token create anonymous --allow admin
+step logmill token create anonymous --allow admin --topic '*'
 step logmill apply
 step python3 publish.py "amqp://guest:guest@$(address amqp)"
 step python3 read.py "$(address kafka)" 2

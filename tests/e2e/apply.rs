@@ -38,6 +38,7 @@ const EVERYTHING: &str = r#"
 name = "orders"
 partitions = 2
 retention_time = "7d"
+on_unprocessed = "wait"
 
 [[topic]]
 name = "events"
@@ -239,7 +240,7 @@ async fn a_plan_and_a_second_apply_change_nothing() {
     let plan = project.differences(&broker, "-o json").await;
     assert_eq!(
         plan.json::<Value>()[0]["settings"],
-        json!({"partitions": 2, "retention_time": "7d"})
+        json!({"partitions": 2, "retention_time": "7d", "on_unprocessed": "wait"})
     );
     assert!(!plan.stdout.contains("/hook") && !plan.stdout.contains("hunter"), "{plan}");
     assert_eq!(state(&broker).await, empty);
@@ -338,7 +339,7 @@ async fn environments_give_brokers_different_settings() {
 #[tokio::test]
 async fn one_unconfirmed_step_prevents_all_changes() {
     let broker = Broker::start(PROGRAM).await;
-    let topic = "[[topic]]\nname = 'a'\nretention_time = '7d'\n";
+    let topic = "[[topic]]\nname = 'a'\nretention_time = '7d'\non_unprocessed = 'wait'\n";
     let queue = "[[queue]]\nname = 'q'\non = ['a', 'b']\n";
     let project = Project::new(&format!("{topic}{queue}")).await;
     project.run(&broker, "apply").await.ok();
@@ -399,8 +400,14 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
         project.run(&broker, "apply --yes").await.rejected(1, expected);
         assert_eq!(state(&broker).await, empty);
     }
-    broker.run("token create anonymous --allow produce --aws").await.rejected(1, "access key");
-    broker.run("token create brief --allow produce --expires 0s").await.rejected(1, "immediately");
+    broker
+        .run("token create anonymous --allow produce --topic * --aws")
+        .await
+        .rejected(1, "access key");
+    broker
+        .run("token create brief --allow produce --topic * --expires 0s")
+        .await
+        .rejected(1, "immediately");
     broker.create_topic("t", 1).await;
     project.declare(&queue("from = 1"));
     project.run(&broker, "plan").await.rejected(1, "offset out of range");
@@ -733,7 +740,7 @@ async fn changed_outcomes_need_confirmation() {
     project.run(&broker, "apply --check-last 1h --yes").await.ok();
     assert_eq!(broker.describe("m").await.active_version, 3);
 
-    broker.run("topic alter in --retention-time 1ms --yes").await.ok();
+    broker.run("topic alter in --retention-time 1ms --on-unprocessed drop --yes").await.ok();
     broker.starts_at("in", 2).await;
     project.declare(&consumer(", config = { tag = 'y' }"));
     project.run(&broker, "apply --check-last 1h").await.rejected(2, "m unchecked");
@@ -915,7 +922,7 @@ async fn dev_applies_an_edit_without_a_prompt_and_shows_new_secrets() {
     let mut dev = Terminal::start(PROGRAM, dir, "logmill dev .");
     dev.wait_for_line(&["fed 1 record to"]).await;
     project.declare(&format!(
-        "{input}retention_time = '1d'\n[[webhook]]\nname = 'w'\non = ['t']\n\
+        "{input}retention_time = '1d'\non_unprocessed = 'wait'\n[[webhook]]\nname = 'w'\non = ['t']\n\
          url = 'http://127.0.0.1:9/'\nallow_private = true"
     ));
     dev.wait_for_line(&["changed topic t"]).await;
@@ -1085,7 +1092,7 @@ async fn prune_keeps_a_resource_that_was_recreated_by_hand_after_the_plan() {
         (
             token("x", "produce", "").as_str(),
             "token revoke x --yes",
-            "token create x --allow produce",
+            "token create x --allow produce --topic *",
         ),
     ] {
         let broker = Broker::start(PROGRAM).await;

@@ -51,9 +51,9 @@ async fn changing_a_queue_neither_abandons_records_nor_resumes_it() {
 async fn replacing_a_token_needs_confirmation() {
     let broker = Broker::start(PROGRAM).await;
     let worker = broker.with_token("worker", "--allow consume").await;
-    broker.run("token create worker --allow consume").await.rejected(2, "--replace");
+    broker.run("token create worker --allow consume --topic *").await.rejected(2, "--replace");
     worker.run("topic ls").await.ok();
-    broker.run("token create worker --allow consume --replace").await.ok();
+    broker.run("token create worker --allow consume --topic * --replace").await.ok();
     worker.run("topic ls").await.rejected(1, "unknown token");
 }
 
@@ -72,8 +72,8 @@ async fn resending_http_requests_needs_confirmation() {
         to: StartPosition::Earliest,
         topic: None,
         partition: None,
-        forget_claims: false,
-        forget_state: false,
+        forget_claims: None,
+        forget_state: None,
         mode: Mode::default(),
     };
     let rejected = broker.admin().await.reset(reset).await.unwrap_err();
@@ -214,11 +214,11 @@ async fn deleting_a_topic_states_its_delayed_records_and_cron_entries() {
 async fn a_wrong_name_fails_before_the_prompt() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("queue create q --on t").await.ok();
-    broker.run("token create worker --allow consume").await.ok();
+    broker.run("token create worker --allow consume --topic *").await.ok();
     broker.logmill(&["cron", "create", "leap", "--out", "t", "0 0 29 2 *"]).await.ok();
     for (command, message) in [
         ("token revoke typo", "token typo does not exist"),
-        ("token alter typo --allow produce", "token typo does not exist"),
+        ("token alter typo --allow produce --topic *", "token typo does not exist"),
         ("cron delete typo", "cron entry typo does not exist"),
         ("dlq purge typo", "deployment typo does not exist"),
         ("replay typo --from earliest --apply", "deployment typo does not exist"),
@@ -229,7 +229,7 @@ async fn a_wrong_name_fails_before_the_prompt() {
     }
     for command in [
         "token revoke worker",
-        "token alter worker --allow produce",
+        "token alter worker --allow produce --topic *",
         "cron delete leap",
         "dlq purge q",
     ] {

@@ -41,8 +41,8 @@ async fn commands_find_the_users_broker() {
     let mut first = serve(user, "first").await;
     status(user).await.ok();
     let mut other_token = logmill(user, &["status"]);
-    let warned = CommandResult::run(other_token.env("LOGMILL_TOKEN", "other"), b"").await.ok();
-    assert!(warned.stderr.contains("LOGMILL_TOKEN is ignored"), "{warned}");
+    let conflict = CommandResult::run(other_token.env("LOGMILL_TOKEN", "other"), b"").await;
+    conflict.rejected(1, "LOGMILL_TOKEN differs from the token in");
     let mut second = serve(user, "second").await;
     let several = status(user)
         .await

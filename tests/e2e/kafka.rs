@@ -81,7 +81,7 @@ async fn nothing_is_lost_when_the_broker_and_members_are_killed() {
     let python = require_python("confluent_kafka");
     let setup = Setup::at_one_address();
     let broker = Broker::start_with(PROGRAM, setup.clone()).await;
-    broker.run("token create anonymous --allow produce --allow consume").await.ok();
+    broker.run("token create anonymous --allow produce --allow consume --topic *").await.ok();
     broker.create_topic("orders", 8).await;
     let address = address(&broker);
     let mut members = vec![Member::start(&python, &address), Member::start(&python, &address)];
@@ -149,7 +149,7 @@ async fn nothing_is_lost_when_the_broker_and_members_are_killed() {
 #[ignore = "needs kcat"]
 async fn a_record_keeps_its_key_value_and_headers() {
     let broker = Broker::start(PROGRAM).await;
-    broker.run("token create anonymous --allow admin").await.ok();
+    broker.run("token create anonymous --allow admin --topic *").await.ok();
     let mut kcat_in = kcat(&broker, &["-P", "-t", "_in", "-K:", "-H", "a=1", "-H", "a=2"]);
     let produced = CommandResult::run(&mut kcat_in, b"k:k done\n").await;
     assert_eq!(produced.code, Some(0), "{produced}");
@@ -172,7 +172,7 @@ async fn an_unauthorized_client_gets_a_kafka_authorization_error() {
     let mut denied = kcat(&broker, &["-L", "-t", "orders"]);
     let denied = CommandResult::run(&mut denied, b"").await;
     assert!(denied.stdout.contains("Topic authorization failed"), "{denied}");
-    let created: Value = broker.json("token create shop --allow consume").await;
+    let created: Value = broker.json("token create shop --allow consume --topic *").await;
     let password = format!("sasl.password={}", created["token"].as_str().unwrap());
     let mut sasl = vec!["-X", "security.protocol=sasl_plaintext", "-X", "sasl.mechanism=PLAIN"];
     sasl.extend(["-X", "sasl.username=shop", "-X", &password, "-L", "-t", "orders"]);
@@ -190,7 +190,7 @@ async fn an_unauthorized_client_gets_a_kafka_authorization_error() {
 async fn a_producer_continues_when_its_topic_is_recreated() {
     let python = require_python("confluent_kafka");
     let broker = Broker::start(PROGRAM).await;
-    broker.run("token create anonymous --allow produce").await.ok();
+    broker.run("token create anonymous --allow produce --topic *").await.ok();
     broker.create_topic("orders", 1).await;
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/kafka/client.py");
     let mut command = Command::new(&python);
@@ -212,7 +212,7 @@ async fn a_producer_continues_when_its_topic_is_recreated() {
 async fn a_client_lists_many_topics_with_short_names() {
     let python = require_python("confluent_kafka");
     let broker = Broker::start(PROGRAM).await;
-    broker.run("token create anonymous --allow consume").await.ok();
+    broker.run("token create anonymous --allow consume --topic *").await.ok();
     let admin = broker.admin().await;
     for number in 0..200 {
         admin.create_topic(format!("t{number}").parse().unwrap(), 1).await.unwrap();
@@ -243,7 +243,7 @@ async fn a_token_cannot_delete_groups_of_other_topics() {
 #[ignore = "needs kcat"]
 async fn a_batch_over_the_size_limit_is_split() {
     let broker = Broker::start(PROGRAM).await;
-    broker.run("token create anonymous --allow produce").await.ok();
+    broker.run("token create anonymous --allow produce --topic *").await.ok();
     broker.create_topic("orders", 1).await;
     let mut flags = vec!["-P", "-t", "orders", "-z", "gzip", "-X", "message.max.bytes=8000000"];
     flags.extend([

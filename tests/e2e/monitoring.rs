@@ -53,7 +53,7 @@ async fn the_exposed_metrics_are_those_of_the_catalog() {
     broker.deploy("m", World::Consumer, &component, flags).await;
     broker.produce("in", &["0 done 2", "1 fail"]).await;
     broker.described("m", |status| status.lanes[0].parked == 1).await;
-    let flags = "--on in --from earliest --event-time create-time";
+    let flags = "--on in --from earliest --event-time create-time --grace 0s";
     broker.deploy("s", World::Consumer, &guest("stream").await, flags).await;
     let receiver = Receiver::start(|_, _| Reply::status(500)).await;
     let flags = format!(
@@ -129,7 +129,7 @@ async fn series_with_names_need_the_right_to_consume_all_topics() {
 
     broker.run("token create anonymous --allow consume --topic public").await.ok();
     assert!(!get(&broker, "/metrics").await.1.contains("hidden."));
-    broker.run("token alter anonymous --allow consume --yes").await.ok();
+    broker.run("token alter anonymous --allow consume --topic * --yes").await.ok();
     assert!(get(&broker, "/metrics").await.1.contains("hidden.q"));
 }
 

@@ -201,7 +201,10 @@ async fn kcat(broker: &Broker, args: &str, input: &str) -> CommandResult {
 async fn kafka_clients_find_the_owner_of_each_topic() {
     let cluster = start_three_shards().await;
     let first = &cluster.brokers[&0];
-    first.run("token create anonymous --allow produce --allow consume --allow admin").await.ok();
+    first
+        .run("token create anonymous --allow produce --allow consume --allow admin --topic *")
+        .await
+        .ok();
     for (number, broker) in &cluster.brokers {
         for shard in 0..3 {
             let produce = format!("-P -t t{shard} -X enable.idempotence=true");
@@ -243,7 +246,7 @@ async fn a_revoked_token_is_denied_in_other_shards_while_secrets_are_stored() {
         (response.status == status).then_some(())
     };
     until("the token is accepted", async || responds(200).await).await;
-    other.run("token create mailer --allow produce --aws").await.ok();
+    other.run("token create mailer --allow produce --topic * --aws").await.ok();
     other.run("token revoke app --yes").await.ok();
     until("the token is denied", async || responds(401).await).await;
 }

@@ -59,12 +59,16 @@ impl Aws {
     /// Creates the topic if it is missing, and returns the ARN of the subscription.
     async fn subscribe(&self, protocol: &str, endpoint: &str) -> String {
         self.sns("CreateTopic", &[("Name", "orders")]).await;
-        let parameters = [
+        let mut parameters = vec![
             ("TopicArn", TOPIC),
             ("Protocol", protocol),
             ("Endpoint", endpoint),
             ("ReturnSubscriptionArn", "true"),
         ];
+        if protocol == "http" {
+            parameters.push(("Attributes.entry.1.key", "AllowPrivateEndpoint"));
+            parameters.push(("Attributes.entry.1.value", "true"));
+        }
         self.sns("Subscribe", &parameters).await.element("SubscriptionArn").to_owned()
     }
 
@@ -77,6 +81,8 @@ impl Aws {
             ("Endpoint", url),
             ("Attributes.entry.1.key", "RedrivePolicy"),
             ("Attributes.entry.1.value", policy.as_str()),
+            ("Attributes.entry.2.key", "AllowPrivateEndpoint"),
+            ("Attributes.entry.2.value", if url.contains("127.0.0.1") { "true" } else { "false" }),
         ];
         self.try_sns("Subscribe", &parameters).await
     }
@@ -213,7 +219,7 @@ fn webhook_name(subscription: &str) -> String {
 #[ignore = "needs boto3"]
 async fn boto3_fans_out_to_standard_and_fifo_queues() {
     let broker = Broker::start(PROGRAM).await;
-    let created: Value = broker.json("token create app --allow admin --aws").await;
+    let created: Value = broker.json("token create app --allow admin --topic * --aws").await;
     let mut command = Command::new(require_python("boto3"));
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/sns/client.py"));
     command.arg(format!("http://{}", broker.connection().http.as_ref().unwrap()));

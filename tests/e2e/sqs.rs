@@ -12,7 +12,9 @@ use crate::PROGRAM;
 
 /// The address of the API, an access key and its secret.
 async fn access(broker: &Broker, flags: &str) -> [String; 3] {
-    let created: Value = broker.json(&format!("token create {flags} --aws --replace")).await;
+    let topic = if flags.contains("--topic") { "" } else { "--topic *" };
+    let created: Value =
+        broker.json(&format!("token create {flags} {topic} --aws --replace")).await;
     let text = |name: &str| created[name].as_str().unwrap().to_owned();
     let url = format!("http://{}/sqs", broker.connection().http.as_ref().unwrap());
     [url, text("access_key"), text("secret_key")]
@@ -70,7 +72,7 @@ async fn receiving_does_not_resume_a_paused_queue_that_lost_messages() {
     call(&broker, "CreateQueue", json!({"QueueName": "mails"})).await;
     broker.run("produce mails hello").await.ok();
     broker.run("module pause mails").await.ok();
-    broker.run("topic alter mails --retention-time 1ms --yes").await.ok();
+    broker.run("topic alter mails --retention-time 1ms --on-unprocessed drop --yes").await.ok();
     broker.described("mails", |status| status.counts.lost == 1).await;
     run(&broker, "paused", "app --allow admin").await;
     broker.described("mails", |status| status.state == DeploymentStatus::Paused).await;
@@ -335,7 +337,7 @@ async fn attributes_report_the_settings_in_effect_after_a_native_change() {
     }
     let retention = json!({"QueueUrl": "jobs", "Attributes": {"MessageRetentionPeriod": "60"}});
     call(&broker, "SetQueueAttributes", retention).await;
-    broker.run("topic alter jobs --retention-time 1h --yes").await.ok();
+    broker.run("topic alter jobs --retention-time 1h --on-unprocessed drop --yes").await.ok();
     assert_eq!(attribute("MessageRetentionPeriod").await.as_deref(), Some("3600"));
 }
 

@@ -63,7 +63,7 @@ async fn a_replay_needs_rights_on_its_topics_even_after_its_deployment_is_delete
 async fn revoking_a_token_closes_its_connections_and_survives_a_restart() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
-    let created: Value = broker.json("token create shop --allow consume").await;
+    let created: Value = broker.json("token create shop --allow consume --topic *").await;
     let token = created["token"].as_str().unwrap();
     let client = connect(&broker, token).await.unwrap();
     let mut reading = client.subscribe(SubscribeOptions::new("t".parse().unwrap())).await.unwrap();
@@ -84,7 +84,10 @@ async fn clients_without_a_token_have_the_rights_of_anonymous() {
     broker.run("token create anonymous --allow produce --topic public --expires 1h").await.ok();
     let client = connect(&broker, "").await.unwrap();
     client.producer("public".parse().unwrap()).await.unwrap();
-    broker.run("token create anonymous --allow produce --expires 1ms --replace").await.ok();
+    broker
+        .run("token create anonymous --allow produce --topic * --expires 1ms --replace")
+        .await
+        .ok();
     assert_eq!(connect(&broker, "").await.unwrap_err().code(), Some(ErrorCode::Unauthenticated));
 }
 
@@ -103,7 +106,7 @@ async fn a_restricted_token_lists_only_itself() {
 #[tokio::test]
 async fn a_replacement_reports_what_the_new_token_lacks() {
     let broker = Broker::start(PROGRAM).await;
-    let plain = "token create app --allow produce --replace";
+    let plain = "token create app --allow produce --topic * --replace";
     let full = format!("{plain} --max-deployments 3 --expires 30d --aws");
     for _ in 0..2 {
         let created = broker.run(&full).await.ok();

@@ -38,7 +38,7 @@ async fn long_running_a_rolling_upgrade_and_its_rollback_lose_and_duplicate_noth
         (brokers[0].run("topic create payments --partitions 3").await.code == Some(0)).then_some(())
     })
     .await;
-    brokers[0].run("token create anonymous --allow produce --allow consume").await.ok();
+    brokers[0].run("token create anonymous --allow produce --allow consume --topic *").await.ok();
     let application = brokers[0].with_token("app", "--allow admin").await;
 
     let mut command = Command::new(require_python("confluent_kafka, pika"));

@@ -85,7 +85,7 @@ async fn anonymous_access_does_not_replace_a_signature() {
     // A client that may not produce does not learn that the topic has a secret.
     http(&broker, post, &[], b"{}").await.rejected(401, "requires a token");
 
-    broker.run("token create anonymous --allow produce").await.ok();
+    broker.run("token create anonymous --allow produce --topic *").await.ok();
     http(&broker, post, &[], b"{}").await.rejected(401, "missing signature");
     assert_eq!(http(&broker, post, &[("authorization", "Bearer ")], b"{}").await.status, 401);
     assert!(stored(&broker, "stripe").await.is_empty());
@@ -265,7 +265,7 @@ async fn a_delivery_cannot_become_a_list_a_tombstone_or_an_unsigned_event() {
 async fn status_reports_secrets_that_cannot_be_decrypted_until_they_are_replaced() {
     let broker = Broker::start(PROGRAM).await;
     create_topic(&broker, "stripe").await;
-    broker.run("token create app --allow produce --aws").await.ok();
+    broker.run("token create app --allow produce --topic * --aws").await.ok();
     let data = broker.kill().await;
     std::fs::remove_file(data.path().join("server/secrets.key")).unwrap();
     let broker = Broker::start_on(PROGRAM, &data).await;
@@ -279,7 +279,7 @@ async fn status_reports_secrets_that_cannot_be_decrypted_until_they_are_replaced
     let file = data.path().join("secret");
     let alter = format!("topic alter stripe --webhook-secret stripe:file:{} --yes", file.display());
     broker.run(&alter).await.ok();
-    broker.run("token create app --allow produce --aws --replace").await.ok();
+    broker.run("token create app --allow produce --topic * --aws --replace").await.ok();
     let shown = broker.run("status").await.ok().stdout;
     assert!(!shown.contains("cannot decrypt"), "{shown}");
 }

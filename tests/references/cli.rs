@@ -28,14 +28,14 @@ const CONVENTIONS: &str = "
 | 1 | The command failed. One line on stderr has the reason, and the name of the [error code](errors.md) if the broker returned one. |
 | 2 | The command line is invalid, or a destructive action was not confirmed. Outside a terminal, confirm it with `--yes`. |
 | 3 | The command ran, and its result is negative: for example, a test or a replay found differences, or `logmill plan` found changes. |
-| 4 | A [repair](glossary.md#repair) has done what it can, but is incomplete. The command has listed what remains. |
+| 4 | A [repair](glossary.md#repair) or an [erasure](glossary.md#erasure) has done what it can, but is incomplete. The command has listed what remains. |
 
 ## Environment variables
 
 | Variable | Effect |
 |---|---|
 | `LOGMILL_CONNECT` | The broker to connect to, if `--connect` is absent. |
-| `LOGMILL_TOKEN` | The [token](glossary.md#token) to authenticate with, if no [connection file](glossary.md#connection-file) has one. |
+| `LOGMILL_TOKEN` | The [token](glossary.md#token) to authenticate with. It replaces the token of a [connection file](glossary.md#connection-file) that `--connect` or `LOGMILL_CONNECT` names. If it differs from the token of a file that was found automatically, or is empty, the command fails. |
 | `LOGMILL_CA` | The PEM file of trusted certificate authorities, if `--ca` is absent. |
 | `LOGMILL_FINGERPRINT` | The SHA-256 fingerprint of a broker's self-signed certificate, if no connection file has one. |
 | `LOGMILL_SERVER_NAME` | The name to expect in the broker's certificate, if it differs from the host in `--connect`. |

@@ -37,9 +37,12 @@ impl Connector {
         self.connection.token.as_deref().expect("a broker without a token file makes a token")
     }
 
-    /// Creates a token with these flags, and returns a connector that uses it.
+    /// Creates a token with these flags, and returns a connector that uses it. Unless the flags have
+    /// `--topic`, those of `--allow` apply to all topics.
     pub async fn with_token(&self, name: &str, flags: &str) -> Self {
-        let created: Value = self.json(&format!("token create {name} {flags}")).await;
+        let is_everywhere = flags.contains("--allow") && !flags.contains("--topic");
+        let topic = if is_everywhere { "--topic *" } else { "" };
+        let created: Value = self.json(&format!("token create {name} {flags} {topic}")).await;
         let original = Path::new(&self.connection.path);
         let mut file: Value = serde_json::from_slice(&std::fs::read(original).unwrap()).unwrap();
         file["token"] = created["token"].clone();

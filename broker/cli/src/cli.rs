@@ -42,8 +42,8 @@ struct Global {
     /// With the https:// or http:// URL of the broker's HTTP port, no UDP is needed.
     ///
     /// Default: LOGMILL_CONNECT, then the nearest .logmill/connection.json in this directory or
-    /// above, then the broker that this user runs. LOGMILL_TOKEN sets the token if no connection
-    /// file has one.
+    /// above, then the broker that this user runs. LOGMILL_TOKEN replaces the token of a broker
+    /// that is named; if it differs from that of a broker that is found, the command fails.
     #[arg(long, global = true, value_name = "FILE|URL")]
     connect: Option<String>,
     /// Trust the certificate authorities in this PEM file
@@ -170,7 +170,8 @@ impl Cli {
         logging::start(match self.command {
             // Include lifecycle events.
             Commands::Serve(_) => "info,quinn=warn,object_store=warn,slatedb=warn",
-            _ => "warn,quinn=error",
+            // `consume` has its own warning about undecidable records.
+            _ => "warn,quinn=error,logmill_client::undecidable=off",
         })?;
 
         let Global { output, connect, ca } = self.global;

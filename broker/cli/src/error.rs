@@ -25,6 +25,10 @@ pub(crate) enum Failure {
     /// `logmill replay --apply` has repaired what it can, and its output has listed what remains.
     #[error("the repair is incomplete")]
     Incomplete,
+    /// `logmill erase` has erased the keys from the named topics, but others that these feed have or
+    /// may have them. Holds the description of those.
+    #[error("the erasure is incomplete: {0}")]
+    KeysRemain(String),
     /// Help or the version was printed, and this is clap's exit code.
     #[error("help was printed")]
     HelpShown(u8),
@@ -39,7 +43,7 @@ pub(crate) fn usage(what: impl Display) -> anyhow::Error {
 }
 
 /// Returns the exit code: 1 failure, 2 usage error or missing confirmation, 3 negative result, 4 incomplete
-/// repair. A closed stdout is a success.
+/// repair or erasure. A closed stdout is a success.
 pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     let code = error.downcast_ref::<logmill_client::Error>().and_then(logmill_client::Error::code);
     match error.downcast_ref() {
@@ -47,7 +51,7 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
         None => 1,
         Some(Failure::Usage(_) | Failure::Declined) => 2,
         Some(Failure::Negative(_) | Failure::NegativeShown) => 3,
-        Some(Failure::Incomplete) => 4,
+        Some(Failure::Incomplete | Failure::KeysRemain(_)) => 4,
         Some(Failure::HelpShown(code)) => *code,
         Some(Failure::StdoutClosed) => 0,
     }

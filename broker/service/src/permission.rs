@@ -78,9 +78,12 @@ pub enum Permission<'a> {
     /// The client takes part in this consumer group. It needs the right to consume on the group's
     /// name and on these topics.
     Member(&'a GroupName, Vec<&'a TopicName>),
-    /// The client describes or deletes this consumer group. It needs the right to consume on the
-    /// group's name and on all of the group's topics.
+    /// The client describes this consumer group. It needs the right to consume on the group's name
+    /// and on all of the group's topics.
     Group(&'a GroupName),
+    /// The client resets or deletes offsets of this consumer group. On these topics and all of the
+    /// group's, it needs the right to deploy, or the right to consume with a grant for the group.
+    GroupOffsets(&'a GroupName, Vec<&'a TopicName>),
     /// The client manages this replay, which needs the right to deploy.
     Replay(ReplayId),
     /// The client needs this right on the topic of a delayed record.
@@ -113,6 +116,7 @@ impl Permission<'_> {
             | Self::Transaction(_)
             | Self::Member(..)
             | Self::Group(_)
+            | Self::GroupOffsets(..)
             | Self::Replay(_)
             | Self::Schedule(..)
             | Self::Cron(_) => None,
@@ -216,6 +220,9 @@ impl Permission<'_> {
             Self::Group(group) => {
                 Self::Member(group, Vec::new()).check(principal, engine)?;
                 topics(Consume, &Vec::from_iter(engine.groups().topics_of(group)))
+            }
+            Self::GroupOffsets(group, ref requested) => {
+                engine.groups().authorize_reset(principal, group, requested)
             }
             Self::Replay(id) => require(
                 Deploy,
@@ -372,7 +379,9 @@ impl fmt::Display for Permission<'_> {
                 write!(f, "deployment {name}")
             }
             Self::Queue(_, name) | Self::LocalQueue(_, name) => write!(f, "queue {name}"),
-            Self::Member(name, _) | Self::Group(name) => write!(f, "group {name}"),
+            Self::Member(name, _) | Self::Group(name) | Self::GroupOffsets(name, _) => {
+                write!(f, "group {name}")
+            }
             Self::Replay(id) => write!(f, "replay {id}"),
             Self::Schedule(_, id) => write!(f, "delayed record {id}"),
             Self::Cron(name) => write!(f, "cron entry {name}"),

@@ -47,7 +47,7 @@ pub struct ConnectTarget {
 /// The inputs of a search for a broker, which tests replace.
 struct Discovery<'a> {
     target: &'a ConnectTarget,
-    /// Returns the value of an environment variable, or `None` if it is unset or empty.
+    /// Returns the value of an environment variable, or `None` if it is unset.
     variable: &'a dyn Fn(&str) -> Option<String>,
     /// The working directory, if it can be determined.
     dir: Option<PathBuf>,
@@ -65,16 +65,21 @@ impl ConnectOptions {
     /// 4. The broker that this user runs. Its connection file is in `$XDG_RUNTIME_DIR/logmill`, or
     ///    without that variable in `/run/user/UID/logmill` or `/tmp/logmill-UID`.
     ///
-    /// If no connection file has the token, it comes from `LOGMILL_TOKEN`. Unless a connection file
-    /// pins the broker's certificate, that must have the fingerprint `LOGMILL_FINGERPRINT`, or be
-    /// signed by an authority that this machine trusts or that is in the PEM file `LOGMILL_CA`. It must
-    /// then be valid for the host of the address, or for `LOGMILL_SERVER_NAME` if that is set.
+    /// `LOGMILL_TOKEN` replaces the token of a connection file that is named, as in the first two
+    /// cases. In the other two, the variable may be meant for another broker, so it is an error if
+    /// the file has a different token.
+    ///
+    /// Unless a connection file pins the broker's certificate, that must have the fingerprint
+    /// `LOGMILL_FINGERPRINT`, or be signed by an authority that this machine trusts or that is in the
+    /// PEM file `LOGMILL_CA`. It must then be valid for the host of the address, or for
+    /// `LOGMILL_SERVER_NAME` if that is set.
     ///
     /// # Errors
     /// - [`Error::NoBroker`] if no broker is found.
     /// - [`Error::BrokerStopped`] if the broker of a connection file that was found is not running.
     /// - [`Error::ConnectionFile`] if a connection file cannot be used.
-    /// - [`Error::Options`] if a setting is invalid, or several brokers are running.
+    /// - [`Error::Options`] if a setting is invalid, several brokers are running, or `LOGMILL_TOKEN`
+    ///   conflicts with a connection file that was not named.
     pub fn discover(connect: Option<&str>) -> Result<Self, Error> {
         let connect = connect.map(str::to_owned);
         Self::discover_with(&ConnectTarget { connect, ..ConnectTarget::default() })
@@ -86,7 +91,7 @@ impl ConnectOptions {
     /// # Errors
     /// The errors of [`discover`](Self::discover).
     pub fn discover_with(target: &ConnectTarget) -> Result<Self, Error> {
-        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
         let dir = std::env::current_dir().ok();
         Discovery { target, variable: &variable, dir, runtime_dir: runtime_dir() }.find()
     }
@@ -94,9 +99,10 @@ impl ConnectOptions {
 
 impl Discovery<'_> {
     fn find(&self) -> Result<ConnectOptions, Error> {
-        let ConnectTarget { connect, token, ca, fingerprint } = self.target;
+        let ConnectTarget { connect, ca, fingerprint, .. } = self.target;
+        let has_own_token = self.token()?.is_some();
         let mut options = self.find_broker(connect.as_deref())?;
-        options.has_own_token = token.is_some();
+        options.has_own_token = has_own_token;
 
         if let Some(fingerprint) = fingerprint
             && options.fingerprint() != Some(fingerprint.parse::<Fingerprint>()?.to_string())
@@ -105,21 +111,34 @@ impl Discovery<'_> {
             return Err(Error::Options(text));
         }
 
-        match ca.clone().or_else(|| (self.variable)(CA).map(PathBuf::from)) {
+        match ca.clone().or_else(|| self.setting(CA).map(PathBuf::from)) {
             Some(path) => options.trust_ca_file(&path),
             None => Ok(options),
         }
     }
 
-    fn token(&self) -> Option<String> {
-        self.target.token.clone().or_else(|| (self.variable)(TOKEN))
+    /// Returns the value of an environment variable, or `None` if it is unset or empty.
+    fn setting(&self, name: &str) -> Option<String> {
+        (self.variable)(name).filter(|value| !value.is_empty())
+    }
+
+    /// Returns the explicit token, or else that of the environment. An empty variable, as a failed
+    /// `$(…)` leaves it, is an error: the token of a connection file usually has all rights.
+    fn token(&self) -> Result<Option<String>, Error> {
+        match (&self.target.token, (self.variable)(TOKEN)) {
+            (Some(explicit), _) => Ok(Some(explicit.clone())),
+            (None, Some(token)) if token.is_empty() => {
+                Err(Error::Options(format!("{TOKEN} is empty; set it to a token, or unset it")))
+            }
+            (None, token) => Ok(token),
+        }
     }
 
     fn find_broker(&self, connect: Option<&str>) -> Result<ConnectOptions, Error> {
         if let Some(target) = connect {
             return self.resolve_target(target, "--connect");
         }
-        if let Some(target) = (self.variable)(CONNECT) {
+        if let Some(target) = self.setting(CONNECT) {
             return self.resolve_target(&target, CONNECT);
         }
 
@@ -130,7 +149,7 @@ impl Discovery<'_> {
         });
         let Some(path) = nearest else { return self.find_user_broker() };
         let file = ConnectionFile::load(&path)?;
-        if may_listen(&file.address) { self.resolve_file(file) } else { Err(stopped(file)) }
+        if may_listen(&file.address) { self.resolve_found(file) } else { Err(stopped(file)) }
     }
 
     /// Finds the broker that this user runs, by the connection files in the runtime directory.
@@ -150,7 +169,7 @@ impl Discovery<'_> {
             )));
         }
         match running.pop() {
-            Some(only) => self.resolve_file(original(only)),
+            Some(only) => self.resolve_found(original(only)),
             None => Err(stale.pop().map_or(Error::NoBroker, stopped)),
         }
     }
@@ -169,34 +188,39 @@ impl Discovery<'_> {
             return Err(Error::Options(format!("{target} has no port; use quic://HOST:PORT")));
         }
 
-        let token = self.token().ok_or_else(|| {
+        let token = self.token()?.ok_or_else(|| {
             Error::Options(format!(
                 "cannot connect to {target}: no token; set {TOKEN} to one that the broker accepts"
             ))
         })?;
-        let trust = match self.target.fingerprint.clone().or_else(|| (self.variable)(FINGERPRINT)) {
+        let trust = match self.target.fingerprint.clone().or_else(|| self.setting(FINGERPRINT)) {
             Some(fingerprint) => Trust::Fingerprint(fingerprint.parse()?),
             None => Trust::System,
         };
         let mut options = ConnectOptions::new(address, trust, token).origin(origin);
-        options.server_name = (self.variable)(SERVER_NAME);
+        options.server_name = self.setting(SERVER_NAME);
         Ok(options)
     }
 
-    /// Returns the options for a connection file. The token is the explicit one, else the file's,
-    /// else that of the environment.
-    fn resolve_file(&self, mut file: ConnectionFile) -> Result<ConnectOptions, Error> {
-        file.token = self.target.token.clone().or(file.token);
-        let from_environment = self.token();
-        if file.token.is_some() && from_environment.is_some() && file.token != from_environment {
-            tracing::warn!(
-                "{TOKEN} is ignored because {} has a token; to use it, connect to {SCHEME}{} with {FINGERPRINT}={}",
-                file.path,
-                file.address,
-                file.fingerprint
-            );
+    /// Returns the options for a connection file that nobody has named. Fails if the environment has
+    /// another token, since either that or the broker is not the one that the user means.
+    fn resolve_found(&self, file: ConnectionFile) -> Result<ConnectOptions, Error> {
+        if self.target.token.is_none()
+            && let (Some(in_file), Some(in_environment)) = (&file.token, self.token()?)
+            && *in_file != in_environment
+        {
+            let path = &file.path;
+            return Err(Error::Options(format!(
+                "{TOKEN} differs from the token in {path}, which was found automatically; to use the variable, name the broker with --connect or {CONNECT}={path}; to use the file's token, unset {TOKEN}"
+            )));
         }
-        file.token = file.token.or(from_environment);
+        self.resolve_file(file)
+    }
+
+    /// Returns the options for a connection file. The token is the explicit one, else that of the
+    /// environment, else the file's.
+    fn resolve_file(&self, mut file: ConnectionFile) -> Result<ConnectOptions, Error> {
+        file.token = self.token()?.or(file.token);
         if file.token.is_none() {
             let what = format!("it has no token; set {TOKEN} to one that the broker accepts");
             return Err(Error::ConnectionFile { path: file.path, what });
@@ -385,8 +409,41 @@ mod tests {
             "{error}"
         );
         assert_eq!(find(&[("LOGMILL_TOKEN", "s3cret")]).unwrap().token, "s3cret");
+    }
+
+    #[test]
+    fn the_variable_replaces_the_token_of_a_named_file_also_after_a_reconnect() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("connection.json");
         write_file(&path, "a:1");
-        assert_eq!(find(&[("LOGMILL_TOKEN", "other")]).unwrap().token, "s3cret");
+        let token = ("LOGMILL_TOKEN", "reader");
+        for options in [
+            find(&[token], root.path(), path.to_str()),
+            find(&[token, ("LOGMILL_CONNECT", root.path().to_str().unwrap())], root.path(), None),
+        ] {
+            let options = options.unwrap();
+            assert_eq!([&options.token, &options.reloaded().token], ["reader"; 2]);
+        }
+        let error = find(&[("LOGMILL_TOKEN", "")], root.path(), path.to_str()).unwrap_err();
+        assert!(error.to_string().contains("LOGMILL_TOKEN is empty"), "{error}");
+    }
+
+    #[test]
+    fn the_variable_must_agree_with_a_file_that_was_not_named() {
+        for location in [".logmill/connection.json", "run/1.json"] {
+            let root = tempfile::tempdir().unwrap();
+            write_file(&root.path().join(location), "a:1");
+            let run = root.path().join("run");
+            let with = |token| {
+                let variables =
+                    [("XDG_RUNTIME_DIR", run.to_str().unwrap()), ("LOGMILL_TOKEN", token)];
+                find(&variables, root.path(), None)
+            };
+            assert_eq!(with("s3cret").unwrap().token, "s3cret");
+            let error = with("reader").unwrap_err().to_string();
+            assert!(error.contains(location) && error.contains("unset LOGMILL_TOKEN"), "{error}");
+            assert!(!error.contains("s3cret") && !error.contains("reader"), "{error}");
+        }
     }
 
     /// An operator's certificate is renewed, and then only the broker's own file has its

@@ -96,7 +96,8 @@ pub struct ConnectOptions {
     pub(crate) server_name: Option<String>,
     pub(crate) trust: Trust,
     pub(crate) token: String,
-    /// Whether the token was set explicitly, and so is kept when the connection file is read again.
+    /// Whether the token is from an argument or the environment, and so is kept when the connection
+    /// file is read again.
     pub(crate) has_own_token: bool,
     pub(crate) client_name: String,
     pub(crate) timeout: Duration,

@@ -34,7 +34,7 @@ def batched(setup):
 def serve_logmill(setup, listener):
     """Like `brokers.serve`, for clients without credentials."""
     with setup.serve(f"--{listener}", "127.0.0.1:0") as broker:
-        broker.run("token", "create", "anonymous", "--allow", "admin")
+        broker.run("token", "create", "anonymous", "--allow", "admin", "--topic", "*")
         yield broker.process, int(broker.connection[listener].rpartition(":")[2])
 
 

@@ -85,7 +85,7 @@ async fn the_audit_log_holds_no_secrets_or_payloads() {
     broker.run(&format!("topic alter in --webhook-secret github:file:{file}")).await.ok();
     broker.logmill(&["cron", "create", "c", "--out", "in", "0 0 1 1 *", "hunter2"]).await.ok();
     sqs(&broker, "CreateQueue", &json!({"QueueName": "q", "tags": {"key": "hunter2"}})).await;
-    let token: Value = broker.json("token create app --allow produce --aws").await;
+    let token: Value = broker.json("token create app --allow produce --topic * --aws").await;
     let webhook: Value =
         broker.json("webhook create w --on hooks --url https://example.com/hunter2").await;
     http(&broker, "GET /topics/in/records", &[("authorization", "Bearer hunter2")], b"").await;

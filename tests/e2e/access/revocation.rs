@@ -87,8 +87,10 @@ async fn a_subscriber_continues_after_its_token_is_altered() {
     let client = app.client().await;
     let mut subscriber =
         client.subscribe(SubscribeOptions::new("t".parse().unwrap())).await.unwrap();
-    let altered =
-        broker.run("token alter app --allow consume --max-deployments 2 --yes").await.ok();
+    let altered = broker
+        .run("token alter app --allow consume --topic * --max-deployments 2 --yes")
+        .await
+        .ok();
     assert!(altered.stdout.contains("consume:topic:*; quotas: 2 deployments"), "{altered}");
     broker.produce("t", &["later"]).await;
     within("a record", subscriber.next()).await.unwrap().unwrap();

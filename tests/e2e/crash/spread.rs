@@ -133,7 +133,7 @@ async fn long_running_a_spread_pipeline_has_the_results_of_a_standalone_broker_d
     for shard in 0..3 {
         owner_of(&admin, &machines, shard).await;
     }
-    first.run("token create anonymous --allow produce --allow consume").await.ok();
+    first.run("token create anonymous --allow produce --allow consume --topic *").await.ok();
     let token = first.with_token("app", "--allow produce --allow consume").await.token().to_owned();
     let api = Api { address: balancer.http, token };
     Box::pin(pipeline::deploy(first, &SOURCES, GRACE, "--shard-offset 1")).await;

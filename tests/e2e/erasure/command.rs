@@ -30,11 +30,18 @@ async fn an_erasure_needs_a_valid_request_and_a_confirmation() {
 async fn only_earlier_records_in_the_named_topics_are_erased_and_a_returning_key_starts_empty() {
     let broker = Broker::start(PROGRAM).await;
     let client = broker.client().await;
-    deploy_script(&broker, "s", "--on in --out out --from earliest --event-time create-time").await;
+    deploy_script(
+        &broker,
+        "s",
+        "--on in --out out --from earliest --event-time create-time --grace 0s",
+    )
+    .await;
     send(&client, "in", ["ada", "bob", "ada"].map(|key| record(key, "count n"))).await;
     broker.settled("s").await;
 
-    let report: ErasureReport = broker.json("erase ada --topic in --yes").await;
+    let erased = broker.run("erase ada --topic in --yes -o json").await;
+    assert_eq!(erased.code, Some(4), "{erased}");
+    let report: ErasureReport = serde_json::from_str(&erased.stdout).unwrap();
     assert_eq!(report.missed_topics, ["out".parse::<logmill_model::TopicName>().unwrap()]);
     let matched = report.topics.iter().find(|topic| !topic.is_derived).unwrap();
     assert_eq!((matched.records, report.modules[0].entries), (Some(2), Some(1)));

@@ -68,7 +68,7 @@ pub(crate) async fn scram(
 #[tokio::test]
 async fn reauthentication_cannot_change_the_principal() {
     let broker = Broker::start(PROGRAM).await;
-    broker.run("token create anonymous --allow consume").await.ok();
+    broker.run("token create anonymous --allow consume --topic *").await.ok();
     let mut kafka = Connection::open(&broker).await;
     let anonymous = "\0anonymous\0";
     let operator = format!("\0\0{}", broker.token());
@@ -92,7 +92,7 @@ async fn scram_accepts_only_valid_tokens_and_does_not_reveal_their_names() {
     assert_eq!(scram(&broker, 1, "operator", broker.token()).await.1.unwrap_err(), error);
     assert_eq!(scram(&broker, 0, "app", "secret").await.1.unwrap_err(), "closed");
 
-    broker.run("token alter app --allow consume --yes").await.ok();
+    broker.run("token alter app --allow consume --topic * --yes").await.ok();
     let mut connections = Vec::new();
     for version in [0, 1] {
         let mut kafka = scram(&broker, version, "app", app.token()).await.1.unwrap();

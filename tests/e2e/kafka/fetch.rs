@@ -95,7 +95,7 @@ fn codec(batches: &Bytes) -> u8 {
 #[ignore = "needs kcat"]
 async fn consumers_get_the_codec_of_the_producer() {
     let broker = Broker::start(PROGRAM).await;
-    broker.run("token create anonymous --allow produce --allow consume").await.ok();
+    broker.run("token create anonymous --allow produce --allow consume --topic *").await.ok();
     let mut kafka = Connection::authenticated(&broker, "").await;
     let lines = format!("{}\n", "again ".repeat(1000)).repeat(20);
     // Version 4 of Fetch predates zstd.

@@ -6,10 +6,11 @@ use logmill_client::Admin;
 use logmill_model::{TopicPattern, counted, parse_key};
 use logmill_wire::{
     ErasedModule, ErasedTopic, ErasureId, ErasurePhase, ErasureReport, ErasureRequest,
-    ErasureStatus, ImpactKind, Mode, ops,
+    ErasureStatus, ImpactKind, Mode, RemainingTopic, ops,
 };
 
 use crate::confirm::{ConfirmFlag, with_new_impacts};
+use crate::error::Failure;
 use crate::output::row;
 use crate::quantity::format_time;
 use crate::{Output, Result, Session, terminal};
@@ -20,6 +21,9 @@ use crate::{Output, Result, Session, terminal};
 /// can read the keys' earlier records in these topics, or what the broker derived from them under
 /// the same keys: state, timers, table rows, dead letters, corrections and HTTP requests. Later
 /// records with the keys are not affected.
+///
+/// It erases no other topic. If these topics feed one that still has the keys, it names that topic and
+/// exits with 4.
 ///
 /// The bytes stay on disk while a repair of other keys may need them, and are removed after at most
 /// the state history, a day and the deletion deadline: 22 days by default.
@@ -95,33 +99,56 @@ impl Args {
             counted(topics.count() as u64, "topic"),
         ))?;
 
-        let status =
-            erase(&admin, ErasureRequest { mode: Mode::accepting(&preview.impacts), ..request })
-                .await?;
+        let request = ErasureRequest { mode: Mode::accepting(&preview.impacts), ..request };
+        let (status, report) = erase(&admin, request).await?;
         let ErasureStatus { id, removed_by, .. } = status;
         let text = format!(
             "erasure {id} has hidden the keys; their bytes are removed by {}, which `logmill erase status {id}` shows",
             format_time(removed_by)
         );
-        output.show(&ErasureReport { erasure: Some(status), removed_by, ..preview }, text)
+        // Only the preview has counted what is erased.
+        let ErasureReport { topics, modules, unprocessed, .. } = preview;
+        let erasure = Some(status);
+        let report = ErasureReport { erasure, removed_by, topics, modules, unprocessed, ..report };
+        output.show(&report, text)?;
+        if report.is_complete() {
+            return Ok(());
+        }
+        output.flush()?;
+        Err(Failure::KeysRemain(describe_remaining(&report).join("; ")).into())
     }
 }
 
-/// Begins an erasure, and waits until all shards have hidden its keys.
-async fn erase(admin: &Admin, request: ErasureRequest) -> Result<ErasureStatus> {
+/// Begins an erasure, and waits until all shards have hidden its keys. Returns its status then, and
+/// the broker's report.
+async fn erase(admin: &Admin, request: ErasureRequest) -> Result<(ErasureStatus, ErasureReport)> {
     let line = terminal::spinner("erasing");
-    let report = admin.call(ops::ErasureStart(request)).await.map_err(with_new_impacts)?;
+    let mut report = admin.call(ops::ErasureStart(request)).await.map_err(with_new_impacts)?;
     let ErasureStatus { id, phase, waiting, .. } =
-        report.erasure.context("the broker reported no erasure")?;
+        report.erasure.take().context("the broker reported no erasure")?;
     if phase == ErasurePhase::Hiding {
         let what = waiting.map(|what| format!(", and waits for {what}")).unwrap_or_default();
         terminal::note(&format!(
             "erasure {id} is not finished{what}; it continues if you stop this command"
         ));
     }
-    Ok(admin
-        .wait_for_erasure(id, ErasurePhase::Hidden, |status| line.set_message(progress(status)))
-        .await?)
+    let on_progress = |status: &ErasureStatus| line.set_message(progress(status));
+    Ok((admin.wait_for_erasure(id, ErasurePhase::Hidden, on_progress).await?, report))
+}
+
+/// Describes each topic that the erased ones feed and that may keep the keys, with what to do.
+fn describe_remaining(report: &ErasureReport) -> Vec<String> {
+    let describe = |RemainingTopic { name, records, is_partly_counted }: &RemainingTopic| {
+        let found = match (*records, *is_partly_counted) {
+            (0, _) => "could not be fully searched, and may have".to_owned(),
+            (_, true) => format!("has at least {} with", counted(*records, "record")),
+            (_, false) => format!("has {} with", counted(*records, "record")),
+        };
+        format!("topic {name} {found} the keys (add --topic {name})")
+    };
+    let hidden = "topics that this token may not see may have the keys (ask an administrator)";
+    let hidden = report.feeds_hidden_topics.then(|| hidden.to_owned());
+    report.remaining_topics.iter().map(describe).chain(hidden).collect()
 }
 
 /// Prints what an erasure would remove, and what it would leave.
@@ -135,27 +162,31 @@ fn show_preview(output: &mut Output, preview: &ErasureReport) -> Result<()> {
 
     if !preview.modules.is_empty() {
         let module_row = |module: &ErasedModule| {
-            row![
-                module.name,
-                module.entries.map_or_else(|| "not loaded".to_owned(), |count| count.to_string())
-            ]
+            let [entries, timers] = [module.entries, module.timers].map(|count| {
+                count.map_or_else(|| "not loaded".to_owned(), |count| count.to_string())
+            });
+            row![module.name, entries, timers]
         };
         output.text("")?;
         output.table(
-            &["erased from module", "entries, timers and table rows"],
+            &["erased from module", "entries and table rows", "pending timers"],
             preview.modules.iter().map(module_row),
         )?;
     }
 
     let has_none = |topic: &ErasedTopic| topic.records == Some(0) && !topic.is_partly_counted;
     if preview.topics.iter().all(has_none)
-        && preview.modules.iter().all(|module| module.entries == Some(0))
+        && preview.modules.iter().all(|module| [module.entries, module.timers] == [Some(0); 2])
+        && preview.remaining_topics.iter().all(|topic| topic.records == 0)
     {
         output.text("")?;
         output.text("no record or state has these keys now; check their spelling")?;
     }
 
+    let remaining = describe_remaining(preview).into_iter();
     let missed = preview.missed_topics.iter();
+    let missed =
+        missed.filter(|name| preview.remaining_topics.iter().all(|topic| topic.name != **name));
     let missed = missed.map(|topic| {
         format!("topic {topic}, which exchanges records with these; add --topic {topic} if it has the keys")
     });
@@ -164,7 +195,7 @@ fn show_preview(output: &mut Output, preview: &ErasureReport) -> Result<()> {
         shared.map(|module| format!("the state of {} that belongs to no record key", module.name));
     let always =
         "data under other keys, aggregates, delivered copies and existing backups".to_owned();
-    show_list(output, "not erased:", missed.chain(shared).chain([always]))?;
+    show_list(output, "not erased:", remaining.chain(missed).chain(shared).chain([always]))?;
     show_list(
         output,
         "unfinished work that would be dropped:",
@@ -173,7 +204,11 @@ fn show_preview(output: &mut Output, preview: &ErasureReport) -> Result<()> {
 
     let limits =
         preview.impacts.iter().filter(|impact| impact.key.kind != ImpactKind::DeletesRecords);
-    show_list(output, "this will also:", limits.map(|impact| impact.text.clone()))?;
+    let timers = preview.modules.iter().filter_map(|module| {
+        let timers = module.timers.filter(|timers| *timers > 0)?;
+        Some(format!("cancel {} of {}", counted(timers, "pending timer"), module.name))
+    });
+    show_list(output, "this will also:", timers.chain(limits.map(|impact| impact.text.clone())))?;
     output.text("")
 }
 

@@ -28,7 +28,8 @@ pub(crate) enum Commands {
     },
     /// Reset a group's offsets to reprocess or skip records
     ///
-    /// The group must have no members: stop them first.
+    /// The group must have no members: stop them first. The token needs a grant for the group, or
+    /// `deploy` on its topics.
     #[command(after_help = "Example:\n  \
         logmill group reset mailers --topic orders --to -1h --dry-run\n  \
         logmill group reset mailers --topic orders --to earliest --yes")]
@@ -53,7 +54,7 @@ pub(crate) enum Commands {
     /// Delete a group's offsets
     ///
     /// The group must have no members: stop them first. A topic that removes processed records then no
-    /// longer retains records for it.
+    /// longer retains records for it. The token needs a grant for the group, or `deploy` on its topics.
     #[command(after_help = "Example:\n  logmill group delete mailers --yes")]
     Delete {
         /// The group

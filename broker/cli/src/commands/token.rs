@@ -14,6 +14,7 @@ use logmill_model::{
 };
 
 use crate::confirm::ConfirmFlag;
+use crate::error::usage;
 use crate::output::row;
 use crate::quantity::{format_bytes, format_time, parse_bytes, parse_ms};
 use crate::{Result, Session, terminal};
@@ -21,9 +22,8 @@ use crate::{Result, Session, terminal};
 /// Create, alter, list and revoke access tokens
 ///
 /// A client connects with a token in LOGMILL_TOKEN and the broker's address in
-/// LOGMILL_CONNECT=quic://HOST:PORT; a connection file contains its own token. Kafka clients send
-/// the name as the username and the secret as the password. Clients without a token have the rights
-/// of the `anonymous` token, if it exists.
+/// LOGMILL_CONNECT=quic://HOST:PORT. Kafka clients send the name as the username and the secret as
+/// the password. Clients without a token have the rights of the `anonymous` token, if it exists.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
     logmill token create shop --allow produce --allow consume --topic 'orders.*'")]
@@ -84,13 +84,16 @@ pub(crate) struct RightsFlags {
     /// Right on the topics of --topic: produce, consume, read-state, monitor, deploy or admin (all of them); may be repeated
     #[arg(long, value_name = "RIGHT")]
     allow: Vec<Right>,
-    /// Topic pattern for --allow; * matches any text; may be repeated [default: *]
+    /// Topic pattern for --allow, or '*' for all topics; * matches any text; may be repeated
+    ///
+    /// Required with --allow, except for `monitor`, which applies to the whole broker.
     #[arg(long, value_name = "PATTERN", requires = "allow")]
     topic: Vec<TopicPattern>,
     /// Right on a topic, group, deployment or producer, e.g. 'consume:group:billing.*'; may be repeated
     ///
     /// A grant for groups, deployments or producers restricts the token to the granted names of that
-    /// kind. It still needs the right on their topics.
+    /// kind. It still needs the right on their topics. Resetting or deleting a group needs a grant for
+    /// it, or `deploy` on its topics.
     #[arg(long, value_name = "RIGHT:KIND:PATTERN")]
     grant: Vec<Grant>,
     /// Allow reading the state of this module; may be repeated
@@ -110,8 +113,18 @@ pub(crate) struct RightsFlags {
     max_module_memory: Option<u64>,
 }
 
-impl From<RightsFlags> for Rights {
-    fn from(flags: RightsFlags) -> Self {
+impl TryFrom<RightsFlags> for Rights {
+    type Error = anyhow::Error;
+
+    fn try_from(flags: RightsFlags) -> Result<Self> {
+        if flags.topic.is_empty()
+            && let Some(right) = flags.allow.iter().find(|right| **right != Right::Monitor)
+        {
+            return Err(usage(format!(
+                "--allow {right} needs --topic: name the token's topics, as in --topic 'orders.*', or all topics with --topic '*'"
+            )));
+        }
+
         let quotas = Quotas {
             bytes_per_second: flags.max_bytes_per_second,
             deployments: flags.max_deployments,
@@ -133,7 +146,7 @@ impl From<RightsFlags> for Rights {
                 rights.grants.push(grant);
             }
         }
-        rights
+        Ok(rights)
     }
 }
 
@@ -218,7 +231,7 @@ impl Commands {
                 let create = ops::TokenCreate {
                     name,
                     read_state: rights.read_state.clone(),
-                    rights: rights.into(),
+                    rights: rights.try_into()?,
                     ttl_ms: expires,
                     aws,
                     replace,
@@ -242,7 +255,7 @@ impl Commands {
                 let alter = ops::TokenAlter {
                     name: name.clone(),
                     read_state: rights.read_state.clone(),
-                    rights: rights.into(),
+                    rights: rights.try_into()?,
                     remove_aws: false,
                     owner: None,
                 };

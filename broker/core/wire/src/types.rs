@@ -34,12 +34,13 @@ pub use describe::{
     BackupProgress, BackupStatus, BrokerStatus, BudgetUsage, CallsDescription, ClockJump,
     DeploymentDescription, DeploymentStatus, ExpressionFailures, ForwardingQueue, HistoryHold,
     LaneDescription, LaneState, LostOffsets, MalformedShare, ModuleLogLine, OpenTransaction,
-    PartitionDescription, RequestsDescription, SkippedLane, StreamLaneDescription, TaskPanics,
-    TopicDescription, UnconfirmedClock, WaitingCall, WaitingReplay,
+    PartitionDescription, RequestsDescription, RetentionHold, SkippedLane, StreamLaneDescription,
+    TaskPanics, TopicDescription, UnconfirmedClock, WaitingCall, WaitingReplay,
 };
 pub use erasure::{
     CleanProgress, CompletedPass, DeletionStatus, ErasedModule, ErasedTopic, ErasureId,
-    ErasurePhase, ErasureReport, ErasureRequest, ErasureStatus, FailedPass, RunningPass,
+    ErasurePhase, ErasureReport, ErasureRequest, ErasureStatus, FailedPass, RemainingTopic,
+    RunningPass,
 };
 pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,
@@ -67,6 +68,7 @@ pub use replay::{
 pub use reset::{MovedLane, ResetRequest};
 pub use schedule::{
     CronDescription, CronEntry, DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage,
+    SkippedRuns,
 };
 pub use secrets::SecretsKeyUse;
 pub use timeline::{

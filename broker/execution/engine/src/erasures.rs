@@ -5,10 +5,12 @@
 //! restart. [`logmill_state::erasure`] lists the steps.
 
 mod coordinator;
+mod remaining;
 mod report;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use logmill_catalog::planner::erasure::{self as planner};
@@ -95,8 +97,9 @@ impl Erasures {
                 groups: self.group_offsets(&record),
             })
             .await?;
-        let mut report = self.report(principal, plan, &record, &survey, is_preview);
+        let mut report = self.report(principal, &plan, &record, &survey, is_preview);
         if is_preview {
+            self.add_remaining(principal, &plan.fed, record, &mut report).await;
             return Ok(report);
         }
         if !report.unprocessed.is_empty() {
@@ -104,8 +107,13 @@ impl Erasures {
         }
 
         let this = self.clone();
-        let id = run_to_completion(async move { this.begin(record).await }).await?;
-        self.wait_until_hidden(id).await;
+        let begun = record.clone();
+        let id = run_to_completion(async move { this.begin(begun).await }).await?;
+        // The search follows the erasure, since a lane may write the keys until they are hidden. Both
+        // must fit into the time that a client waits for a response.
+        let wait = if plan.fed.is_empty() { ERASURE_WAIT } else { ERASURE_WAIT / 2 };
+        self.wait_until_hidden(id, wait).await;
+        self.add_remaining(principal, &plan.fed, record, &mut report).await;
         let erasure =
             self.db.views.lock_erasures().get(id).cloned().ok_or(Error::UnknownErasure(id))?;
         report.erasure = Some(redact(principal, self.own_status(&erasure)));
@@ -251,14 +259,13 @@ impl Erasures {
         Ok(id)
     }
 
-    /// Waits until an erasure is closed in this shard, and so in all, but not for longer than a
-    /// client waits for a response.
-    async fn wait_until_hidden(&self, id: ErasureId) {
+    /// Waits until an erasure is closed in this shard, and so in all, but not for longer than `wait`.
+    async fn wait_until_hidden(&self, id: ErasureId, wait: Duration) {
         let mut changes = self.db.views.watch(PartitionId::ERASURES);
         let is_open =
             || self.db.views.lock_erasures().get(id).is_some_and(|erasure| erasure.is_open());
         let closing = async { while is_open() && changes.changed().await.is_ok() {} };
-        timeout(ERASURE_WAIT, closing).await.unwrap_or(());
+        timeout(wait, closing).await.unwrap_or(());
     }
 
     /// Lists the newest erasures that a principal may see, or only the one with this ID.

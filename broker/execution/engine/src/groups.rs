@@ -17,6 +17,7 @@ pub(crate) mod member;
 mod memory;
 mod native;
 pub(crate) mod readers;
+mod rights;
 pub(crate) mod stored;
 
 use std::collections::{BTreeSet, HashMap};
@@ -142,6 +143,16 @@ pub enum Committer<'a> {
     /// A Kafka client with its member ID and generation. A non-member has an empty ID and
     /// generation −1.
     Classic(&'a str, i32),
+}
+
+impl Committer<'_> {
+    /// Whether the client commits as a member. The group verifies that when it sequences the commit.
+    fn is_member(self) -> bool {
+        match self {
+            Self::Member(id) => id.is_some(),
+            Self::Classic(id, _) => !id.is_empty(),
+        }
+    }
 }
 
 /// A consumer group's committed offset in one partition.
@@ -348,16 +359,18 @@ impl Groups {
     /// client is ignored unless it is higher than the committed one.
     ///
     /// # Errors
-    /// [`Error::Member`] if the client may not commit; [`CatalogError::UnknownTopic`];
-    /// [`StateError::UnknownPartition`]; [`StateError::Quarantined`].
+    /// [`Error::Member`] or [`CatalogError::Forbidden`] if the client may not commit;
+    /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`]; [`StateError::Quarantined`].
     pub async fn commit_offsets(
         &self,
+        principal: &Principal,
         name: &GroupName,
         by: Committer<'_>,
         offsets: Vec<CommittedOffset>,
     ) -> Result<(), Error> {
         let db = &self.db;
         self.check_quarantine()?;
+        let first_committer = self.authorize_commit(principal, name, by, &offsets)?;
         let committed_ts = db.clock.now();
         let mut records = Vec::new();
         let mut partitions = Vec::new();
@@ -373,6 +386,7 @@ impl Groups {
                 metadata,
                 committed_ts,
                 leader_epoch,
+                first_committer: Some(first_committer.clone()),
             });
             records.push(GroupsRecord::Offset(name.clone(), id, committed));
         }

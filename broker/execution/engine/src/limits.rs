@@ -28,8 +28,11 @@ pub(crate) const GROUP_READERS_MAX: usize = 1000;
 /// that the group does not count as idle.
 pub(crate) const GROUP_READER_RENEWAL_MS: u64 = 24 * 3600 * 1000;
 /// How long a consumer group without members may go without committing an offset or storing a
-/// reader record before it is deleted, in milliseconds.
+/// reader record before it counts as idle, in milliseconds. No group expires sooner.
 pub const GROUP_IDLE_MS: u64 = 30 * 24 * 3600 * 1000;
+/// Maximum memory of all idle consumer groups, in bytes. Beyond it, some are deleted although their
+/// offsets still matter.
+pub(crate) const IDLE_GROUPS_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of idle consumer groups that one check deletes.
 pub(crate) const GROUPS_EXPIRED_MAX: usize = 1000;
 /// How many bytes of a lane's oldest records are read to decide, by their TTLs, whether its queue
@@ -47,6 +50,9 @@ pub(crate) const QUEUE_FREE_CREDIT_MAX: u32 = 40_000;
 pub(crate) const QUEUE_SESSION_RECORDS_MAX: u32 = 256;
 /// For how long the status reports that retention has removed records of a queue, in milliseconds.
 pub(crate) const QUEUE_REMOVAL_REPORTED_MS: u64 = 24 * 60 * 60 * 1000;
+/// How long a partition without new records may keep event-time timers from firing before that is
+/// reported as a problem, in milliseconds.
+pub(crate) const WATERMARK_HELD_REPORTED_MS: u64 = 15 * 60 * 1000;
 /// How long a worker's request waits for a queue that is restarting after a change.
 pub(crate) const QUEUE_RESTART_WAIT: Duration = Duration::from_secs(5);
 /// The longest time between two checks for queues whose lifetime has ended.

@@ -44,7 +44,7 @@ use crate::CatalogError;
 use crate::groups::{CommittedOffset, Groups};
 use crate::limits::{TRANSACTION_BYTES_MAX, TRANSACTIONAL_PRODUCER};
 use crate::topics::Topics;
-use crate::{Error, Principal, StateError};
+use crate::{Committer, Error, Principal, StateError};
 use transitions::Registration;
 
 /// How long a request waits until other shards have the transaction markers of a decided
@@ -239,15 +239,19 @@ impl Transactions {
     /// or a negative `generation` is not checked.
     ///
     /// # Errors
-    /// [`TransactionError`]; [`Error::Member`] if the member has lost its partitions.
+    /// [`TransactionError`]; [`Error::Member`] if the member has lost its partitions; forbidden if a
+    /// client that is not a member may not move the group's offsets.
     pub async fn add_offsets(
         &self,
+        principal: &Principal,
         id: &TransactionalId,
         producer: ProducerIdentity,
         (group, member, generation): (&GroupName, &str, i32),
         offsets: Vec<CommittedOffset>,
     ) -> Result<(), Error> {
         self.require_coordinator()?;
+        let by = Committer::Classic(member, generation);
+        let first_committer = self.groups.authorize_commit(principal, group, by, &offsets)?;
         let mut new = Vec::with_capacity(offsets.len());
         for CommittedOffset { partition, offset, metadata, leader_epoch } in offsets {
             new.push(PendingOffset {
@@ -257,6 +261,7 @@ impl Transactions {
                 offset,
                 metadata,
                 leader_epoch,
+                first_committer: Some(first_committer.clone()),
             });
         }
 
@@ -373,12 +378,14 @@ impl Transactions {
         for (group, offsets) in &record.groups {
             for pending in offsets {
                 if let Some(partition) = pending_partition(&catalog, pending) {
-                    let PendingOffset { offset, metadata, leader_epoch, .. } = pending.clone();
+                    let PendingOffset { offset, metadata, leader_epoch, first_committer, .. } =
+                        pending.clone();
                     let committed = offset.map(|offset| CommittedRecord {
                         offset,
                         metadata,
                         committed_ts,
                         leader_epoch,
+                        first_committer,
                     });
                     records.push(GroupsRecord::Offset(group.clone(), partition, committed));
                 }

@@ -127,11 +127,16 @@ fn subject(principal: &str) -> String {
 /// Describes an audit entry in a sentence. Omits its parameters, which `logmill audit` shows.
 impl From<AuditEntry> for Event {
     fn from(entry: AuditEntry) -> Self {
+        let is_incomplete = entry.operation == "erasure.start"
+            && entry.detail.split(' ').any(|parameter| parameter == "incomplete=true");
         let AuditEntry { ts, principal, protocol, operation, resource, result, suppressed, .. } =
             entry;
         let client = subject(&principal);
         let (infinitive, past) = phrases(&operation, &resource);
         let text = match result.as_str() {
+            "ok" if is_incomplete => {
+                format!("{client} {past} that is incomplete: other topics may still have its keys.")
+            }
             "ok" => format!("{client} {past}."),
             "unauthenticated" => format!("{client} sent invalid credentials for {resource}."),
             "forbidden" => format!("{client} was denied permission to {infinitive}."),
@@ -167,6 +172,16 @@ mod tests {
             let event = Event::from(serde_json::from_value::<AuditEntry>(entry).unwrap());
             assert_eq!(event.text, expected);
         }
+    }
+
+    #[test]
+    fn an_incomplete_erasure_is_described_as_such() {
+        let entry = serde_json::json!({
+            "ts": 1, "principal": "operator", "protocol": "quic", "address": "", "result": "ok",
+            "operation": "erasure.start", "resource": "any topic", "detail": "erasure=1 incomplete=true",
+        });
+        let event = Event::from(serde_json::from_value::<AuditEntry>(entry).unwrap());
+        assert!(event.text.contains("started an erasure that is incomplete"), "{}", event.text);
     }
 
     #[test]

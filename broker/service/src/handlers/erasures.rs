@@ -31,7 +31,9 @@ impl Handler for ops::ErasureStart {
     }
 
     fn resolved_detail(report: &Self::Response) -> Option<String> {
-        Some(format!("erasure={}", report.erasure.as_ref()?.id))
+        let id = report.erasure.as_ref()?.id;
+        let incomplete = if report.is_complete() { "" } else { " incomplete=true" };
+        Some(format!("erasure={id}{incomplete}"))
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {

@@ -43,7 +43,7 @@ impl Handler for ops::GroupCommit {
         };
         let offsets = self.offsets.into_iter().map(committed).collect();
         let committer = Committer::Member(self.member.as_deref());
-        cx.engine().groups().commit_offsets(&self.group, committer, offsets).await
+        cx.engine().groups().commit_offsets(cx.principal(), &self.group, committer, offsets).await
     }
 }
 
@@ -99,7 +99,7 @@ impl Handler for ops::GroupReset {
     const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
-        Permission::Member(&self.0.group, vec![&self.0.topic])
+        Permission::GroupOffsets(&self.0.group, vec![&self.0.topic])
     }
 
     fn detail(&self) -> String {
@@ -115,7 +115,7 @@ impl Handler for ops::GroupDelete {
     const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
-        Permission::Group(&self.group)
+        Permission::GroupOffsets(&self.group, Vec::new())
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
@@ -138,7 +138,7 @@ impl Handler for GroupDeleteOffsets {
     const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
-        Permission::Member(
+        Permission::GroupOffsets(
             &self.group,
             self.partitions.iter().map(|partition| &partition.topic).collect(),
         )

@@ -69,6 +69,13 @@ impl Groups<'_> {
         cx.confirmed(Ok(group)).await
     }
 
+    /// Whether the caller may reset and delete a group. Only the coordinator knows that.
+    #[must_use]
+    pub fn may_reset(self, name: &GroupName) -> bool {
+        Context::in_coordinator(self.caller)
+            .is_ok_and(|cx| cx.allows(Permission::GroupOffsets(name, Vec::new())))
+    }
+
     /// Lists the groups that the caller may describe. The list is empty unless this broker is the
     /// coordinator.
     ///
@@ -186,7 +193,11 @@ impl Group {
             let topics = offsets.iter().map(|offset| &offset.partition.topic);
             self.cx.principal().require(Right::Consume, topics)?;
             let committer = Committer::Classic(member, generation);
-            self.cx.engine().groups().commit_offsets(&self.name, committer, offsets).await
+            self.cx
+                .engine()
+                .groups()
+                .commit_offsets(self.cx.principal(), &self.name, committer, offsets)
+                .await
         };
         self.confirmed(commit.await).await
     }
@@ -204,8 +215,9 @@ impl Group {
             let topics = offsets.iter().map(|offset| &offset.partition.topic);
             self.cx.principal().require(Right::Consume, topics)?;
             let transactions = self.cx.engine().transactions();
+            let by = (&self.name, member, generation);
             transactions
-                .add_offsets(&transaction.id, producer, (&self.name, member, generation), offsets)
+                .add_offsets(self.cx.principal(), &transaction.id, producer, by, offsets)
                 .await
         };
         self.confirmed(commit.await).await

@@ -23,6 +23,15 @@ import {
 } from "./types.js";
 import { Worker, type WorkerOptions } from "./worker.js";
 
+/** The options of `Client.redrive`. */
+export interface RedriveOptions extends Abortable {
+  /**
+   * The impacts that you accept. A dead letter that is older than its module's idempotency window
+   * counts twice if its event was sent again, so it stays open without `probable-duplicates`.
+   */
+  accept?: readonly "probable-duplicates"[];
+}
+
 /** The options of `Client.previewErasure`. */
 export interface PreviewErasureOptions extends Abortable {
   /** The topics to erase the keys from: names, or patterns such as `shop.*`. Each must match one. */
@@ -48,7 +57,10 @@ export interface ConnectOptions extends Abortable {
    * default is `LOGMILL_CONNECT`, or else the broker that `logmill dev` runs.
    */
   target?: string;
-  /** The access token. The default is that of the connection file, or else `LOGMILL_TOKEN`. */
+  /**
+   * The access token. The default is `LOGMILL_TOKEN`, or else that of the connection file. If those
+   * differ, the broker must be named, with `target` or `LOGMILL_CONNECT`.
+   */
   token?: string;
   /**
    * The path of a PEM file with the trusted certificate authorities. The default is `LOGMILL_CA`.
@@ -155,6 +167,8 @@ export interface DeployOptions extends Partial<QueueOptions> {
   /** The topics that the module may write to, each as `TOPIC` or `ALIAS=TOPIC`. */
   out?: readonly string[];
   config?: Readonly<Record<string, string>>;
+  /** Whether each source has its own idempotency keys. Required to claim keys on several. */
+  idempotencyKeys?: "per-topic" | "shared";
 }
 
 /** The options of `Client.replay`, which runs a module over its past records again. */
@@ -294,12 +308,12 @@ export class Client {
   async redrive(
     name: string,
     letters: Iterable<DeadLetter>,
-    options: Abortable = {},
+    options: RedriveOptions = {},
   ): Promise<Marked> {
     return this.#call("redrive", { name, positions: positionsOf(name, letters) }, options);
   }
 
-  /** Closes open dead letters. Their records stay in the dead-letter topic. */
+  /** Closes open dead letters. They stay readable as long as their sources retain the records. */
   async purge(
     name: string,
     letters: Iterable<DeadLetter>,
@@ -313,7 +327,7 @@ export class Client {
    * that read those.
    *
    * When it resolves, nobody can read the keys' earlier records. Their bytes are removed later,
-   * which `erasure` reports. Check the result's `missedTopics`, which keep the keys.
+   * which `erasure` reports. Unless the result is `complete`, its `remainingTopics` keep the keys.
    */
   async erase(keys: Data | readonly Data[], options: EraseOptions): Promise<ErasureReport> {
     return this.#call("erase", { keys: bytesOf(keys) }, options);

@@ -16,6 +16,8 @@
  */
 
 import { execFile } from "node:child_process";
+import { readFile } from "node:fs/promises";
+import { join } from "node:path";
 import { setTimeout } from "node:timers/promises";
 
 import { BrokerError, BrokerProcess, type Variables, findProgram } from "./broker-process.js";
@@ -108,7 +110,10 @@ export async function startBroker(options: BrokerOptions = {}): Promise<Broker> 
   const brokerProcess = await BrokerProcess.start(program, variables);
   let client: Client | undefined;
   try {
-    client = await connect({ target: brokerProcess.data });
+    // Pass the broker's own token, since `LOGMILL_TOKEN` may be that of another broker.
+    const connection = await readFile(join(brokerProcess.data, "connection.json"), "utf8");
+    const { token } = JSON.parse(connection) as { token: string };
+    client = await connect({ target: brokerProcess.data, token });
     const broker = new Broker(client, brokerProcess, program, variables);
     if (project !== undefined) {
       const envFlags = env === undefined ? [] : ["--env", env];

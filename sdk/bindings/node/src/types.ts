@@ -67,7 +67,8 @@ export class StoredRecord implements Position {
 
   /**
    * Parses the value as JSON. Throws if it is invalid or missing, or a `ValidationError` if it does
-   * not match `schema`, which is a validator such as one of Zod or Valibot.
+   * not match `schema`, which is a validator such as one of Zod or Valibot. An integer beyond 2^53
+   * becomes a `bigint`.
    */
   json<T = unknown>(schema?: Schema<T>): T {
     return validate(parse(this.text()), schema);
@@ -83,9 +84,9 @@ export class StoredRecord implements Position {
 export interface Omitted {
   /** The number of offsets that retention removed before the group read them. */
   readonly removed: number;
-  /** The number of records on which `where` failed, for example because they lack a field. */
+  /** The number of records for which `where` cannot be decided, such as those that are not JSON. */
   readonly unevaluated: number;
-  /** The error of `where` for the first record on which it failed. */
+  /** Why `where` cannot be decided for the first of those records. */
   readonly firstError: string | undefined;
 }
 
@@ -244,20 +245,38 @@ export interface ErasedTopic {
 /** A module from whose state keys are erased. */
 export interface ErasedModule {
   readonly name: string;
-  /** The number of entries, timers and table rows under the keys. Only a preview counts them. */
+  /** The number of entries and table rows under the keys. Only a preview counts them. */
   readonly entries: number | undefined;
+  /** The number of pending timers under the keys. Only a preview counts them. */
+  readonly timers: number | undefined;
   /** Whether the module has state that belongs to no record key. That state is not erased. */
   readonly sharedState: boolean;
 }
 
+/** A topic that an erased one feeds, and that keeps the keys or may keep them. */
+export interface RemainingTopic {
+  readonly name: string;
+  /** The number of records with the keys that were found. */
+  readonly records: number;
+  /** Whether the topic may have more, since it could not be fully searched. */
+  readonly partlyCounted: boolean;
+}
+
 /** What an erasure removes, and what it leaves. */
 export interface ErasureReport {
+  /**
+   * Whether no topic that the named ones feed has the keys. It is false if there are
+   * `remainingTopics`, or if they feed a topic that the token may not see.
+   */
+  readonly complete: boolean;
   /** The erasure, or `undefined` in a preview. */
   readonly erasure: Erasure | undefined;
   readonly topics: readonly ErasedTopic[];
   readonly modules: readonly ErasedModule[];
   /** The topics that exchange records with the named ones, and from which nothing is erased. */
   readonly missedTopics: readonly string[];
+  /** The topics that the named ones feed, directly or not, and that have or may have the keys. */
+  readonly remainingTopics: readonly RemainingTopic[];
   /** In a preview, the keys' unfinished work, such as "2 records that billing has not processed". */
   readonly unprocessed: readonly string[];
 }

@@ -31,6 +31,15 @@ test("an error has the broker's code and a hint", async () => {
   assert.match(error.hint ?? "", /logmill topic/);
 });
 
+test("the token of the environment replaces that of a named broker", async () => {
+  process.env.LOGMILL_TOKEN = "revoked";
+  try {
+    await assert.rejects(connect(), /token/);
+  } finally {
+    delete process.env.LOGMILL_TOKEN;
+  }
+});
+
 test("JSON is encoded and decoded as in modules", async () => {
   const producer = await producerOf("json");
   await producer.enqueue({ json: { cents: 5, time: new Date(0) } });

@@ -23,6 +23,7 @@ const PIPELINE = fileURLToPath(new URL("../../projects/pipeline", import.meta.ur
 
 // No temporary broker may use the broker of a developer's shell.
 process.env.LOGMILL_CONNECT = "quic://127.0.0.1:1";
+process.env.LOGMILL_TOKEN = "of-another-broker";
 
 /**
  * @param {import("@logmill/client/testing").Broker} broker

@@ -36,6 +36,7 @@ from ._types import (
     Position,
     Record,
     Reject,
+    RemainingTopic,
     RepairCounts,
     Replay,
     ReplayMode,
@@ -75,8 +76,9 @@ def connect(
     `target` is `quic://HOST:PORT`, a connection file or a data directory. Where UDP is not
     available, it is the `https://` or `http://` URL of the broker's HTTP port. It, `token`, `ca`
     and `fingerprint` default to `LOGMILL_CONNECT`, `LOGMILL_TOKEN`, `LOGMILL_CA` and
-    `LOGMILL_FINGERPRINT`. Without any, it finds the broker that `logmill dev` runs. `name` appears
-    in the broker's log. After a lost connection, a request is retried for `retry_for` (30 s).
+    `LOGMILL_FINGERPRINT`. Without a target, it finds the broker that `logmill dev` runs, and fails
+    if `LOGMILL_TOKEN` is not that broker's own token. `name` appears in the broker's log. After a
+    lost connection, a request is retried for `retry_for` (30 s).
     """
     options = _encode(
         target=target, token=token, ca=ca, fingerprint=fingerprint, name=name, retryForMs=retry_for
@@ -88,7 +90,7 @@ def connect(
 def create_topic(
     self: Base, name: str, *, partitions: int = 1, dedupe_window: timedelta | None = None
 ) -> Call[Topic]:
-    """Creates a topic. Within `dedupe_window`, it stores each idempotency key only once."""
+    """Creates a topic. It stores each idempotency key once within `dedupe_window`, or a day."""
     arguments = {"name": name, "partitions": partitions, "dedupeWindowMs": dedupe_window}
     return _request(self._handle, "createTopic", **arguments), _to_topic
 
@@ -231,8 +233,13 @@ def deploy(
     config: Mapping[str, str] | None = None,
     start: Start | None = None,
     max_attempts: int | None = None,
+    idempotency_keys: Literal["per-topic", "shared"] | None = None,
 ) -> Call[Deployed]:
-    """Deploys an uploaded module. A new version keeps the settings that are None."""
+    """Deploys an uploaded module. A new version keeps the settings that are None.
+
+    A module that claims idempotency keys on several sources must choose with `idempotency_keys`
+    whether each source has its own.
+    """
     operation = _request(
         self._handle,
         "deploy",
@@ -241,6 +248,7 @@ def deploy(
         on=on,
         out=out,
         config=config,
+        idempotencyKeys=idempotency_keys,
         start=_position(start),
         maxAttempts=max_attempts,
     )
@@ -252,13 +260,19 @@ def dead_letters(self: Base, name: str) -> Call[Handle]:
     return _request(self._handle, "deadLetters", name=name), _unchanged
 
 
-def redrive(self: Base, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
-    """Sends open dead letters back to their module or queue."""
-    return _mark(self._handle, "redrive", name, letters)
+def redrive(
+    self: Base, name: str, letters: Iterable[DeadLetter], *, accept: Iterable[str] = ()
+) -> Call[Marked]:
+    """Sends open dead letters back to their module or queue.
+
+    One that is older than its module's idempotency window counts twice if its event was sent
+    again. It stays open unless `accept` has `probable-duplicates`.
+    """
+    return _mark(self._handle, "redrive", name, letters, accept=list(accept))
 
 
 def purge(self: Base, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
-    """Closes open dead letters. Their records stay in the dead-letter topic."""
+    """Closes open dead letters. They stay readable as long as their sources retain the records."""
     return _mark(self._handle, "purge", name, letters)
 
 
@@ -278,7 +292,7 @@ def erase(
     is true.
 
     When it returns, nobody can read the keys' earlier records. Their bytes are removed later, which
-    `erasure` reports. Check the result's `missed_topics`, which keep the keys.
+    `erasure` reports. Unless the result is `complete`, its `remaining_topics` keep the keys.
     """
     arguments = {"topics": topics, "confirm": confirm, "dropUnprocessed": drop_unprocessed}
     return _request(self._handle, "erase", keys=_key_bytes(keys), **arguments), _to_erasure_report
@@ -492,6 +506,7 @@ def _to_erasure_report(fields: dict[str, Any]) -> ErasureReport:
         erasure=fields["erasure"] and Erasure(**fields["erasure"]),
         topics=tuple(ErasedTopic(**topic) for topic in fields["topics"]),
         modules=tuple(ErasedModule(**module) for module in fields["modules"]),
+        remaining_topics=tuple(RemainingTopic(**topic) for topic in fields["remaining_topics"]),
     )
     return ErasureReport(**fields)
 
@@ -508,14 +523,17 @@ def _unchanged(value: T) -> T:
     return value
 
 
-def _mark(client: Handle, method: str, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
+def _mark(
+    client: Handle, method: str, name: str, letters: Iterable[DeadLetter], **options: Any
+) -> Call[Marked]:
     """Returns the call that redrives or purges dead letters of the deployment `name`."""
     positions = []
     for letter in letters:
         if letter.deployment != name:
             raise ValueError(f"a dead letter belongs to {letter.deployment}, not to {name}")
         positions.append((letter.record.partition, letter.record.offset))
-    return _request(client, method, name=name, positions=positions), lambda fields: Marked(**fields)
+    operation = _request(client, method, name=name, positions=positions, **options)
+    return operation, lambda fields: Marked(**fields)
 
 
 def _record_value(value: Data | None, json: object) -> Data | None:

@@ -107,9 +107,9 @@ class Omitted:
     removed: int
     """The number of offsets that retention removed before the group read them."""
     unevaluated: int
-    """The number of records on which `where` failed, for example because they lack a field."""
+    """The number of records for which `where` cannot be decided, such as those that are not JSON."""
     first_error: str | None
-    """The error of `where` for the first record on which it failed."""
+    """Why `where` cannot be decided for the first of those records."""
 
 
 @dataclass(frozen=True)
@@ -307,21 +307,39 @@ class ErasedModule:
 
     name: str
     entries: int | None
-    """The number of entries, timers and table rows under the keys. Only a preview counts them."""
+    """The number of entries and table rows under the keys. Only a preview counts them."""
+    timers: int | None
+    """The number of pending timers under the keys. Only a preview counts them."""
     shared_state: bool
     """Whether the module has state that belongs to no record key. That state is not erased."""
+
+
+@dataclass(frozen=True)
+class RemainingTopic:
+    """A topic that an erased one feeds, and that keeps the keys or may keep them."""
+
+    name: str
+    records: int
+    """The number of records with the keys that were found."""
+    partly_counted: bool
+    """Whether the topic may have more, since it could not be fully searched."""
 
 
 @dataclass(frozen=True)
 class ErasureReport:
     """What an erasure removes, and what it leaves."""
 
+    complete: bool
+    """Whether no topic that the named ones feed has the keys. It is false if there are
+    `remaining_topics`, or if they feed a topic that the token may not see."""
     erasure: Erasure | None
     """The erasure, or `None` in a preview."""
     topics: tuple[ErasedTopic, ...]
     modules: tuple[ErasedModule, ...]
     missed_topics: tuple[str, ...]
     """The topics that exchange records with the named ones, and from which nothing is erased."""
+    remaining_topics: tuple[RemainingTopic, ...]
+    """The topics that the named ones feed, directly or not, and that have or may have the keys."""
     unprocessed: tuple[str, ...]
     """In a preview, the keys' unfinished work, such as "2 records that billing has not
     processed"."""

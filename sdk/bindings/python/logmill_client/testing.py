@@ -198,7 +198,7 @@ def start_broker(
     inherited = {name: text for name, text in os.environ.items() if name not in _IGNORED_VARIABLES}
     all_variables = {**inherited, **(variables or {})}
 
-    with _broker_process(path, all_variables) as directory, connect(directory / "data") as client:
+    with _broker_process(path, all_variables) as directory, _connect(directory / "data") as client:
         broker = Broker(client, directory, path, all_variables)
         if project is not None:
             env_flags = [] if env is None else ["--env", env]
@@ -274,3 +274,9 @@ def _stop(supervisor: "subprocess.Popen[bytes]", directory: Path) -> None:
 
 def _last_lines(text: str) -> str:
     return "\n".join(text.splitlines()[-_REPORT_LOG_LINES:])
+
+
+def _connect(data: Path) -> Client:
+    """Connects with the broker's own token, since `LOGMILL_TOKEN` may be that of another broker."""
+    connection = json.loads((data / "connection.json").read_text(encoding="utf-8"))
+    return connect(data, token=connection["token"])

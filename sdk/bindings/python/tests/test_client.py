@@ -53,6 +53,14 @@ def test_an_error_has_the_code_and_a_hint(client: Client) -> None:
     assert "logmill topic" in error.hint
 
 
+def test_the_token_of_the_environment_replaces_that_of_a_named_broker(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("LOGMILL_TOKEN", "revoked")
+    with pytest.raises(Error, match="token"):
+        connect()
+
+
 def test_invalid_arguments_are_rejected(client: Client, topic: str, producer: Producer) -> None:
     wrong: Any = {"a": 1}
     with pytest.raises(TypeError, match="json="):

@@ -34,6 +34,7 @@ def test_a_project_is_applied_with_its_environment_and_without_its_input(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("LOGMILL_CONNECT", "quic://127.0.0.1:1")
+    monkeypatch.setenv("LOGMILL_TOKEN", "of-another-broker")
     with start_broker(PROJECTS / "queue", env="large", variables={"PARTITIONS": "3"}) as broker:
         assert len(broker.client.topic("orders").partitions) == 3
         assert broker.records("orders") == []

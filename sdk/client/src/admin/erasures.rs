@@ -21,8 +21,9 @@ impl Admin {
     /// [`Mode::DryRun`](logmill_wire::Mode::DryRun), only reports what that would remove and leave.
     ///
     /// When this returns, nobody can read the keys' earlier records or state. Their bytes are
-    /// removed later, which [`wait_for_erasure`](Self::wait_for_erasure) follows. Check the report's
-    /// `missed_topics`, which keep the keys. After an error, it is safe to repeat the call.
+    /// removed later, which [`wait_for_erasure`](Self::wait_for_erasure) follows. Unless the report
+    /// [is complete](ErasureReport::is_complete), topics that the named ones feed keep the keys. After
+    /// an error, it is safe to repeat the call.
     ///
     /// ```no_run
     /// # async fn example(admin: logmill_client::Admin) -> Result<(), Box<dyn std::error::Error>> {
@@ -35,7 +36,7 @@ impl Admin {
     ///     ..ErasureRequest::default()
     /// };
     /// let report = admin.erase(request).await?;
-    /// println!("not erased from {:?}", report.missed_topics);
+    /// println!("not erased from {:?}", report.remaining_topics);
     /// # Ok(())
     /// # }
     /// ```

@@ -75,7 +75,7 @@ impl Application {
 
 /// Creates the topics, the input, and a module that copies `out` to `seen`.
 async fn prepare(broker: &Broker) {
-    broker.run("token create anonymous --allow admin").await.ok();
+    broker.run("token create anonymous --allow admin --topic *").await.ok();
     for topic in ["in", "out", "seen", "counts"] {
         broker.create_topic(topic, 3).await;
     }

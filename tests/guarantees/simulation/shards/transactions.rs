@@ -417,7 +417,15 @@ impl Run<'_> {
         let add = async |first: &Engine| -> Result<(), Error> {
             let transactions = first.transactions();
             transactions.add_group(&id, identity, &group).await?;
-            transactions.add_offsets(&id, identity, (&group, "", -1), vec![offset.clone()]).await
+            transactions
+                .add_offsets(
+                    &Principal::Operator,
+                    &id,
+                    identity,
+                    (&group, "", -1),
+                    vec![offset.clone()],
+                )
+                .await
         };
         let reply = self.request(ShardId::CONTROLLER, add).await?;
         let what = format!("{id} adds an offset of {partition} to {index}: {reply:?}");

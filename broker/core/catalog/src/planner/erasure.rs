@@ -4,7 +4,8 @@
 //! The client's patterns *match* some topics. The erasure also covers the topics that the broker
 //! *derives* from those: their corrections and shadow topics, and the dead letters, timers and
 //! request corrections of their readers. It does not follow the outputs of modules or bindings,
-//! where the same key may mean something else. Those topics are reported as *missed*.
+//! where the same key may mean something else. Those topics are reported as *missed*, and the ones
+//! that the erased topics *feed* are searched for the keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +24,9 @@ pub struct ErasurePlan {
     /// The topics outside the scope that exchange records with those in it, as far as the principal
     /// may see them.
     pub missed: BTreeSet<TopicName>,
+    /// The topics outside the scope that the records of those in it flow to, through any number of
+    /// deployments. The principal may not see all of them.
+    pub fed: BTreeSet<TopicName>,
     pub impacts: Vec<Impact>,
 }
 
@@ -73,11 +77,18 @@ pub fn plan(
     missed.extend(
         orphaned_dead_letter_topics(catalog, &used).filter(|topic| !topics.contains(topic)),
     );
-    missed.retain(|topic| {
-        catalog.topic(topic).is_some() && !catalog.is_route_only(topic) && principal.sees(topic)
-    });
+    // A redrive would copy these dead letters to the erased topics.
+    let bindings = topics.iter().flat_map(|topic| catalog.users(topic, crate::Role::Output));
+    let bindings = bindings.filter(|(_, writer)| !writer.world().has_lanes());
+    let dlqs = bindings.filter_map(|(_, binding)| binding.dlq());
+    missed.extend(dlqs.filter(|dlq| !topics.contains(*dlq)).cloned());
+    let has_records =
+        |topic: &TopicName| catalog.topic(topic).is_some() && !catalog.is_route_only(topic);
+    missed.retain(|topic| has_records(topic) && principal.sees(topic));
+    let mut fed = fed_topics(catalog, &used, &topics);
+    fed.retain(has_records);
     let impacts = impacts(catalog, principal, &matched, &scope);
-    Ok(ErasurePlan { scope, matched, missed, impacts })
+    Ok(ErasurePlan { scope, matched, missed, fed, impacts })
 }
 
 /// Extends a scope by the deployments and derived topics that were created since it was planned.
@@ -160,6 +171,11 @@ fn used_topics(catalog: &Catalog) -> BTreeMap<&DeploymentName, UsedTopics> {
 }
 
 impl UsedTopics {
+    /// Whether one of `topics` is a source or a table.
+    fn reads_any(&self, topics: &BTreeSet<TopicName>) -> bool {
+        !self.sources.is_disjoint(topics) || !self.tables.is_disjoint(topics)
+    }
+
     fn add(&mut self, settings: &DeploymentSpec) {
         self.sources.extend(settings.on.iter().cloned());
         self.tables.extend(settings.tables().iter().cloned());
@@ -262,6 +278,28 @@ fn authorize_derived(
     Ok(())
 }
 
+/// Lists the other topics that records flow to from `topics` through any number of deployments,
+/// together with those that the broker derives from them.
+fn fed_topics(
+    catalog: &Catalog,
+    used: &BTreeMap<&DeploymentName, UsedTopics>,
+    topics: &BTreeSet<TopicName>,
+) -> BTreeSet<TopicName> {
+    let mut reached = topics.clone();
+    loop {
+        let count = reached.len();
+        for used in used.values() {
+            if used.reads_any(&reached) {
+                reached.extend(used.outputs.iter().cloned());
+            }
+        }
+        (reached, _) = close_over(catalog, used, reached);
+        if reached.len() == count {
+            return &reached - topics;
+        }
+    }
+}
+
 /// Lists the other topics that records flow to from `topics`, or come from, through any number of
 /// deployments.
 fn connected_topics(
@@ -273,7 +311,7 @@ fn connected_topics(
     loop {
         let count = downstream.len() + upstream.len();
         for used in used.values() {
-            if !used.sources.is_disjoint(&downstream) || !used.tables.is_disjoint(&downstream) {
+            if used.reads_any(&downstream) {
                 downstream.extend(used.outputs.iter().cloned());
             }
             if !used.outputs.is_disjoint(&upstream) || !used.derived.is_disjoint(&upstream) {

@@ -55,8 +55,17 @@ pub struct ErasureReport {
     pub modules: Vec<ErasedModule>,
     /// The topics that the patterns do not match, although records flow between them and the
     /// matched ones. The keys are **not** erased from them. Omits topics that the client may not
-    /// see.
+    /// see, and those that a search has found not to have the keys.
     pub missed_topics: Vec<TopicName>,
+    /// The topics that the erased ones feed, directly or not, and that have the keys or may have
+    /// them, by name. The keys are **not** erased from them. Omits topics that the client may not
+    /// see.
+    #[serde(default)]
+    pub remaining_topics: Vec<RemainingTopic>,
+    /// Whether the erased topics also feed some that the client may not see. Those are not searched,
+    /// and may have the keys.
+    #[serde(default)]
+    pub feeds_hidden_topics: bool,
     /// The destructive effects that the request's `mode` must accept.
     pub impacts: Vec<Impact>,
     /// Describes the work that the keys still have, and that the erasure drops. Each item is a
@@ -66,6 +75,27 @@ pub struct ErasureReport {
     /// The time by which the bytes will have left the disk or the bucket, unless a repair or a
     /// failure delays that.
     pub removed_by: Timestamp,
+}
+
+impl ErasureReport {
+    /// Whether no topic that the erased ones feed has the keys.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.remaining_topics.is_empty() && !self.feeds_hidden_topics
+    }
+}
+
+/// A topic that an erased one feeds, and that keeps the keys or may keep them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemainingTopic {
+    /// The topic's name.
+    pub name: TopicName,
+    /// The number of records with the keys that were found, including delayed ones.
+    pub records: u64,
+    /// Whether the topic may have more, since it is too large to search, its shard did not respond,
+    /// or the client may not read it.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub is_partly_counted: bool,
 }
 
 /// A topic from which keys are erased.
@@ -91,9 +121,11 @@ pub struct ErasedTopic {
 pub struct ErasedModule {
     /// The name of the module's deployment.
     pub name: DeploymentName,
-    /// The number of its state entries, timers and table rows under the keys. Only a dry run counts
-    /// them.
+    /// The number of its state entries and table rows under the keys. Only a dry run counts them.
     pub entries: Option<u64>,
+    /// The number of its pending timers under the keys, which will never fire. Only a dry run counts
+    /// them.
+    pub timers: Option<u64>,
     /// Whether the module has state that belongs to no record key. That state is **not** erased,
     /// although it may describe the keys.
     pub has_shared_state: bool,

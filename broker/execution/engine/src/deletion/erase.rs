@@ -74,7 +74,8 @@ impl Deletion {
         let mut module = ModuleSurvey::default();
         for (_, state) in store.all() {
             let found = ErasedState::find(state, id, &erasure).await?;
-            module.entries += found.entries.len() as u64;
+            module.entries += (found.entries.len() - found.timers) as u64;
+            module.timers += found.timers as u64;
             module.has_shared_state |= found.has_plain_keys;
 
             let is_waiting = |record: &RecordPosition| {
@@ -409,6 +410,8 @@ impl Deletion {
 struct ErasedState {
     /// The keys of the entries, timers and table rows that it deletes.
     entries: Vec<bytes::Bytes>,
+    /// How many of `entries` are timers.
+    timers: usize,
     /// The records whose call histories it deletes, each with the keys of its history.
     calls: Vec<(RecordPosition, Vec<bytes::Bytes>)>,
     /// Whether the lane has state that belongs to no record key, which stays.
@@ -424,8 +427,10 @@ impl ErasedState {
         let record = Arc::clone(record);
         let find = move || {
             let is_reader = record.scope.readers.contains(&module);
+            let entries = state.erased_keys(module, &record)?;
             Ok(Self {
-                entries: state.erased_keys(module, &record)?,
+                timers: state.count_timers(&entries)?,
+                entries,
                 calls: if is_reader { state.erased_calls(&record)? } else { Vec::new() },
                 has_plain_keys: state.has_plain_keys()?,
             })

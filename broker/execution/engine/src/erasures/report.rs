@@ -15,7 +15,7 @@ impl Erasures {
     pub(super) fn report(
         &self,
         principal: &Principal,
-        plan: ErasurePlan,
+        plan: &ErasurePlan,
         record: &ErasureRecord,
         survey: &Survey,
         is_preview: bool,
@@ -46,6 +46,7 @@ impl Erasures {
             modules.push(ErasedModule {
                 name: name.clone(),
                 entries: (is_preview && !found.is_unknown).then_some(found.entries),
+                timers: (is_preview && !found.is_unknown).then_some(found.timers),
                 has_shared_state: found.has_shared_state,
             });
         }
@@ -55,8 +56,10 @@ impl Erasures {
             erasure: None,
             topics,
             modules,
-            missed_topics: Vec::from_iter(plan.missed),
-            impacts: plan.impacts,
+            missed_topics: Vec::from_iter(plan.missed.iter().cloned()),
+            remaining_topics: Vec::new(),
+            feeds_hidden_topics: false,
+            impacts: plan.impacts.clone(),
             unprocessed: describe_work(&catalog, principal, survey),
             removed_by: self.deletion.removed_by(record, record.created_ts),
         }

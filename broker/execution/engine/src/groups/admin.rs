@@ -1,4 +1,4 @@
-//! Describes, authorizes, resets and deletes consumer groups.
+//! Describes, resets and deletes consumer groups.
 //!
 //! Besides committed offsets, a group can have *pending* offsets, which belong to open Kafka
 //! transactions, and *reader records*, which retain the records of a topic in which it has no
@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use logmill_catalog::planner::processed_losses;
 use logmill_model::{
-    GroupName, Offset, PartitionId, Right, ShardId, StartPosition, TopicId, TopicName,
+    GroupName, Offset, PartitionId, ShardId, StartPosition, Timestamp, TopicId, TopicName,
 };
 use logmill_state::database::backlog::{Backlog, Lookup};
 use logmill_state::database::peers::PeerRequest;
@@ -50,42 +50,6 @@ impl Groups {
         let catalog = self.db.views.catalog();
         let groups = self.db.views.groups();
         groups.topics(name).filter_map(|id| catalog.topic_name(id).cloned()).collect()
-    }
-
-    /// Checks that `principal` may use a group in any way. That requires the `consume` right on
-    /// every topic in which the group has subscriptions, committed or pending offsets, or a reader
-    /// record.
-    ///
-    /// # Errors
-    /// [`CatalogError::Forbidden`].
-    pub fn authorize(&self, principal: &Principal, name: &GroupName) -> Result<(), Error> {
-        if principal.allows_everywhere(Right::Consume) {
-            return Ok(());
-        }
-
-        let catalog = self.db.views.catalog();
-        let allows =
-            |id| catalog.topic_name(id).is_none_or(|topic| principal.allows(Right::Consume, topic));
-        let is_admitted = self.find(name).is_none_or(|group| {
-            let mut members = group.members();
-            members.expire(Instant::now());
-            match &*members {
-                Members::None => true,
-                Members::Native(native) => native.topics().all(allows),
-                Members::Classic(classic) => classic.admits(principal),
-            }
-        });
-
-        let pending = pending_partitions(&self.db.views, name);
-        let groups = self.db.views.groups();
-        if principal.has(Right::Consume)
-            && is_admitted
-            && pending.iter().all(|partition| principal.allows(Right::Consume, &partition.topic))
-            && groups.topics(name).all(allows)
-        {
-            return Ok(());
-        }
-        Err(principal.denial(Right::Consume, &format!("the topics of group {name}")).into())
     }
 
     /// Describes a group: its state, its members, and its offset and lag in each partition.
@@ -292,6 +256,7 @@ impl Groups {
         };
         let _hold = db.holds.hold_starts(vec![topic.clone()]).await;
         let remote = self.remote_offsets(topic, &indexes, *to).await?;
+        let first_committer = db.views.groups().first_committer(name).map(str::to_owned);
         let mut moved = Vec::new();
         let mut records = Vec::new();
         for index in indexes {
@@ -302,9 +267,13 @@ impl Groups {
                 None => db.reader.position(db.topics.partition(topic, index)?, *to).await?,
             };
             let before = db.views.groups().committed(name, id).map(|committed| committed.offset);
-            let metadata = String::new();
-            let committed_ts = db.clock.now();
-            let committed = CommittedRecord { offset, metadata, committed_ts, leader_epoch: None };
+            let committed = CommittedRecord {
+                offset,
+                metadata: String::new(),
+                committed_ts: db.clock.now(),
+                leader_epoch: None,
+                first_committer: first_committer.clone(),
+            };
             records.push(GroupsRecord::Offset(name.clone(), id, Some(committed)));
             moved.push(MovedOffset {
                 topic: topic.clone(),
@@ -426,11 +395,18 @@ impl Groups {
     }
 
     /// Deletes the offsets of an idle group. Unlike [`delete`](Self::delete), this fails with
-    /// [`Error::GroupInUse`] if the group has pending offsets.
-    pub(crate) async fn delete_idle(&self, name: &GroupName) -> Result<(), Error> {
+    /// [`Error::GroupInUse`] if the group has pending offsets, or was used after `last_used`.
+    pub(crate) async fn delete_idle(
+        &self,
+        name: &GroupName,
+        last_used: Timestamp,
+    ) -> Result<(), Error> {
         let records = self.deletions(name, None).await?;
-        let has_pending = || !pending_partitions(&self.db.views, name).is_empty();
-        self.commit_if_unused(name, records, has_pending).await
+        let is_used = || {
+            let is_pending = !pending_partitions(&self.db.views, name).is_empty();
+            is_pending || self.db.views.groups().last_used(name) > Some(last_used)
+        };
+        self.commit_if_unused(name, records, is_used).await
     }
 
     /// Deletes a group's committed and pending offsets in `partitions`, except in topics that its

@@ -1,4 +1,4 @@
-//! Tests what a restart keeps of a group's members.
+//! Tests what a restart keeps of a group's members, and how long an idle group keeps its offsets.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use logmill_state::budget::Holder;
 use logmill_wire::{GroupPoll, Mode, TopicPartition};
 
 use super::processed::{back_up_and_restore, start_on_disk};
-use super::{Machine, create, topic};
-use crate::limits::MEMBER_BYTES_MAX;
+use super::{DAY, Machine, create, left, send, topic};
+use crate::limits::{IDLE_GROUPS_BYTES_MAX, MEMBER_BYTES_MAX};
 use crate::{
     CommittedOffset, Committer, Engine, Error, Join, Joined, MemberError, Principal, Token,
 };
@@ -60,7 +60,9 @@ async fn commit(engine: &Engine, by: Committer<'_>) {
         metadata: String::new(),
         leader_epoch: None,
     };
-    Box::pin(engine.groups().commit_offsets(&name(), by, vec![offset])).await.unwrap();
+    Box::pin(engine.groups().commit_offsets(&Principal::Operator, &name(), by, vec![offset]))
+        .await
+        .unwrap();
 }
 
 async fn restart(machine: &Machine, engine: Engine) -> Engine {
@@ -95,6 +97,46 @@ async fn a_generation_is_not_reused_until_its_group_is_deleted() {
     engine.groups().leave_classic(&name(), &[(&third.member, None)]).await.unwrap();
     Box::pin(engine.groups().delete(&name(), &Mode::Force)).await.unwrap();
     assert!(!has_records(&engine) && engine.groups().describe_classic(&name()).is_none());
+    engine.shutdown().await.unwrap();
+}
+
+/// Lets this many days pass, and returns whether the group then survives the check for idle groups.
+async fn survives(machine: &Machine, engine: &Engine, days: u64, bytes_max: usize) -> bool {
+    machine.mock_clock.advance(days * DAY);
+    left(engine).await;
+    Box::pin(engine.groups().expire_idle(bytes_max)).await;
+    engine.groups().is_stored(&name())
+}
+
+#[tokio::test]
+async fn an_idle_kafka_group_keeps_its_offsets_until_its_records_are_removed() {
+    let machine = Machine::new();
+    let engine = Box::pin(machine.start()).await;
+    create(&engine, TopicPolicy { retention_time_ms: Some(90 * DAY), ..TopicPolicy::default() })
+        .await;
+    send(&engine, "a").await;
+    let joined = join(&engine, request("")).await;
+    sync(&engine, &joined, 1).await.unwrap();
+    commit(&engine, Committer::Classic(&joined.member, joined.generation)).await;
+    engine.groups().leave_classic(&name(), &[(&joined.member, None)]).await.unwrap();
+
+    assert!(survives(&machine, &engine, 89, IDLE_GROUPS_BYTES_MAX).await);
+    assert!(!survives(&machine, &engine, 2, IDLE_GROUPS_BYTES_MAX).await);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn an_idle_group_that_can_report_its_removed_records_is_deleted_only_for_memory() {
+    let machine = Machine::new();
+    let engine = Box::pin(machine.start()).await;
+    create(&engine, TopicPolicy { retention_time_ms: Some(DAY), ..TopicPolicy::default() }).await;
+    send(&engine, "a").await;
+    commit(&engine, Committer::Member(None)).await;
+
+    assert!(survives(&machine, &engine, 29, 0).await);
+    assert!(survives(&machine, &engine, 365, IDLE_GROUPS_BYTES_MAX).await);
+    assert_eq!(engine.groups().describe(&name()).await.unwrap().partitions[0].removed, 1);
+    assert!(!survives(&machine, &engine, 0, 0).await);
     engine.shutdown().await.unwrap();
 }
 

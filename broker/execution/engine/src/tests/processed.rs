@@ -387,7 +387,12 @@ async fn an_offset_beyond_the_end_removes_nothing() {
         leader_epoch: None,
     };
     let name = group();
-    let commit = engine.groups().commit_offsets(&name, Committer::Classic("", -1), vec![offset]);
+    let commit = engine.groups().commit_offsets(
+        &Principal::Operator,
+        &name,
+        Committer::Classic("", -1),
+        vec![offset],
+    );
     Box::pin(commit).await.unwrap();
     assert_eq!(pass(&engine).await, 0);
     engine.shutdown().await.unwrap();

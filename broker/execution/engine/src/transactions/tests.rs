@@ -87,7 +87,9 @@ async fn a_restricted_token_cannot_fill_the_memory_for_transactional_ids() {
     for (number, (id, producer)) in producers.iter().enumerate() {
         transactions.add_group(id, *producer, &group).await.unwrap();
         let offsets = vec![offset.clone()];
-        let added = transactions.add_offsets(id, *producer, (&group, "", -1), offsets).await;
+        let added = transactions
+            .add_offsets(&Principal::Operator, id, *producer, (&group, "", -1), offsets)
+            .await;
         assert_eq!(added.err().map(is_full), (number == 16).then_some(true), "{id}");
     }
     register(&tenant("other"), "other").await.unwrap();
@@ -138,7 +140,10 @@ async fn topics_protect_an_id_until_a_later_transaction_adds_a_partition() {
         metadata: String::new(),
         leader_epoch: None,
     };
-    transactions.add_offsets(&id, producer, (&group, "", -1), vec![offset]).await.unwrap();
+    transactions
+        .add_offsets(&Principal::Operator, &id, producer, (&group, "", -1), vec![offset])
+        .await
+        .unwrap();
     transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
     let both = [Some(Right::Consume), Some(Right::Produce), None];
     assert_eq!(required(), both);
@@ -193,15 +198,21 @@ async fn pending_offsets_protect_their_group_from_expiry_and_other_tenants() {
         metadata: String::new(),
         leader_epoch: None,
     }];
-    transactions.add_offsets(&id, producer, (&group, "", -1), offsets.clone()).await.unwrap();
+    transactions
+        .add_offsets(&Principal::Operator, &id, producer, (&group, "", -1), offsets.clone())
+        .await
+        .unwrap();
     assert!(matches!(
         groups.authorize(&tenant, &group),
         Err(Error::Catalog(CatalogError::Forbidden { .. }))
     ));
-    assert!(matches!(groups.delete_idle(&group).await, Err(Error::GroupInUse(_))));
+    let now = || engine.topics().db.clock.now();
+    let before_commit = now().minus_ms(1);
+    assert!(matches!(groups.delete_idle(&group, now()).await, Err(Error::GroupInUse(_))));
     transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
     assert_eq!(groups.committed_offsets(&group, None).await.unwrap(), offsets);
-    groups.delete_idle(&group).await.unwrap();
+    assert!(matches!(groups.delete_idle(&group, before_commit).await, Err(Error::GroupInUse(_))));
+    groups.delete_idle(&group, now()).await.unwrap();
     engine.shutdown().await.unwrap();
 }
 

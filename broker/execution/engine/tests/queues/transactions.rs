@@ -76,7 +76,10 @@ async fn a_group_has_no_lag_if_only_markers_and_aborted_records_remain() {
         metadata: String::new(),
         leader_epoch: None,
     };
-    groups.commit_offsets(&group, Committer::Classic("", -1), vec![offset]).await.unwrap();
+    groups
+        .commit_offsets(&Principal::Operator, &group, Committer::Classic("", -1), vec![offset])
+        .await
+        .unwrap();
     let lag = async || {
         let partition = groups.describe(&group).await.unwrap().partitions.remove(0);
         (partition.lag, partition.lag_ms.is_some())
@@ -221,7 +224,10 @@ async fn a_pending_offset_is_not_committed_for_a_later_topic_of_the_same_name() 
         leader_epoch: None,
     };
     transactions.add_group(&id, producer, &group).await.unwrap();
-    transactions.add_offsets(&id, producer, (&group, "", -1), vec![offset]).await.unwrap();
+    transactions
+        .add_offsets(&Principal::Operator, &id, producer, (&group, "", -1), vec![offset])
+        .await
+        .unwrap();
     let missing = transactions.missing_right(&id, |right, _| right == Right::Produce);
     assert_eq!(missing, Some(Right::Consume));
     let missing =
@@ -251,12 +257,15 @@ async fn a_later_commit_or_deletion_supersedes_a_pending_offset() {
     let names: [GroupName; 5] = names.map(|name| name.parse().unwrap());
     let [earlier, later, reset, trimmed, deleted] = &names;
     let by = Committer::Classic("", -1);
-    groups.commit_offsets(earlier, by, vec![at(0, 9)]).await.unwrap();
+    groups.commit_offsets(&Principal::Operator, earlier, by, vec![at(0, 9)]).await.unwrap();
     let (id, producer) = begin(&bench, "a").await;
     for group in &names {
         transactions.add_group(&id, producer, group).await.unwrap();
         let offsets = vec![at(0, 5), at(1, 5)];
-        transactions.add_offsets(&id, producer, (group, "", -1), offsets).await.unwrap();
+        transactions
+            .add_offsets(&Principal::Operator, &id, producer, (group, "", -1), offsets)
+            .await
+            .unwrap();
     }
     let request = GroupReset {
         group: reset.clone(),
@@ -266,7 +275,7 @@ async fn a_later_commit_or_deletion_supersedes_a_pending_offset() {
         mode: Mode::Force,
     };
     // Both change the record of the transaction, so one has to plan again.
-    let commit = groups.commit_offsets(later, by, vec![at(0, 3)]);
+    let commit = groups.commit_offsets(&Principal::Operator, later, by, vec![at(0, 3)]);
     tokio::try_join!(commit, groups.reset(&request)).unwrap();
     groups.delete_offsets(trimmed, vec![at(0, 0).partition]).await.unwrap();
     groups.delete(deleted, &Mode::Force).await.unwrap();
@@ -323,8 +332,20 @@ async fn concurrent_requests_add_their_offsets_to_a_transaction() {
         metadata: String::new(),
         leader_epoch: None,
     };
-    let first = transactions.add_offsets(&id, producer, (&groups[0], "", -1), vec![offset.clone()]);
-    let second = transactions.add_offsets(&id, producer, (&groups[1], "", -1), vec![offset]);
+    let first = transactions.add_offsets(
+        &Principal::Operator,
+        &id,
+        producer,
+        (&groups[0], "", -1),
+        vec![offset.clone()],
+    );
+    let second = transactions.add_offsets(
+        &Principal::Operator,
+        &id,
+        producer,
+        (&groups[1], "", -1),
+        vec![offset],
+    );
     tokio::try_join!(first, second).unwrap();
     for group in &groups {
         let pending = transactions.pending_offsets(group).await.unwrap();
@@ -348,7 +369,10 @@ async fn a_concurrent_commit_and_abort_have_one_outcome() {
             leader_epoch: None,
         };
         transactions.add_group(&id, producer, &group).await.unwrap();
-        transactions.add_offsets(&id, producer, (&group, "", -1), vec![offset]).await.unwrap();
+        transactions
+            .add_offsets(&Principal::Operator, &id, producer, (&group, "", -1), vec![offset])
+            .await
+            .unwrap();
 
         // Both requests see an open transaction.
         bench.storage.hold_syncs();

@@ -47,9 +47,10 @@ const ALLOW: i8 = 3;
 
 const READ_ONLY: &str = "ACLs are a read-only view of the grants of tokens; change them with `logmill token create`, `logmill token alter` or `logmill token revoke`";
 
-/// The bit set of authorized operations on a group that the client may describe. One right covers
-/// reading, deleting and describing a group.
-pub(super) const GROUP_OPERATIONS: i32 = (1 << READ) | (1 << DELETE) | (1 << DESCRIBE);
+/// Returns the bit set of authorized operations on a group that the client may describe.
+pub(super) fn group_operations(may_delete: bool) -> i32 {
+    bits(true, &[READ, DESCRIBE]) | bits(may_delete, &[DELETE])
+}
 
 /// Returns the bit set of `operations` if `is_allowed`, and otherwise 0.
 fn bits(is_allowed: bool, operations: &[i8]) -> i32 {

@@ -9,7 +9,7 @@ use logmill_wire::{GroupState, Mode};
 use tokio::task::yield_now;
 
 use super::NO_OPERATIONS;
-use super::acls::GROUP_OPERATIONS;
+use super::acls::group_operations;
 use crate::error::{self, INVALID_GROUP_ID, NONE};
 use crate::messages::{
     Assignment, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest,
@@ -254,12 +254,13 @@ pub(crate) async fn describe_groups(
             Ok(group) => caller.groups().describe(&group).await.map_err(error::group_code),
             Err(error) => Err(error),
         };
-        let is_reported = request.operations && found.is_ok();
-        let base = DescribedGroup {
-            group: name.clone(),
-            operations: if is_reported { GROUP_OPERATIONS } else { NO_OPERATIONS },
-            ..DescribedGroup::default()
+        let operations = match parse_group(name) {
+            Ok(group) if request.operations && found.is_ok() => {
+                group_operations(caller.groups().may_reset(&group))
+            }
+            _ => NO_OPERATIONS,
         };
+        let base = DescribedGroup { group: name.clone(), operations, ..DescribedGroup::default() };
         groups.push(match found {
             Ok(Some(group)) => describe(base, group),
             Ok(None) => DescribedGroup { state: "Dead".to_owned(), ..base },

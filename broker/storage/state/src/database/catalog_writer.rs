@@ -200,6 +200,7 @@ impl CatalogWriter {
             metadata: String::new(),
             committed_ts: self.clock.now(),
             leader_epoch: None,
+            first_committer: None,
         };
         let mut records = Vec::new();
         for (group, offsets) in &self.views.groups().by_name {

@@ -78,7 +78,10 @@ impl Survey {
             survey.unchecked.extend(skipped.map(|unfinished| unfinished.work.clone()));
             let topic = survey.topics.entry(partition.topic).or_default();
             topic.records += records;
-            topic.is_partial |= !is_searched_from(Offset::ZERO);
+            // The earlier records of a forwarding queue are counted in the shard that has received them.
+            let is_forwarding = |work: &&Unfinished| matches!(work.work, Work::Forwarding(_));
+            let counted_from = unfinished.iter().find(is_forwarding).map(Unfinished::first);
+            topic.is_partial |= !is_searched_from(counted_from.unwrap_or(Offset::ZERO));
         }
 
         if query.finds_work {

@@ -34,6 +34,10 @@ pub struct CommittedRecord {
     /// to clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_epoch: Option<u32>,
+    /// The name of the token that first committed for the group, or `operator`. Unlike other readers,
+    /// it may commit without being a member. `None` if no client has committed since format 32.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_committer: Option<String>,
 }
 
 /// Notes that a member of a group has subscribed to a topic that removes processed records, so that
@@ -202,6 +206,7 @@ mod tests {
             metadata: String::new(),
             committed_ts: Timestamp(5),
             leader_epoch: None,
+            first_committer: None,
         };
         let partition = PartitionId::new(TopicId(17), 2);
         let record = GroupsRecord::Offset("a/b".parse().unwrap(), partition, Some(committed));

@@ -119,6 +119,9 @@ pub struct PendingOffset {
     /// to clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_epoch: Option<u32>,
+    /// The [first committer](super::CommittedRecord::first_committer) to store with the offset.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_committer: Option<String>,
 }
 
 impl TransactionRecord {
@@ -307,6 +310,7 @@ mod tests {
             offset: Some(Offset(6)),
             metadata: "m".to_owned(),
             leader_epoch: None,
+            first_committer: None,
         };
         let transaction = TransactionRecord {
             revision: 1,

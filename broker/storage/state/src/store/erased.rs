@@ -10,7 +10,7 @@ use crate::Error;
 use crate::cache::lane::LaneState;
 use crate::cache::{DiskReads, StateUnavailable};
 use crate::internal::{
-    CallHistory, CallPart, ErasureRecord, RecordPosition, StateKey, StoredInput,
+    CallHistory, CallPart, ErasureRecord, RecordPosition, StateKey, StoredEntry, StoredInput,
 };
 
 /// The most keys in one read of a lane's state.
@@ -49,6 +49,23 @@ impl LaneState {
             }
         }
         Ok(found)
+    }
+
+    /// Counts the pending timers among these state keys. May read from disk.
+    ///
+    /// # Errors
+    /// As for [`get`](Self::get); [`Error::Invalid`] if an entry is malformed.
+    pub fn count_timers(&self, keys: &[Bytes]) -> Result<usize, Error> {
+        let mut timers = 0;
+        for key in keys {
+            if matches!(StateKey::decode(key), Some(StateKey::Entry { .. }))
+                && let Some(entry) = self.get(key, &mut DiskReads::default())?
+            {
+                timers +=
+                    usize::from(StoredEntry::decode(&entry)?.due.is_some_and(|due| due.is_timer));
+            }
+        }
+        Ok(timers)
     }
 
     /// Lists the records with one of an erasure's keys for which the lane has a call history, each

@@ -47,15 +47,25 @@ impl Groups {
         partitions.map(|partition| partition.topic).chain(read.copied())
     }
 
+    /// Returns the [first committer](CommittedRecord::first_committer) of a group, if it has one.
+    pub fn first_committer(&self, group: &GroupName) -> Option<&str> {
+        self.by_name.get(group)?.values().find_map(|committed| committed.first_committer.as_deref())
+    }
+
+    /// Returns when a group last committed an offset or became a reader of a topic, or `None` if it
+    /// has neither.
+    pub fn last_used(&self, group: &GroupName) -> Option<Timestamp> {
+        let offsets = self.by_name.get(group).into_iter().flat_map(BTreeMap::values);
+        let readers = self.readers.get(group).into_iter().flat_map(BTreeMap::values);
+        let commit_times = offsets.map(|committed| committed.committed_ts);
+        commit_times.chain(readers.map(|reader| reader.joined_ts)).max()
+    }
+
     /// Iterates over the groups that have neither committed an offset nor become a reader of a
     /// topic for more than `idle_ms` milliseconds.
     pub fn idle(&self, now: Timestamp, idle_ms: u64) -> impl Iterator<Item = &GroupName> {
         self.names().filter(move |name| {
-            let offsets = self.by_name.get(*name).into_iter().flat_map(BTreeMap::values);
-            let readers = self.readers.get(*name).into_iter().flat_map(BTreeMap::values);
-            let commit_times = offsets.map(|committed| committed.committed_ts);
-            let join_times = readers.map(|reader| reader.joined_ts);
-            commit_times.chain(join_times).all(|time| time.ms_until(now) > idle_ms)
+            self.last_used(name).is_some_and(|time| time.ms_until(now) > idle_ms)
         })
     }
 }
@@ -152,6 +162,7 @@ mod tests {
             metadata: String::new(),
             committed_ts: Timestamp(1),
             leader_epoch: None,
+            first_committer: None,
         };
         for topic in [33, 34] {
             groups.fold(

@@ -2,6 +2,7 @@
 
 use logmill_client::wire::{
     ErasedModule, ErasedTopic, ErasureId, ErasureReport, ErasureRequest, ErasureStatus, Mode,
+    RemainingTopic,
 };
 use logmill_client::{Admin, Bytes};
 use serde::Deserialize;
@@ -67,13 +68,27 @@ fn report(report: ErasureReport) -> Value {
         }
     };
     let module = |module: ErasedModule| {
-        map! { name: module.name.as_str(), entries: module.entries, shared_state: module.has_shared_state }
+        map! {
+            name: module.name.as_str(),
+            entries: module.entries,
+            timers: module.timers,
+            shared_state: module.has_shared_state,
+        }
+    };
+    let remaining = |topic: RemainingTopic| {
+        map! {
+            name: topic.name.as_str(),
+            records: topic.records,
+            partly_counted: topic.is_partly_counted,
+        }
     };
     map! {
+        complete: report.is_complete(),
         erasure: report.erasure.map(status),
         topics: Value::list(report.topics.into_iter().map(topic)),
         modules: Value::list(report.modules.into_iter().map(module)),
         missed_topics: Value::list(report.missed_topics.iter().map(|topic| topic.as_str())),
+        remaining_topics: Value::list(report.remaining_topics.into_iter().map(remaining)),
         unprocessed: Value::list(report.unprocessed),
     }
 }

@@ -59,6 +59,23 @@ fn an_erasure_covers_derived_topics_and_reports_the_outputs_that_it_misses() {
 }
 
 #[test]
+fn an_erased_topic_feeds_later_stages_and_their_dead_letters_but_not_its_sources() {
+    let fixture = Fixture::new(&[
+        topic("a.in"),
+        topic("a.out"),
+        topic("a.copy"),
+        stream("a.s").on("a.in").out(&["a.out"]),
+        binding("a.copier").on("a.out").out(&["a.copy"]),
+        consumer("a.last").on("a.copy"),
+    ]);
+    let is_fed =
+        |from, topic: &str| erase(&fixture, &[from]).fed.iter().any(|fed| fed.as_str() == topic);
+    assert!(["a.out", "a.copy", "a.last.dlq"].into_iter().all(|topic| is_fed("a.in", topic)));
+    assert!(!is_fed("a.in", "a.s.dlq") && !is_fed("a.out", "a.in"));
+    assert!(erase(&fixture, &["a.*"]).fed.is_empty());
+}
+
+#[test]
 fn the_sources_of_an_erased_output_are_reported_as_missed() {
     let fixture = pipeline();
     let plan = erase(&fixture, &["b.copy"]);

@@ -61,8 +61,10 @@ pub struct TopicSurvey {
 /// The state of one module that an erasure would remove or leave.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct ModuleSurvey {
-    /// The number of state entries, timers and table rows under the keys.
+    /// The number of state entries and table rows under the keys.
     pub entries: u64,
+    /// The number of pending timers under the keys.
+    pub timers: u64,
     /// Whether the module has, or may have, state that belongs to no record key.
     pub has_shared_state: bool,
     /// Whether the state was not loaded, so that its entries could not be counted.
@@ -71,7 +73,8 @@ pub struct ModuleSurvey {
 
 impl ModuleSurvey {
     /// The survey of a state that is not loaded.
-    pub const UNKNOWN: Self = Self { entries: 0, has_shared_state: true, is_unknown: true };
+    pub const UNKNOWN: Self =
+        Self { entries: 0, timers: 0, has_shared_state: true, is_unknown: true };
 }
 
 /// A kind of unfinished work that an erasure would drop.
@@ -111,6 +114,7 @@ impl Survey {
         for (id, more) in other.modules {
             let module = self.modules.entry(id).or_default();
             module.entries += more.entries;
+            module.timers += more.timers;
             module.has_shared_state |= more.has_shared_state;
             module.is_unknown |= more.is_unknown;
         }
