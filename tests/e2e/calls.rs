@@ -297,7 +297,7 @@ async fn a_redrive_does_not_purge_a_charged_dead_letter_that_a_reset_has_superse
     pay_one(&broker, "1 100 throws").await;
     assert_eq!(broker.settled("payer").await.counts.dead_lettered, 1);
     deploy(&broker, receiver.address, "--remove-config faulty").await;
-    broker.run("module reset payer --to earliest --forget-state --yes").await.ok();
+    broker.run("module reset payer --to earliest --forget-state --keep-claims --yes").await.ok();
     broker.described("payer", |found| found.counts.dropped == 1).await;
 
     let skipped = broker.run("dlq redrive payer").await;

@@ -93,7 +93,7 @@ async fn each_order_completes_once_despite_kills_and_duplicates() {
     // canceled one fails again.
     produce_input(&broker).await;
     for module in MODULES {
-        broker.logmill(&["module", "reset", module, "--to", "earliest", "--yes"]).await.ok();
+        broker.run(&format!("module reset {module} --to earliest --keep-state --yes")).await.ok();
     }
     let failed = |status: &DeploymentDescription| status.counts.dead_lettered == 4;
     broker.described("charge", failed).await;

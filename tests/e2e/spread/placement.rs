@@ -300,7 +300,7 @@ async fn check_history(broker: &Broker) {
     broker.repair("count --from earliest").await;
     let state = broker.run("module state count get a").await.ok().stdout;
     assert_eq!(state, "counted/0  a  1\ncounted/1  a  1\n");
-    broker.run("module reset count --to earliest --yes").await.ok();
+    broker.run("module reset count --to earliest --keep-state --yes").await.ok();
     expect_values(broker, "counts", &["a 10", "a 10", "a 2", "a 2"]).await;
 }
 

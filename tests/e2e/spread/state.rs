@@ -48,7 +48,7 @@ async fn check_module(broker: &Broker) {
     for (flags, code, message) in [
         ("--to 0", 1, "requires a single partition"),
         ("--to 99 --partition 1", 1, "offset out of range"),
-        ("--to 0 --partition 1", 2, "add --yes"),
+        ("--to 0 --partition 1 --keep-state", 2, "add --yes"),
         ("--to latest", 2, "add --yes"),
     ] {
         broker.run(&format!("module reset count {flags}")).await.rejected(code, message);

@@ -158,7 +158,7 @@ async fn the_timeline_marks_the_changes_of_a_repair_and_a_reset() {
 async fn the_history_follows_added_partitions_a_removed_source_and_a_reset() {
     let broker = start().await;
     produce(&broker, "0", &["0 count a"]).await;
-    broker.run("module reset r --to earliest --yes").await.ok();
+    broker.run("module reset r --to earliest --keep-state --yes").await.ok();
     broker.run("topic alter in --partitions 3 --yes").await.ok();
     produce(&broker, "2", &["0 count a"]).await;
     // Removing a source deletes its state. It is then read from the start, so each record counts once.

@@ -214,7 +214,7 @@ async fn a_reset_keeps_the_state_unless_it_forgets_it() {
     broker.deploy("r", World::Consumer, &component, flags).await;
     broker.settled("r").await;
     for (flags, counts) in [
-        ("--to earliest", [4, 4]),
+        ("--to earliest --keep-state", [4, 4]),
         ("--to earliest --partition 1 --forget-state", [4, 2]),
         ("--to earliest --forget-state", [2, 2]),
     ] {

@@ -84,13 +84,14 @@ pub(crate) struct Reset {
     confirm: ConfirmFlag,
 }
 
-/// The data that a reset deletes in addition to moving the position. The default deletes none.
+/// The data that a reset deletes in addition to moving the position. `None` means that the user has
+/// not chosen, which the broker rejects where the choice matters.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Forget {
     /// Whether to forget the idempotency keys that the deployment has processed.
-    pub(super) claims: bool,
+    pub(super) claims: Option<bool>,
     /// Whether to delete the module's state in the lanes that are reset.
-    pub(super) state: bool,
+    pub(super) state: Option<bool>,
 }
 
 impl Reset {

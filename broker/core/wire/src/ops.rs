@@ -857,7 +857,7 @@ impl TopicAlter {
 
 impl From<QueueSeek> for ResetRequest {
     fn from(QueueSeek { queue: name, to, topic, partition, mode }: QueueSeek) -> Self {
-        Self { name, to, topic, partition, forget_claims: false, forget_state: false, mode }
+        Self { name, to, topic, partition, forget_claims: None, forget_state: None, mode }
     }
 }
 
@@ -955,6 +955,8 @@ impl Sharded for Status {
         all.history_holds.extend(more.history_holds);
         all.history_holds.sort_by_key(|hold| (hold.replay, hold.since));
         all.history_holds.dedup_by_key(|hold| hold.replay);
+        all.retention_holds.extend(more.retention_holds);
+        crate::RetentionHold::merge(&mut all.retention_holds);
 
         all.panics.extend(more.panics);
         all.deletion.extend(more.deletion);

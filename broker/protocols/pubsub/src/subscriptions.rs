@@ -247,8 +247,8 @@ pub(crate) async fn seek(caller: &Caller, request: api::SeekRequest) -> Result<a
         to: StartPosition::Time(time),
         topic: None,
         partition: None,
-        forget_claims: false,
-        forget_state: false,
+        forget_claims: None,
+        forget_state: None,
         mode: Mode::Force,
     };
     caller.call(ops::ModuleReset(reset)).await?;

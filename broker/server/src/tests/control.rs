@@ -92,8 +92,8 @@ async fn a_bad_request_is_rejected_with_its_code_and_changes_nothing() {
         to,
         topic: None,
         partition: None,
-        forget_claims: false,
-        forget_state: false,
+        forget_claims: None,
+        forget_state: None,
     };
     for (request, code) in [
         (create("a", 1), 13),

@@ -246,8 +246,8 @@ impl Handler for QueuePurge {
             to: StartPosition::Latest,
             topic: None,
             partition: None,
-            forget_claims: false,
-            forget_state: false,
+            forget_claims: None,
+            forget_state: None,
             mode: Mode::Force,
         };
         cx.engine().cursors().reset(reset).await.map(drop)

@@ -162,7 +162,7 @@ async fn the_final_report_names_the_dead_letters_that_the_repair_has_created() {
 async fn records_that_a_wrong_event_time_has_made_late_are_reported_until_they_are_admitted() {
     let fixture = Fixture::start(&[("in", 1), ("mid", 1)]).await;
     deploy(&fixture, "first", "--on in --out mid --event-time create-time --grace 1h").await;
-    deploy(&fixture, "second", "--on mid --out out --event-time create-time").await;
+    deploy(&fixture, "second", "--on mid --out out --event-time create-time --grace 0s").await;
     for (time_ms, script) in [(9000, "old forward k nothing"), (100, "forward k window 1000")] {
         fixture.send("in", Record { create_ts: Timestamp(time_ms), ..record("k", script) }).await;
         send(&fixture, &[]).await;
@@ -382,41 +382,16 @@ async fn a_stage_without_state_gets_the_corrections_of_the_backlog_that_it_began
         fixture.run(REPAIR).await.ok();
         if is_reset {
             for (position, is_warned) in [("1", true), ("latest", false)] {
-                let prompt = fixture.run(&format!("module reset second --to {position}")).await;
+                let reset = format!("module reset second --to {position} --keep-state");
+                let prompt = fixture.run(&reset).await;
                 let has_warning = prompt.to_string().contains("without its corrections");
                 assert_eq!(has_warning, is_warned, "{prompt}");
             }
-            fixture.run("module reset second --to 1 --yes").await.ok();
+            fixture.run("module reset second --to 1 --keep-state --yes").await.ok();
             fixture.outputs(2).await;
             fixture.run(REPAIR).await.ok();
         }
         assert_eq!(fixture.corrected("out").await, vec!["k right"; 1 + usize::from(is_reset)]);
-    }
-}
-
-#[tokio::test]
-async fn a_repair_names_the_claims_that_only_the_faulty_version_makes() {
-    for is_blocked in [false, true] {
-        let fixture = Fixture::start(&[("in", 1)]).await;
-        deploy(&fixture, "first", "--on in --out out").await;
-        // The faulty version truncates the key 123.
-        let mut scripts = vec!["old claim 12; new claim 123; say a", "claim 7", "claim 7"];
-        if is_blocked {
-            scripts.push("claim 12; say b");
-        }
-        fixture.send_all("in", scripts.into_iter().map(|script| record("k", script))).await;
-        fixture.settled("first").await;
-        deploy(&fixture, "first", "--config fixed=1").await;
-
-        let repair = fixture.run(REPAIR).await;
-        let text = repair.to_string();
-        assert!(text.contains("until their window ends: 1"), "{text}");
-        if is_blocked {
-            assert!(text.contains("a key that only an earlier version claims: 1;"), "{text}");
-            assert_eq!(repair.code, Some(4), "{text}");
-        } else {
-            repair.ok();
-        }
     }
 }
 

@@ -33,6 +33,12 @@ pub(super) fn parsed(name: &str) -> DeploymentName {
     name.parse().unwrap()
 }
 
+/// Returns the dead-letter topic of the bindings whose sources have this `place`. It stays empty,
+/// since their [`CONDITION`] can always be decided.
+pub(super) fn binding_dlq(place: crate::operation::Place) -> logmill_model::TopicName {
+    format!("{}.dlq", anchor(place)).parse().unwrap()
+}
+
 fn patch(spec: Spec, layout: Layout, has_start: bool) -> DeploymentPatch {
     let out = OutputGrant {
         alias: (spec.kind != Kind::Binding).then(|| "out".to_owned()),
@@ -42,7 +48,11 @@ fn patch(spec: Spec, layout: Layout, has_start: bool) -> DeploymentPatch {
     if !spec.kind.has_lanes() {
         return DeploymentPatch {
             on: Some(vec![layout.topic_name(spec.on)]),
-            unrouted: spec.alternate.then(|| Unrouted::Alternate(layout.topic_name(spec.dlq))),
+            unrouted: Some(if spec.alternate {
+                Unrouted::Alternate(layout.topic_name(spec.dlq))
+            } else {
+                Unrouted::Keep
+            }),
             out,
             ..DeploymentPatch::default()
         };
@@ -137,6 +147,7 @@ impl Driver {
                 DeployRequest::queue(parsed(name), Some(lease_ms(revision)), patch)
             }
             Kind::Binding => {
+                patch.dlq = spec.selects.then(|| binding_dlq(self.model.layout.topics[spec.on]));
                 // The literal key selects the same records as the pattern without wildcards.
                 let key = (revision % 4 == 1).then(|| "a".to_owned());
                 let pattern = if revision % 2 == 1 { "a" } else { "#" };
@@ -159,6 +170,8 @@ impl Driver {
                 // The deadline is real time, and the machine may be busy.
                 patch.deadline_ms = Some(60_000);
                 patch.memory_bytes = Some(4 << 20);
+                patch.idempotency_keys =
+                    spec.claims.then_some(logmill_model::IdempotencyKeys::Shared);
                 patch.idempotency_window_ms = spec.claims.then_some(CLAIM_MS);
                 patch.idempotency_scope = spec.claims.then_some(self.model.layout.scope);
                 patch.allow_http = spec.http.then(|| vec![host(name)]);
@@ -463,8 +476,8 @@ impl Driver {
             to,
             topic: Some(self.model.layout.topic_name(spec.on)),
             partition: None,
-            forget_claims: false,
-            forget_state: false,
+            forget_claims: None,
+            forget_state: Some(false),
             mode: Mode::Force,
         };
         let source = self.model.topics[spec.on].clone();

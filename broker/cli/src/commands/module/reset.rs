@@ -7,9 +7,11 @@ use crate::{Result, Session};
 ///
 /// Reprocessed records produce outputs, dead letters and counts again, and their HTTP requests are
 /// resent with new idempotency keys. Pending retries are discarded; those records are processed
-/// when the cursor reaches them. A paused deployment stays paused. Module state and claimed
-/// idempotency keys are kept, so records with claimed keys are still duplicates; see
-/// --forget-claims and --forget-state. A stream module is reset as a whole and requires
+/// when the cursor reaches them. A paused deployment stays paused.
+///
+/// To move a module with state back, choose --forget-state or --keep-state. Records whose
+/// idempotency keys it has claimed are still duplicates, so with --forget-state, also choose
+/// --forget-claims or --keep-claims. A stream module is reset as a whole and requires
 /// --forget-state, which also deletes its timers and clocks.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill module reset triage --to earliest --yes\n  \
@@ -17,20 +19,26 @@ use crate::{Result, Session};
 pub(crate) struct Args {
     #[command(flatten)]
     reset: Reset,
-    /// Clear all claimed idempotency keys, so that their records are reprocessed. Without
-    /// --forget-state, state that counts records counts them twice
+    /// Clear all claimed idempotency keys, so that their records are reprocessed
     #[arg(long)]
     forget_claims: bool,
-    /// Delete the module state of the reset lanes. Without --forget-claims, records with claimed
-    /// keys do not restore it
+    /// Keep the claimed idempotency keys, so that their records are skipped
+    #[arg(long, conflicts_with = "forget_claims")]
+    keep_claims: bool,
+    /// Delete the module state of the reset lanes
     #[arg(long)]
     forget_state: bool,
+    /// Keep the module state, so that reprocessed records change it a second time
+    #[arg(long, conflicts_with = "forget_state")]
+    keep_state: bool,
 }
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let Self { reset, forget_claims, forget_state } = self;
-        reset.run(session, Forget { claims: forget_claims, state: forget_state }).await?;
+        let Self { reset, forget_claims, keep_claims, forget_state, keep_state } = self;
+        let claims = (forget_claims || keep_claims).then_some(forget_claims);
+        let state = (forget_state || keep_state).then_some(forget_state);
+        reset.run(session, Forget { claims, state }).await?;
         if forget_claims {
             session.output.text("cleared all claimed idempotency keys")?;
         }

@@ -77,6 +77,7 @@ fn policy() -> TopicPolicy {
         compact: true,
         route_only: false,
         on_full: OnFull::Reject,
+        on_unprocessed: Some(logmill_model::OnUnprocessed::Wait),
         remove_processed: false,
         allow_discards: false,
         max_record_bytes: None,
@@ -143,6 +144,7 @@ fn deployment() -> DeploymentDescription {
             in_flight: 4,
             state: LaneState::Lost,
             lost: Some(LostOffsets { from: Offset(1), to: Offset(2) }),
+            removed: 0,
             removed_ts: None,
             blocked_at: None,
             waiting: None,
@@ -217,6 +219,7 @@ fn requests_that_define_topics_round_trip() {
             compact: Some(false),
             route_only: None,
             on_full: Some(OnFull::DropOldest),
+            on_unprocessed: Some(logmill_model::OnUnprocessed::Drop),
             remove_processed: None,
             allow_discards: None,
             max_record_bytes: None,
@@ -269,8 +272,8 @@ fn every_other_request_round_trips() {
             to: StartPosition::Ago(60_000),
             topic: Some(name("t")),
             partition: Some(1),
-            forget_claims: false,
-            forget_state: true,
+            forget_claims: None,
+            forget_state: Some(true),
         })),
         Request::Trace(ops::Trace { topic: name("t"), partition: 1, offset: Offset(2) }),
         Request::ModuleDelete(ops::ModuleDelete {
@@ -370,6 +373,7 @@ fn every_response_round_trips() {
         unreadable_access_keys: Vec::new(),
         backups: None,
         waiting_replays: Vec::new(),
+        retention_holds: Vec::new(),
         history_holds: Vec::new(),
         deletion: Vec::new(),
         stalled_shards: Vec::new(),
@@ -487,6 +491,7 @@ fn dead_letter_messages_round_trip() {
         status: crate::DeadLetterStatus::Redriven,
         reason: "trap".into(),
         latest_reason: Some("rejected".into()),
+        probable_duplicate: true,
         event_ts: Some(Timestamp(5)),
         source: logmill_model::RecordSource { topic: "t".into(), partition: 1, offset: Offset(3) },
     };
@@ -526,6 +531,7 @@ fn messages_about_time_round_trip() {
         expression: "* * * * *".into(),
         timezone: "UTC".into(),
         record: record.clone(),
+        missed: None,
         owner: None,
     };
     for request in [
@@ -543,7 +549,8 @@ fn messages_about_time_round_trip() {
     let topic = name("t");
     let deliver_ts = Timestamp(9);
     let schedule = ScheduleDescription { id, topic, deliver_ts, duplicate: true };
-    let cron = CronDescription { entry: cron, last_ts: None, next: vec![Timestamp(8)] };
+    let cron =
+        CronDescription { entry: cron, last_ts: None, next: vec![Timestamp(8)], skipped: None };
     for response in [
         Response::Schedule(schedule.clone()),
         Response::Schedules(SchedulesPage { schedules: vec![schedule.clone()], total: 7 }),

@@ -23,15 +23,29 @@ pub struct ResetRequest {
     pub partition: Option<u32>,
     /// Whether to forget the idempotency keys that the deployment has processed, so that it does
     /// not drop their records as duplicates. The keys belong to all lanes, so this cannot be
-    /// combined with `topic` or `partition`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub forget_claims: bool,
-    /// Whether to delete the module's state in the lanes that are reset.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub forget_state: bool,
+    /// combined with `topic` or `partition`. `None` keeps them, but is rejected if the reset moves
+    /// back and deletes the state, which the records with those keys would then not restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forget_claims: Option<bool>,
+    /// Whether to delete the module's state in the lanes that are reset. `None` is rejected if a
+    /// lane that has state moves back, since that state would count records twice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forget_state: Option<bool>,
     /// Whether this is a dry run, or else the destructive effects that the client accepts.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub mode: Mode,
+}
+
+impl ResetRequest {
+    /// Returns whether the reset forgets the deployment's idempotency keys.
+    pub fn forgets_claims(&self) -> bool {
+        self.forget_claims == Some(true)
+    }
+
+    /// Returns whether the reset deletes the module's state.
+    pub fn forgets_state(&self) -> bool {
+        self.forget_state == Some(true)
+    }
 }
 
 /// A lane whose cursor was reset.

@@ -151,10 +151,10 @@ impl Cursors {
         let catalog = self.db.views.catalog();
         let mut impacts = Vec::new();
         let mut add = |kind, text| impacts.push(Impact::new(kind, name, text));
-        if request.forget_state {
+        if request.forgets_state() {
             add(ImpactKind::DeletesState, format!("delete the state and timers of {name}"));
         }
-        if request.forget_claims {
+        if request.forgets_claims() {
             add(ImpactKind::DisablesIdempotency, format!("forget the idempotency keys of {name}"));
         }
         match catalog.existing(name)?.world {
@@ -282,7 +282,7 @@ impl Cursors {
         // The lanes may have advanced since the impacts were first checked.
         let impacts = [self.resending(request, &moves), self.abandoned_calls(request, &moves)];
         CatalogError::unless_accepted(&request.mode, impacts.into_iter().flatten().collect())?;
-        if request.forget_state {
+        if request.forgets_state() {
             // The pause and the deletions cannot be undone, so first check that the later steps are
             // possible.
             self.db.committer.check_space(CommitClass::Progress)?;
@@ -320,12 +320,12 @@ impl Cursors {
         moves: Vec<Move>,
     ) -> Result<Vec<MovedLane>, Error> {
         let lanes: Vec<LaneId> = moves.iter().map(|planned| planned.lane).collect();
-        if request.forget_state {
+        if request.forgets_state() {
             self.reconciler.forget_state(&request.name, &lanes).await?;
         }
         // Forget the claims in the first commit, or else the moved lanes would find their records claimed.
         let mut claims = match lanes.first() {
-            Some(lane) if request.forget_claims => self.truncate_claims(*lane).await,
+            Some(lane) if request.forgets_claims() => self.truncate_claims(*lane).await,
             _ => Vec::new(),
         };
         for moves in moves.chunks(MOVES_MAX) {
@@ -387,8 +387,8 @@ impl Cursors {
     /// Validates a reset request, and computes the move of each lane that it selects in this shard.
     /// Changes nothing.
     async fn plan_moves(&self, request: &ResetRequest) -> Result<Vec<Move>, Error> {
-        let ResetRequest { name, to, topic, partition, forget_claims, .. } = request;
-        if *forget_claims && (topic.is_some() || partition.is_some()) {
+        let ResetRequest { name, to, topic, partition, .. } = request;
+        if request.forgets_claims() && (topic.is_some() || partition.is_some()) {
             return Err(rejected(
                 name,
                 "its claims belong to all its lanes; omit the topic and the partition",
@@ -397,7 +397,7 @@ impl Cursors {
         let catalog = self.db.views.catalog();
         let unknown = || self.db.quarantine.no_deployment(name);
         let record = catalog.deployment(name).ok_or_else(unknown)?;
-        if *forget_claims && record.world != World::Consumer {
+        if request.forgets_claims() && record.world != World::Consumer {
             return Err(rejected(name, "only consumers claim keys; omit --forget-claims"));
         }
         let timers = catalog.active_version(name).and_then(|version| version.settings.timers());
@@ -406,7 +406,7 @@ impl Cursors {
             if topic.is_some() || partition.is_some() {
                 return Err(rejected(name, &format!("{why}; omit the topic and the partition")));
             }
-            if !request.forget_state {
+            if !request.forgets_state() {
                 return Err(rejected(name, &format!("{why}; add --forget-state")));
             }
         }
@@ -432,7 +432,7 @@ impl Cursors {
             let moved = MovedLane { topic, partition: index, from, to };
             let changes = Delivery::move_cursor(&cursor, |delivery| {
                 delivery.reset_to(to);
-                if request.forget_state {
+                if request.forgets_state() {
                     delivery.restart_history(self.db.lanes.history_start(lane.deployment));
                 }
                 if timers.is_some() {
@@ -463,8 +463,46 @@ impl Cursors {
                 name,
                 "an offset requires a single partition; specify the topic and the partition",
             )),
-            _ => Ok(moves),
+            _ => {
+                self.require_choices(request, &moves).await?;
+                Ok(moves)
+            }
         }
+    }
+
+    /// Rejects a reset that moves lanes back, unless it says what becomes of the state and the
+    /// claims that their records have left. No default is safe: kept state counts those records
+    /// twice, and kept claims skip the records that would restore deleted state.
+    async fn require_choices(&self, request: &ResetRequest, moves: &[Move]) -> Result<(), Error> {
+        let name = &request.name;
+        let repeating = moves.iter().filter(|planned| planned.repeated() > 0);
+        let lanes = Vec::from_iter(repeating.map(|planned| planned.lane));
+        let Some(deployment) = lanes.first().map(|lane| lane.deployment) else { return Ok(()) };
+        let has_records = |partition: Option<PartitionId>| {
+            partition.is_some_and(|partition| !self.db.log.ends(partition).is_empty())
+        };
+
+        if request.forget_state.is_none() && has_records(PartitionId::state_of(deployment)) {
+            let store = self.reconciler.deployment_store(name, deployment).await?;
+            if lanes.iter().any(|lane| store.lane(lane.source).bytes() > 0) {
+                return Err(rejected(
+                    name,
+                    "its state already includes the records that it would process again; add --forget-state to start with empty state, or --keep-state to let them change it a second time",
+                ));
+            }
+        }
+
+        let claims = [PartitionId::claims_of(deployment), PartitionId::keys_of(deployment)];
+        if request.forgets_state()
+            && request.forget_claims.is_none()
+            && claims.into_iter().any(has_records)
+        {
+            return Err(rejected(
+                name,
+                "records whose idempotency keys it has claimed would be skipped, and be missing from the new state; add --forget-claims to process them again, or --keep-claims to skip them",
+            ));
+        }
+        Ok(())
     }
 }
 

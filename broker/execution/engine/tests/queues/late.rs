@@ -103,8 +103,8 @@ async fn a_lease_from_before_a_reset_or_a_redrive_settles_nothing() {
                 to: StartPosition::Earliest,
                 topic: None,
                 partition: None,
-                forget_claims: false,
-                forget_state: false,
+                forget_claims: None,
+                forget_state: None,
                 mode: Mode::Force,
             };
             bench.engine.cursors().reset(reset).await.unwrap();
