@@ -28,12 +28,15 @@ impl LaneCursors {
     /// are none. `world` is the kind of the lane's deployment.
     ///
     /// Only the lane of a consumer module halts at such a loss, so this returns `None` for queues
-    /// and webhooks, which skip removed records. It also returns `None` if the cursor may be
-    /// outdated because a part of `_cursors` is lost.
+    /// and webhooks, which skip removed records.
     pub fn lost(&self, world: World, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
-        if world != World::Consumer {
-            return None;
-        }
+        if world == World::Consumer { self.removed(lane, cursor) } else { None }
+    }
+
+    /// Returns the offsets that retention has removed, and that a lane of any kind has not passed.
+    /// Returns `None` if there are none, or if the cursor may be outdated because a part of
+    /// `_cursors` is lost.
+    pub fn removed(&self, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
         let from = cursor.low_watermark();
         let to = self.reader.views.removed_end(lane.source);
         let is_lost =
@@ -95,11 +98,16 @@ impl LaneCursors {
         let is_consumer = settings.consumer().is_some();
 
         // An existing deployment may have read a partition before, and may still have dead letters
-        // from it.
+        // from it. A new one finds those of a deleted namesake, unless it gets a new topic for them.
         let exists = views.catalog().deployment_name(id).is_some();
+        let had_dlq = settings.dlq().is_some_and(|dlq| views.catalog().topic(dlq).is_some());
         let new_cursor = |source: PartitionId, next: Offset| {
             let end = log.end_offset(source);
-            let passes = (exists && end > Offset::ZERO).then(|| Pass::forgotten(end, clock.now()));
+            let passes = if exists {
+                (end > Offset::ZERO).then(|| Pass::forgotten(end, clock.now()))
+            } else {
+                (had_dlq && next < end).then(|| Pass::inherited(next..end, clock.now()))
+            };
             CursorRecord { passes, ..LaneCursor::new(1, next).record }
         };
         for &home in &homes {

@@ -34,6 +34,15 @@ impl Pass {
         Box::new([Self::unknown(time, Offset::ZERO..end), Self::unknown(time, end..end)])
     }
 
+    /// Returns the initial passes for the cursor of a new deployment that begins by handling
+    /// `offsets`. A deleted deployment of the same name may have left dead letters of those records,
+    /// which the new outcomes supersede.
+    pub(crate) fn inherited(offsets: Range<Offset>, now: Timestamp) -> Box<[Self]> {
+        // The time precedes that of the new cursor's own dead letters.
+        let none_skipped = Self::unknown(now.minus_ms(1), Offset::ZERO..Offset::ZERO);
+        Box::new([Self { offsets, ..none_skipped }])
+    }
+
     /// Creates a pass that may or may not have handled each record in `offsets`.
     fn unknown(reset_ts: Timestamp, offsets: Range<Offset>) -> Self {
         Self { reset_ts, skipped_span: offsets.clone(), offsets, skipped: 0 }
