@@ -113,7 +113,7 @@ pub struct DeadRecord<'a> {
 /// Why a record that died in a queue cannot be routed any further.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RouteEnd {
-    /// Routing the record would close a [cycle](DeathHistory::is_cycle), so it is dropped: it has
+    /// Routing the record would close a [cycle](DeathHistory::is_cycle): it has
     /// died in the destination topic before, and no worker has rejected it since.
     Cycle,
     /// The record has more than [`DeathHistory::DEATHS_MAX`] deaths in a row without a rejection,
@@ -157,7 +157,7 @@ impl DeathHistory {
     }
 
     /// Returns whether routing the record to `topic` would close a cycle: it has died there before,
-    /// and no worker has rejected it since. Dropping such records ends the loops in which no worker
+    /// and no worker has rejected it since. Not routing such records ends the loops in which no worker
     /// takes part.
     pub fn is_cycle(&self, topic: &TopicName) -> bool {
         self.since_rejection().any(|death| death.topic == *topic)

@@ -35,7 +35,8 @@ pub(super) struct Route {
 pub(super) enum Routing {
     /// Append the record to its destination.
     Write(RecordWrite),
-    /// Drop the record, because it has no destination or would go around in a cycle.
+    /// Drop the record, because it has no destination or would go around in a cycle of AMQP
+    /// queues, which RabbitMQ ends in that way.
     Drop,
     /// Keep the record in the queue, because its destination cannot take it for this reason.
     Keep(WaitReason),
@@ -90,8 +91,12 @@ impl Route {
         };
         let routed = dead.route(&self.definition, &topic);
         let record = match routed {
-            Err(RouteEnd::Cycle) => return Ok(Routing::Drop),
             _ if !self.exists(&db.views, &topic) => return Ok(Routing::Drop),
+            Err(RouteEnd::Cycle) if matches!(self.definition.target, RouteTarget::Topic(_)) => {
+                let obstacle = "cannot take back a record that has failed there, and that no worker has rejected since; make it a dead letter with `logmill queue create --remove-route`";
+                return Ok(Routing::keep(&topic, obstacle));
+            }
+            Err(RouteEnd::Cycle) => return Ok(Routing::Drop),
             Err(RouteEnd::HistoryFull) => {
                 let obstacle = format!(
                     "cannot take a record that has failed in more than {} queues in a row without a rejection; remove the route with `logmill queue create --remove-route`",
