@@ -55,8 +55,8 @@ async fn add_routing(broker: &Broker) {
         "topic create fan --route-only --label team=billing",
         "topic create exact --remove-processed",
         "queue create taker --on exact --on-failure drop --max-attempts unlimited",
-        "binding create exact --on fan --out exact --key a.* --set-header via=fan",
-        r#"binding create large --on fan --out large --filter-policy {"n":[2]} --filter-policy-scope MessageBody"#,
+        "binding create exact --on fan --out exact --key a.* --set-header via=fan --unrouted keep",
+        r#"binding create large --on fan --out large --filter-policy {"n":[2]} --filter-policy-scope MessageBody --unrouted keep"#,
         r#"produce fan {"n":2} --key a.*"#,
     ] {
         broker.run(line).await.ok();
@@ -128,6 +128,7 @@ async fn subscribe(
     let names = [
         ["Attributes.entry.1.key", "Attributes.entry.1.value"],
         ["Attributes.entry.2.key", "Attributes.entry.2.value"],
+        ["Attributes.entry.3.key", "Attributes.entry.3.value"],
     ];
     let mut parameters = vec![
         ("TopicArn", TOPIC_ARN),
@@ -160,7 +161,8 @@ async fn add_pending_notification(broker: &Broker, store: Store) -> Value {
     let retry = json!({"numRetries": 1, "minDelayTarget": seconds, "maxDelayTarget": seconds});
     let policy = json!({"healthyRetryPolicy": retry}).to_string();
     let url = format!("http://u:pw@{}/", receiver.address);
-    let attributes = [FILTER_POLICY, ("DeliveryPolicy", policy.as_str())];
+    let attributes =
+        [FILTER_POLICY, ("DeliveryPolicy", policy.as_str()), ("AllowPrivateEndpoint", "true")];
     let arn = subscribe(broker, "http", &url, &attributes).await;
     let confirmation: Value = serde_json::from_str(&receiver.received(1).await[0].body).unwrap();
     let token = confirmation["Token"].as_str().unwrap();

@@ -48,6 +48,7 @@ const SUBJECTS: &[(&str, &str)] = &[
     ("broker/execution/engine/src/deployments/reset.rs", "module reset"),
     ("broker/execution/engine/src/engine.rs", "clock accept"),
     ("broker/core/catalog/src/planner/topics/placement.rs", "topic create"),
+    ("broker/core/catalog/src/planner/choices/unrouted.rs", "binding create"),
     ("broker/core/catalog/src/planner/validation.rs", "topic alter"),
     ("broker/core/catalog/src/settings.rs", "module deploy"),
     ("broker/core/catalog/src/settings/placement.rs", "module deploy"),

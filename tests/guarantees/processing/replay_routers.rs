@@ -164,7 +164,8 @@ async fn a_token_needs_the_sources_to_start_or_see_a_replay() {
 async fn an_impossible_replay_is_rejected_with_the_reason() {
     let broker = deployed(World::Router, &["0 to a"], &["--on t --out a"]).await;
     broker.run("topic create exchange --route-only").await.ok();
-    broker.deploy("r", World::Router, &guest("scripted").await, "--on exchange --out a").await;
+    let flags = "--on exchange --out a --unrouted keep";
+    broker.deploy("r", World::Router, &guest("scripted").await, flags).await;
     broker.run("queue create q --on t").await.ok();
     broker.run("binding create b --on t --out a").await.ok();
 

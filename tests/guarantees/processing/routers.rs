@@ -46,7 +46,7 @@ async fn a_route_only_topic_stores_only_the_copies_of_its_router() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;
     broker.run("topic create t --route-only").await.ok();
-    broker.deploy("r", World::Router, &component, "--on t --out a").await;
+    broker.deploy("r", World::Router, &component, "--on t --out a --unrouted keep").await;
     broker.running("r").await;
     broker.produce("t", &["0 to a", "1 none", "2 to a"]).await;
     assert_eq!(broker.values("a").await, ["0 to a", "2 to a"]);

@@ -21,7 +21,7 @@ use crate::{Result, Session};
 ///
 /// A binding copies each matching record when it is written to a source topic. The source keeps the
 /// record too, unless it is route-only: such a topic stores nothing, so a record that no binding or
-/// router sends elsewhere is discarded. --unrouted refuse or --alternate prevents that.
+/// router sends elsewhere is discarded. Its bindings must therefore choose --unrouted or --alternate.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
     logmill binding create eu-orders --on orders --out orders.eu --pattern '*.eu.#'")]
@@ -54,7 +54,6 @@ pub(crate) enum Commands {
     /// Resume a paused binding
     #[command(
         mut_arg("name", |arg| arg.help("The binding")),
-        mut_arg("skip_lost", |arg| arg.hide(true)),
         after_help = "Example:\n  logmill binding resume eu-orders"
     )]
     Resume(resume::Args),
@@ -84,12 +83,17 @@ pub(crate) struct Create {
     #[command(flatten)]
     conditions: BindingConditions,
     /// Policy for records that match no binding of their topic: keep them, or refuse the batch. With
-    /// keep, a route-only topic discards them [default: keep]
+    /// keep, a route-only topic discards them, so such a source needs this or --alternate [default:
+    /// as before, at first keep]
     #[arg(long, value_name = "keep|refuse", value_parser = parse_unrouted)]
     unrouted: Option<Unrouted>,
     /// Topic for records that match no binding of their topic; created if missing
     #[arg(long, value_name = "TOPIC", conflicts_with = "unrouted")]
     alternate: Option<TopicName>,
+    /// Dead-letter topic for records for which --where cannot be decided; created if missing
+    /// [default: NAME.dlq]
+    #[arg(long, value_name = "TOPIC")]
+    dlq: Option<TopicName>,
     #[command(flatten)]
     confirm: ConfirmFlag,
 }
@@ -104,7 +108,8 @@ impl Create {
         let patch = DeploymentPatch {
             on: Some(on),
             out: Some(out.into_iter().map(|topic| OutputGrant { alias: None, topic }).collect()),
-            unrouted: Some(self.unrouted.or(alternate).unwrap_or_default()),
+            unrouted: self.unrouted.or(alternate),
+            dlq: self.dlq,
             ..DeploymentPatch::default()
         };
         DeployRequest::binding(name, conditions, patch)
@@ -179,7 +184,7 @@ mod tests {
             let patch = parse::<Create>(line).unwrap().request().patch;
             let conditions = patch.conditions.unwrap();
             assert_eq!(conditions.to_string(), shown, "{line}");
-            assert_eq!(patch.unrouted.unwrap().to_string(), unrouted, "{line}");
+            assert_eq!(patch.unrouted.unwrap_or_default().to_string(), unrouted, "{line}");
         }
         for line in [
             "b --on t",

@@ -27,6 +27,7 @@ use logmill_wire::DeployRequest;
 use crate::egress::access::HttpAccess;
 use crate::egress::{url, webhook_headers};
 use crate::limits::LEASE_MS_RANGE;
+use crate::planner::choices::{require_grace, require_unrouted, resolve_idempotency_keys};
 use crate::{Catalog, Error, Principal, Role};
 use previous::{Content, Previous};
 
@@ -142,7 +143,10 @@ impl ResolvedSettings {
         let active = before.map(|version| &version.settings);
 
         // Start from the active version or from the defaults, and apply the request.
-        let defaults = stream::defaults(name, world, is_stream, active)?;
+        let mut defaults = stream::defaults(name, world, is_stream, active)?;
+        if let Some(active) = active {
+            request.patch.keep_stored_retries(&mut defaults, active);
+        }
         let (mut settings, mut limits) = match active.zip(existing) {
             Some((active, record)) if !request.complete => (active.clone(), record.limits),
             _ => (defaults, ModuleLimits::default()),
@@ -156,25 +160,30 @@ impl ResolvedSettings {
             .patch
             .apply(name, &mut settings, &mut limits)
             .map_err(|error| rejected(error.to_string()))?;
+        let added_start = request.patch.start_in_added_sources(active);
         if existing.is_some()
             && !request.complete
             && let Some(from) = request.patch.from
+            && added_start.is_none()
         {
             return Err(position_is_fixed(name, &settings, from));
         }
         change_config(&mut settings.config, request)?;
+        add_binding_dlq(name, &mut settings, active);
         if request.queue_topic.is_some() {
             read_own_topic(name, &mut settings, catalog)?;
         }
         if request.complete
             && let Some(active) = active
         {
-            settings.inherit_history(active);
+            settings.inherit_history(active, added_start);
         }
         stream::resolve_lanes(&mut settings, request, active, catalog)?;
 
         // Validate the result.
         check(&settings)?;
+        require_grace(&settings, &request.patch, active)?;
+        resolve_idempotency_keys(&mut settings, active)?;
         if let Some(queue) = settings.queue() {
             check_queue(name, queue, catalog, policy_parser)?;
         }
@@ -187,6 +196,8 @@ impl ResolvedSettings {
         // Authorize it.
         principal.authorize_version(&settings, active)?;
         principal.authorize_reads(catalog, &settings)?;
+        // This reveals a setting of the sources, so it follows their authorization.
+        require_unrouted(name, &settings, &request.patch, active, catalog)?;
         let owner = existing.and_then(|record| record.owner.as_ref());
         check_owner(format_args!("{world} {name}"), owner, request.owner.as_ref())?;
         if let Some(consumer) = settings.consumer_mut() {
@@ -252,7 +263,24 @@ impl ResolvedSettings {
     }
 }
 
-/// Returns the error for a deploy that sets the start position `from` of an existing deployment.
+/// Gives a binding with an expression its default dead-letter topic, unless it has one. If the
+/// `active` version lacks that too, it is added only when a record needs it, so that deploying the
+/// same settings again changes nothing.
+fn add_binding_dlq(
+    name: &DeploymentName,
+    settings: &mut DeploymentSpec,
+    active: Option<&DeploymentSpec>,
+) {
+    if active.is_none_or(|active| active.missing_binding_dlq(name).is_none())
+        && let Some(topic) = settings.missing_binding_dlq(name)
+        && let DeploymentKind::Binding { dlq, .. } = &mut settings.kind
+    {
+        *dlq = Some(topic);
+    }
+}
+
+/// Returns the error for a deploy that sets the start position `from` of an existing deployment,
+/// although it applies to none of its sources.
 fn position_is_fixed(
     name: &DeploymentName,
     settings: &DeploymentSpec,
@@ -472,8 +500,7 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks the settings that only a queue has. The topic that its failed records are routed to need
-/// not exist.
+/// Checks the settings that only a queue has.
 fn check_queue(
     name: &DeploymentName,
     queue: &QueueSpec,
@@ -610,6 +637,18 @@ fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<
         return Err(rejected(format!(
             "max attempts must be between 1 and {ATTEMPTS_MAX}, got {max_attempts}"
         )));
+    }
+    match delivery.retry_period_ms() {
+        1.. if is_unlimited => {
+            return Err(rejected(
+                "a queue with unlimited attempts retries forever; remove --retry-for, or set --max-attempts to a number",
+            ));
+        }
+        ms if ms > logmill_model::Backoff::MS_MAX => {
+            let period = format_duration(ms);
+            return Err(rejected(format!("--retry-for must be at most 7d, got {period}")));
+        }
+        _ => {}
     }
     if *max_parked == 0 {
         return Err(rejected("max parked must be at least 1 or `unlimited`, got 0".to_owned()));

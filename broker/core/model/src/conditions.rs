@@ -43,6 +43,17 @@ pub struct RecordConditions {
     pub set_headers: Vec<(String, String)>,
 }
 
+impl RecordConditions {
+    /// Returns whether the conditions match every record, whatever it contains.
+    pub fn matches_all(&self) -> bool {
+        self.key.is_none()
+            && self.pattern.as_deref().is_none_or(|pattern| pattern == "#")
+            && self.headers.is_empty()
+            && self.expression.is_none()
+            && self.filter_policy.is_none()
+    }
+}
+
 /// Summarizes the conditions in one line for users, such as `key eu.#; header region=eu`.
 impl fmt::Display for RecordConditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -47,6 +47,7 @@ async fn deploy(engine: &Engine, request: DeployRequest) -> Result<(), Error> {
 
 async fn bind(engine: &Engine, on: &str, pattern: &str, to: &str, unrouted: Option<Unrouted>) {
     let out = Some(vec![OutputGrant { alias: None, topic: name(to) }]);
+    let unrouted = Some(unrouted.unwrap_or_default());
     let patch = DeploymentPatch { out, unrouted, ..reading(on) };
     let pattern = Some(pattern.to_owned());
     let conditions = RecordConditions { pattern, ..RecordConditions::default() };

@@ -182,8 +182,9 @@ impl Binding {
             out: Some(out.collect()),
             queue: self.queue.clone(),
             subscription: self.subscription.clone().map(|declared| Box::new(declared.into())),
-            unrouted: Some(alternate.or_else(|| self.unrouted.clone()).unwrap_or_default()),
+            unrouted: alternate.or_else(|| self.unrouted.clone()),
             conditions: Some(conditions),
+            dlq: self.dlq.clone(),
             ..DeploymentPatch::default()
         };
         patch.annotated(self.annotations.clone())
@@ -197,6 +198,7 @@ impl Binding {
             on: spec.on.clone(),
             out: spec.out.iter().map(|grant| grant.topic.clone()).collect(),
             conditions: conditions.into(),
+            dlq: spec.dlq().filter(|dlq| **dlq != deployment.name.dead_letter_topic()).cloned(),
             unrouted: deployment.unrouted_key(),
             alternate: deployment.alternate_key(),
             paused: deployment.paused_key(),
@@ -416,10 +418,13 @@ impl ExportedDeployment<'_> {
 impl Declarations {
     /// Declares a module, queue, binding or webhook with the settings that differ from the defaults.
     pub fn add_deployment(&mut self, deployment: ExportedDeployment<'_>) {
+        let keep = self.chosen_keep(deployment.spec);
         match &deployment.spec.kind {
             DeploymentKind::Queue(_) => self.queues.push(Queue::exported(deployment).into()),
             DeploymentKind::Binding { conditions, .. } => {
-                self.bindings.push(Binding::exported(deployment, conditions).into());
+                let mut binding = Binding::exported(deployment, conditions);
+                binding.unrouted = binding.unrouted.or(keep);
+                self.bindings.push(binding.into());
             }
             DeploymentKind::Webhook { target, .. } => {
                 self.webhooks.push(Webhook::exported(deployment, target).into());
@@ -427,8 +432,22 @@ impl Declarations {
             DeploymentKind::Consumer(_)
             | DeploymentKind::Router { .. }
             | DeploymentKind::Filter => {
-                self.modules.push(ModuleDeclaration::exported(deployment).into());
+                let mut module = ModuleDeclaration::exported(deployment);
+                module.deploy.unrouted = module.deploy.unrouted.or(keep);
+                self.modules.push(module.into());
             }
         }
+    }
+
+    /// Returns the policy `keep` if the deployment has it on a declared route-only topic that is no
+    /// AMQP exchange or SNS topic. A broker has no default there, so the file must state it.
+    fn chosen_keep(&self, spec: &DeploymentSpec) -> Option<Unrouted> {
+        let needs_choice = self.topics.iter().any(|topic| {
+            topic.policy.route_only
+                && topic.exchange.is_none()
+                && topic.gateway.is_none()
+                && spec.on.contains(&topic.name)
+        });
+        spec.unrouted().filter(|policy| needs_choice && **policy == Unrouted::Keep).cloned()
     }
 }

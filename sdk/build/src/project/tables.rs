@@ -149,8 +149,8 @@ table! {
         "on_failure" on_failure: Option<FailureAction> = None;
         /// The dead-letter topic. It is created if it is missing. Default: `"NAME.dlq"`.
         "dlq" dlq: Option<TopicName> = None;
-        /// Routes rejected, expired and exhausted records through this topic, instead of a dead-letter topic. They
-        /// are dropped while it does not exist. Default: none.
+        /// Routes rejected, expired and exhausted records through this topic, instead of a dead-letter topic. It is
+        /// created if it is missing. Default: none.
         "route_to" route_to: Option<TopicName> = None;
         /// Routes rejected, expired and exhausted records through this AMQP exchange, such as
         /// `{ name = "failed" }`, instead of a dead-letter topic. With the name `""`, each goes to
@@ -188,10 +188,12 @@ table! {
         /// The conditions under which the binding copies a record, and the headers that it sets on the copy.
         ..conditions: BindingConditions;
         /// The policy for a record that matches no binding of its topic: `"keep"` it, or `"refuse"` its batch.
-        /// Default: `"keep"`.
+        /// A route-only source, which discards it with `"keep"`, needs this key or `alternate`. Default: `"keep"`.
         "unrouted" unrouted: Option<Unrouted> = None;
         /// The topic for records that match no binding of their topic, instead of `unrouted`. Default: none.
         "alternate" alternate: Option<TopicName> = None;
+        /// The dead-letter topic for records for which `where` cannot be decided. Default: `"NAME.dlq"`.
+        "dlq" dlq: Option<TopicName> = None;
         /// `true` pauses the binding, and `false` resumes it. Default: it starts running, and a later pause is kept.
         "paused" paused: Option<bool> = None;
         /// The queue that an AMQP client has bound. Unless a project owns the binding, it is deleted with that
@@ -307,6 +309,9 @@ table! {
         "headers" headers: Vec<(String, Vec<u8>)> as Vec<(String, Binary)> = Vec::new();
         /// The time zone of the schedule, such as `"Europe/Vienna"`. Default: `"UTC"`.
         "timezone" timezone: String = "UTC".to_owned();
+        /// Which of several missed times produce a record after an outage: `"all"`, or only the `"latest"`.
+        /// Default: `"all"`.
+        "missed" missed: Option<logmill_model::MissedRuns> = None;
     }
 }
 
@@ -393,7 +398,7 @@ table! {
         /// The limits on the HTTP requests of a consumer.
         ..http: HttpSettings;
         /// The policy for a record without a route: `"keep"` it, or `"refuse"` its batch. Routers only.
-        /// Default: `"keep"`.
+        /// A route-only source, which discards it with `"keep"`, needs this key or `alternate`. Default: `"keep"`.
         "unrouted" unrouted: Option<Unrouted> = None;
         /// The topic for records without a route and records that the router fails on, instead of `unrouted`.
         /// Routers only. Default: none.

@@ -203,6 +203,7 @@ impl Binding {
             out: Some(self.outputs().map(|topic| OutputGrant { alias: None, topic }).collect()),
             queue: self.queue.clone(),
             subscription: self.subscription.clone(),
+            unrouted: Some(Unrouted::Keep),
             ..DeploymentPatch::default().annotated(self.annotations.clone())
         };
         let request = DeployRequest::binding(self.name.clone(), self.conditions.clone(), patch);

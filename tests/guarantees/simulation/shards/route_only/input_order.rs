@@ -64,6 +64,7 @@ async fn set_up(driver: &Driver, route_only: bool) -> Checked {
             // The deadline is real time, and the machine may be busy.
             deadline_ms: Some(60_000),
             memory_bytes: Some(4 << 20),
+            unrouted: Some(logmill_model::Unrouted::Keep),
             ..DeploymentPatch::default()
         };
         let request = DeployRequest::new(deployment(&format!("route-{to}")), digest);

@@ -72,7 +72,8 @@ pub(crate) struct Flags {
     /// module state, unprocessed records, idempotency keys or open dead letters, or halts a lane.
     #[arg(long)]
     pub(super) yes: bool,
-    /// Policy for unrouted records: keep or refuse. Routers only
+    /// Policy for unrouted records: keep or refuse. A route-only source, which discards them with
+    /// keep, needs this or --alternate. Routers only
     #[arg(long, value_name = "keep|refuse", value_parser = parse_unrouted)]
     unrouted: Option<Unrouted>,
     /// Topic for unrouted records and records that the router fails on; created if missing. Routers

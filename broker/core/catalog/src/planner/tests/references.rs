@@ -48,7 +48,8 @@ fn only_bindings_and_routers_read_a_route_only_topic() {
         let error = |role| {
             format!("topic {name} is route-only and stores no records, so it cannot be {role}")
         };
-        fixture.assert_accepted(&[binding("b").on(name).out(&["t"]), router("r").on(name)]);
+        let router = router("r").on(name).with("unrouted", "keep");
+        fixture.assert_accepted(&[binding("b").on(name).out(&["t"]), router]);
         fixture.assert_rejected(
             DeploymentRejected,
             &[
