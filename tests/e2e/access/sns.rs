@@ -29,7 +29,8 @@ async fn prepare(broker: &Connector) -> (String, String) {
     call(form("CreateTopic", &[("Name", "acme-events")])).await;
     let subscribed = call(subscribe("sqs", &QUEUE.replace("jobs", "target"))).await;
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
-    call(subscribe("http", &receiver.url("/"))).await;
+    let private = "&Attributes.entry.1.key=AllowPrivateEndpoint&Attributes.entry.1.value=true";
+    call(subscribe("http", &receiver.url("/")) + private).await;
     let confirmation: Value = serde_json::from_str(&receiver.received(1).await[0].body).unwrap();
     let token = confirmation["Token"].as_str().unwrap().to_owned();
     (subscribed.element("SubscriptionArn").to_owned(), token)

@@ -309,7 +309,7 @@ fn check_endpoint(
 /// is confirmed at once, and an HTTP subscription is pending.
 ///
 /// If `allow_private` is `None`, a private address is allowed only when an administrator subscribes
-/// a loopback URL through the loopback interface.
+/// a loopback URL through the loopback interface of a [development broker](is_development).
 async fn create(
     cx: &Context<'_>,
     topic: &Topic,
@@ -350,6 +350,7 @@ async fn create(
         endpoint.api_url.clone_from(&cx.client.url);
         endpoint.allow_private = allow_private.unwrap_or_else(|| {
             caller.identity().principal().is_administrator()
+                && is_development(cx)
                 && is_loopback(&cx.client.url)
                 && is_loopback(&without_credentials(&endpoint.address))
         });
@@ -361,6 +362,14 @@ async fn create(
     commands.extend(Box::pin(deploy_webhook(cx, topic, &subscription)).await?);
     cx.apply(commands).await?;
     Ok(subscription)
+}
+
+/// Whether clients without a token are administrators, as with `logmill dev`. On any other broker,
+/// an application may subscribe the URLs of strangers, which must not reach local services.
+fn is_development(cx: &Context<'_>) -> bool {
+    let identity = cx.client.caller.identity();
+    let anyone = identity.peer().anonymous(identity.home());
+    anyone.is_some_and(|anyone| anyone.identity().principal().is_administrator())
 }
 
 /// Returns the topics to create with the binding of `subscription`, if they are missing.
