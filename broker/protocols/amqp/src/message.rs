@@ -216,8 +216,8 @@ pub(crate) struct Rendered<'a> {
     pub(crate) body: &'a [u8],
 }
 
-/// Renders any record as a message. The properties are the published bytes, unless the record has
-/// gained headers, was dead-lettered, or has a key that is not a valid routing key.
+/// Renders any record as a message. The properties are the published bytes, unless the record's
+/// headers have changed, it was dead-lettered, or it has a key that is not a valid routing key.
 /// `delivery_count` is the value for the header `x-delivery-count`, if the message should have one.
 pub(crate) fn render(record: &Record, delivery_count: Option<u32>) -> Rendered<'_> {
     let history = DeathHistory::from_record(record);
@@ -266,6 +266,10 @@ fn render_properties<'a>(
         }
     };
 
+    let published_count = fields.len();
+    retain_current(&mut fields, record);
+    let has_all_fields = fields.len() == published_count;
+
     let mut names: HashSet<&[u8]> = fields.iter().map(|field| field.name).collect();
     let replaced = [delivery_count.map(|_| DELIVERY_COUNT), full_key.map(|_| FULL_KEY)];
     for name in replaced.into_iter().flatten() {
@@ -287,7 +291,8 @@ fn render_properties<'a>(
         });
     let key = full_key.map(|key| (FULL_KEY, properties::text(key)));
     let added: Vec<(&str, AMQPValue)> = key.into_iter().chain(gained).collect();
-    let is_unchanged = added.is_empty() && history.is_none() && delivery_count.is_none();
+    let is_unchanged =
+        has_all_fields && added.is_empty() && history.is_none() && delivery_count.is_none();
     if let Some(bytes) = bytes
         && is_unchanged
     {
@@ -313,6 +318,23 @@ fn render_properties<'a>(
     let mut changed = Properties(properties.0);
     changed.0[HEADERS] = Some(table.as_slice()).filter(|table| !table.is_empty());
     Cow::Owned(changed.encode())
+}
+
+/// Removes the published headers that a module or binding has since changed or removed, which it
+/// does through their [readable](add_readable) form in `record`.
+fn retain_current(fields: &mut Vec<Field<'_>>, record: &Record) {
+    if fields.is_empty() {
+        return;
+    }
+    let current: HashSet<(&[u8], &[u8])> =
+        record.headers.iter().map(|header| (header.name.as_bytes(), &header.value[..])).collect();
+    let mut forms = Vec::new();
+    fields.retain(|field| {
+        forms.clear();
+        add_readable(&mut forms, field);
+        // A second form is only the data type.
+        forms.first().is_none_or(|form| current.contains(&(form.name.as_bytes(), &form.value[..])))
+    });
 }
 
 /// Encodes the published AMQP headers `fields` of a message as a field table, together with those
@@ -408,6 +430,23 @@ mod tests {
         let Rendered { exchange, routing_key, properties, body } = render(&record, None);
         assert_eq!((exchange.as_str(), routing_key.as_str(), body), ("x", "k", b"b".as_slice()));
         assert_eq!(properties.into_owned(), sent);
+    }
+
+    #[test]
+    fn a_header_that_was_changed_or_removed_is_not_delivered_as_it_was_published() {
+        let kept = ("kept", AMQPValue::LongLongInt(7));
+        let text = |name, value| (name, properties::text(value));
+        let sent = encode(&[kept.clone(), text("card", "4242"), text("checked", "yes")]);
+        let mut record = publish(&with(HEADERS, &sent), None).unwrap();
+
+        record.headers.retain(|header| header.name != "card");
+        let expected = encode(&[kept.clone(), text("checked", "yes")]);
+        assert_eq!(render(&record, None).properties.into_owned(), with(HEADERS, &expected));
+
+        record.headers.retain(|header| header.name != "checked");
+        record.headers.push(Header::new("checked", "no"));
+        let expected = encode(&[kept, text("checked", "no")]);
+        assert_eq!(render(&record, None).properties.into_owned(), with(HEADERS, &expected));
     }
 
     #[test]
