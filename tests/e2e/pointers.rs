@@ -55,13 +55,13 @@ async fn a_pointer_without_any_match_is_rejected_before_producing() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let file = example("data/github-webhooks.jsonl");
-    for (flag, pointer) in [
-        ("--key-from", "/repository"),
-        ("--header-from", "event=/evnt"),
-        ("--idempotency-key-from", "/id"),
+    for (flag, pointer, message) in [
+        ("--key-from", "/repository", "none of the first 329 lines has /"),
+        ("--header-from", "event=/evnt", "none of the first 329 lines has /"),
+        ("--idempotency-key-from", "/id", "line 1 has no idempotency key at /"),
     ] {
         let args = ["produce", "t", "--file", file.to_str().unwrap(), flag, pointer];
-        let result = broker.logmill(&args).await.rejected(1, "none of the first 329 lines has /");
+        let result = broker.logmill(&args).await.rejected(1, message);
         assert!(result.stderr.contains(pointer.trim_start_matches("event=")), "{result}");
     }
     assert_eq!(count(&broker, "t").await, 0);

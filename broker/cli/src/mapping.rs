@@ -75,6 +75,10 @@ pub(crate) enum BadLine {
     /// would delete its key from a compacted topic.
     #[error("has no value at {0}; correct the pointer, or write null there for a tombstone")]
     NoValue(Pointer),
+    /// The pointer to the idempotency key has no match. This is an error, because producing the file
+    /// again would store the record twice.
+    #[error("has no idempotency key at {0}; correct the pointer, or write null there for none")]
+    NoIdempotencyKey(Pointer),
 }
 
 /// Formats the error of parsing a single line of JSON, without the line number, which is always 1.
@@ -98,12 +102,12 @@ impl Mapping {
 
     /// Whether a pointer selects a part of the line, which must then be JSON.
     fn has_pointers(&self) -> bool {
-        self.value.is_some() || self.has_optional_pointers()
+        self.value.is_some() || self.idempotency_key.is_some() || self.has_optional_pointers()
     }
 
     /// Whether a pointer selects an optional part: the key or a header.
     pub(crate) fn has_optional_pointers(&self) -> bool {
-        self.key.is_some() || self.idempotency_key.is_some() || !self.headers.is_empty()
+        self.key.is_some() || !self.headers.is_empty()
     }
 
     /// Whether each line must be JSON.
@@ -166,7 +170,11 @@ impl Mapping {
             headers.extend(find(pointer)?.map(|value| Header::new(name, value)));
         }
         if let Some(pointer) = &self.idempotency_key {
-            headers.extend(find(pointer)?.map(|key| Header::new(Idempotency::HEADER, key)));
+            match pointer.bytes(document)? {
+                Some(key) => headers.push(Header::new(Idempotency::HEADER, key)),
+                None if pointer.range(document)?.is_some() => {}
+                None => return Err(BadLine::NoIdempotencyKey(pointer.clone())),
+            }
         }
         misses.add_line(&missed);
         Ok(Record { key, value, headers, ..Record::default() })
@@ -233,14 +241,14 @@ mod tests {
 
     #[test]
     fn a_key_or_header_that_is_not_found_is_absent_and_counted() {
-        let line = br#"{"event":null,"payload":{"id":1}}"#;
+        let line = br#"{"event":null,"delivery":null,"payload":{"id":1}}"#;
         let mut misses = PointerMisses::default();
         let record = webhooks().record(line, &mut misses).unwrap().unwrap();
         assert_eq!(record.key, None);
         assert_eq!(record.value, Some(r#"{"id":1}"#.into()));
         assert_eq!(record.headers, vec![Header::new("from", "test")]);
         // An explicit null is a match.
-        assert_eq!(misses.never_found(), ["/payload/repository/full_name", "/delivery"]);
+        assert_eq!(misses.never_found(), ["/payload/repository/full_name"]);
     }
 
     #[test]

@@ -65,7 +65,8 @@ pub(crate) struct Args {
     /// Read the records as repairs have corrected them
     ///
     /// Replaced records have their new content, retracted ones are left out, and added ones come
-    /// where they would have been written, with an ID in place of an offset. --where and --filter
+    /// where they would have been written. An added record has no offset, so it is shown as
+    /// PARTITION@added; in JSON, `offset` has the ID of its correction. --where and --filter
     /// apply to the corrected records. To follow further corrections, read TOPIC.corrections.
     #[arg(long, conflicts_with_all = ["follow", "group"])]
     corrected: bool,
@@ -80,8 +81,9 @@ pub(crate) struct Args {
     filter: Option<DeploymentName>,
     /// Print only records for which this expression is true, e.g. 'value.amount > 100 && key != "test"'
     ///
-    /// The CEL expression can use key, headers, value (as JSON) and topic. A record on which it fails,
-    /// such as one that is not JSON or lacks a field, is omitted and counted in a warning on stderr.
+    /// The CEL expression can use key, headers, value (as JSON) and topic. A missing field does not
+    /// match. A record for which it cannot be decided, such as one that is not JSON, is omitted and
+    /// counted in a warning on stderr.
     #[arg(long = "where", value_name = "CEL", conflicts_with = "filter")]
     expression: Option<String>,
 }
@@ -386,7 +388,11 @@ fn show(output: &mut Output, topic: &TopicName, consumed: &ConsumedRecord) -> Re
         return output.json(&PositionedRecord::new(topic.as_str(), consumed));
     }
     let ConsumedRecord { partition, offset, record, .. } = consumed;
-    output.text(format_args!("{partition}@{offset}  {}", record_text::format_record(record)))
+    let record = record_text::format_record(record);
+    if logmill_model::Correction::is_added_id(*offset) {
+        return output.text(format_args!("{partition}@added  {record}"));
+    }
+    output.text(format_args!("{partition}@{offset}  {record}"))
 }
 
 #[cfg(test)]

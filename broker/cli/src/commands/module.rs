@@ -6,7 +6,7 @@ pub(crate) mod deploy;
 pub(crate) mod new;
 mod reset;
 pub(crate) mod state;
-mod test;
+pub(crate) mod test;
 mod versions;
 
 use std::path::{Path, PathBuf};
@@ -61,7 +61,7 @@ pub(crate) enum Commands {
     /// accept the loss with `logmill inspect repair`.
     #[command(after_help = "Example:\n  logmill module resume triage\n  \
         logmill module resume triage --skip-lost")]
-    Resume(resume::Args),
+    Resume(resume::ModuleArgs),
     /// Show a module's log
     ///
     /// The broker keeps only the newest lines, and none across a restart.
@@ -156,7 +156,7 @@ impl Commands {
             }
             Self::Describe { name } => deployment::show(session, name, None).await,
             Self::Pause { name } => deployment::pause(session, name, None).await,
-            Self::Resume(args) => args.run(session, None).await,
+            Self::Resume(args) => args.run(session).await,
             Self::Logs(args) => args.run(session).await,
             Self::AdvanceWatermark(args) => args.run(session).await,
             Self::Reset(args) => args.run(session).await,

@@ -26,9 +26,9 @@ pub(crate) use sending::{Sent, send_all};
 /// Produce a record, or the lines, CSV rows or JSON values of a file
 ///
 /// Returns when all records are durable. JSON pointers select parts of a line: a string yields its
-/// text, null is absent, and anything else yields its exact source bytes. A missing value is an
-/// error. Lines without the key or a header are counted; if the first 1000 lines all lack one,
-/// nothing is produced. A binary file, such as Parquet or gzip, is rejected.
+/// text, null is absent, and anything else yields its exact source bytes. A missing value or
+/// idempotency key is an error. Lines without the key or a header are counted; if the first 1000
+/// lines all lack one, nothing is produced. A binary file, such as Parquet or gzip, is rejected.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill produce orders '{\"total\":12}' --key customer-7\n  \
     logmill produce github.events --file webhooks.jsonl --value-from /payload --header-from event=/event\n  \
@@ -53,7 +53,7 @@ pub(crate) struct Args {
     /// Partition to produce to, regardless of the key
     #[arg(long, value_name = "P")]
     partition: Option<u32>,
-    /// Value of the header idempotency-key
+    /// Value of the header idempotency-key; the topic stores a repeated record only once
     #[arg(
         long,
         value_name = "K",

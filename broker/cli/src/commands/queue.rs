@@ -62,7 +62,6 @@ pub(crate) enum Commands {
     /// Resume a paused queue
     #[command(
         mut_arg("name", |arg| arg.help("The queue")),
-        mut_arg("skip_lost", |arg| arg.hide(true)),
         after_help = "Example:\n  logmill queue resume mails"
     )]
     Resume(resume::Args),
@@ -165,7 +164,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "TOPIC")]
     dlq: Option<TopicName>,
     /// Route rejected, expired and exhausted records through this topic, instead of a dead-letter
-    /// topic; they are dropped while it does not exist
+    /// topic; it is created if it is missing
     #[arg(long, value_name = "TOPIC", conflicts_with = "dlq")]
     route_to: Option<TopicName>,
     /// Replace the key of the records that --route-to routes

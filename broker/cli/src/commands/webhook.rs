@@ -50,7 +50,6 @@ pub(crate) enum Commands {
     /// Resume a paused webhook
     #[command(
         mut_arg("name", |arg| arg.help("The webhook")),
-        mut_arg("skip_lost", |arg| arg.hide(true)),
         after_help = "Example:\n  logmill webhook resume billing"
     )]
     Resume(resume::Args),

@@ -10,11 +10,18 @@ use serde::Serialize;
 use crate::{Output, Result, Session};
 
 // The arguments of `resume` for modules, queues, webhooks and bindings, which each have their own
-// help. Only a module has lost lanes, so the others hide `--skip-lost`.
+// help.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The deployment
     name: DeploymentName,
+}
+
+// The arguments of `module resume`. Only the lanes of a module halt when they are lost.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ModuleArgs {
+    #[command(flatten)]
+    deployment: Args,
     /// Resume lost lanes at the first available record; skipped source records count as lost
     #[arg(long)]
     skip_lost: bool,
@@ -43,13 +50,28 @@ struct CorruptLane {
     why: String,
 }
 
+impl ModuleArgs {
+    /// Resumes the deployment, which may be of any kind.
+    pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
+        self.deployment.resume(session, None, self.skip_lost).await
+    }
+}
+
 impl Args {
     /// Resumes the deployment. With a `world`, fails unless it is of that kind.
     pub(crate) async fn run(self, session: &mut Session, world: Option<World>) -> Result<()> {
+        self.resume(session, world, false).await
+    }
+
+    async fn resume(
+        self,
+        session: &mut Session,
+        world: Option<World>,
+        skip_lost: bool,
+    ) -> Result<()> {
         let admin = session.admin().await?;
         super::require(&admin, &self.name, world).await?;
-        let resume =
-            ops::ModuleResume { name: self.name.clone(), skip_lost: self.skip_lost, owner: None };
+        let resume = ops::ModuleResume { name: self.name.clone(), skip_lost, owner: None };
         let skipped = admin.call(resume).await?.unwrap_or_default();
 
         let mut lost = Vec::new();
