@@ -14,6 +14,14 @@ use crate::PROGRAM;
 
 const GROUP_AUTHORIZATION_FAILED: i16 = 30;
 
+/// Starts a broker with one topic that has these records.
+async fn start_with(topic: &str, values: &[&str]) -> Broker {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic(topic, 1).await;
+    broker.produce(topic, values).await;
+    broker
+}
+
 /// Starts a broker in which `orders` feeds `invoices` and `refunds`, and `invoices` feeds `archive`.
 /// All but `refunds` have the key `ada`.
 async fn start_pipeline() -> Broker {
@@ -97,8 +105,7 @@ async fn the_preview_of_an_erasure_counts_pending_timers_apart_from_entries() {
 
 #[tokio::test]
 async fn the_token_of_the_environment_is_never_replaced_by_that_of_a_connection_file() {
-    let broker = Broker::start(PROGRAM).await;
-    broker.produce("orders", &["kept"]).await;
+    let broker = start_with("orders", &["kept"]).await;
     let reader = broker.with_token("reader", "--allow consume --topic orders").await;
     let file = broker.connection().path.as_str();
     let project = tempfile::tempdir().unwrap();
@@ -121,8 +128,7 @@ async fn the_token_of_the_environment_is_never_replaced_by_that_of_a_connection_
 
 #[tokio::test]
 async fn a_token_gets_all_topics_only_on_request() {
-    let broker = Broker::start(PROGRAM).await;
-    broker.produce("salaries", &["secret"]).await;
+    let broker = start_with("salaries", &["secret"]).await;
     let shop = broker.with_token("shop", "--allow consume --topic orders").await;
     for line in [
         "token create other --allow consume",
@@ -170,8 +176,7 @@ async fn commit_in_transaction(kafka: &mut Connection, id: &str, group: &str, of
 
 #[tokio::test]
 async fn a_reader_cannot_reset_or_delete_the_group_of_another_team() {
-    let broker = Broker::start(PROGRAM).await;
-    broker.produce("orders", &["first"]).await;
+    let broker = start_with("orders", &["first"]).await;
     let billing = broker.with_token("billing", "--allow consume --topic orders").await;
     let reader =
         broker.with_token("reader", "--allow consume --allow produce --topic orders").await;
@@ -205,8 +210,7 @@ async fn a_reader_cannot_reset_or_delete_the_group_of_another_team() {
 
 #[tokio::test]
 async fn a_grant_for_the_group_or_deploy_on_all_its_topics_allows_a_reset() {
-    let broker = Broker::start(PROGRAM).await;
-    broker.produce("orders", &["first"]).await;
+    let broker = start_with("orders", &["first"]).await;
     assert_eq!(consume(&broker, "bills").await.len(), 1);
     let reset = "group reset bills --topic orders --to earliest --yes";
     for (name, flags) in [
@@ -234,8 +238,7 @@ async fn a_grant_for_the_group_or_deploy_on_all_its_topics_allows_a_reset() {
 
 #[tokio::test]
 async fn a_consumer_that_chooses_its_partitions_keeps_its_group_across_a_reset_and_a_restart() {
-    let broker = Broker::start(PROGRAM).await;
-    broker.produce("orders", &["first", "second"]).await;
+    let broker = start_with("orders", &["first", "second"]).await;
     let flags = "--allow consume --allow produce --topic orders";
     let mut kafka = Connection::authenticated(&broker.with_token("app", flags).await, "app").await;
     assert_eq!(commit(&mut kafka, "plain", 1).await, 0);
