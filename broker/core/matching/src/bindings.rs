@@ -8,6 +8,10 @@
 //! A *route-only* topic stores nothing, and only passes records to its bindings. A record that no
 //! binding of a topic matches is *unrouted*, and may go to an *alternate* topic instead.
 //!
+//! If the conditions of a binding cannot be decided for a record, its dead-letter topic gets the
+//! record in place of its destinations. That dead letter is routed like a record of its own. Each
+//! binding makes at most one for a record, so these cycles terminate too.
+//!
 //! A *subscription* is a binding that stands for one subscriber of a fan-out topic. It is
 //! independent of the other bindings: it makes a copy of its own, also at most once. If its
 //! conditions need too much work for a record, the copy goes to its dead-letter queue. Without one,
@@ -23,14 +27,14 @@ use std::sync::Arc;
 
 use logmill_model::limits::HOPS_MAX;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Idempotency, RecordConditions, RecordRef, SubscriptionState,
-    Timestamp, TopicName, Unrouted,
+    DeadLetter, DeploymentName, DeploymentSpec, FailureReason, Idempotency, Record,
+    RecordConditions, RecordRef, RecordSource, SubscriptionState, Timestamp, TopicName, Unrouted,
 };
 use tokio::sync::Semaphore;
 
 use super::constant_headers::ConstantHeaders;
 use super::key_index::KeySlot;
-use super::{FailureCounter, InvalidBinding, MatchInput, Matcher};
+use super::{FailureCounter, InvalidBinding, MatchInput, Matcher, Undecidable};
 use crate::limits::{BATCHES_MAX, ROUTE_DEPTH_MAX};
 
 pub use topic::TopicBindings;
@@ -46,6 +50,8 @@ pub struct Binding {
     headers: ConstantHeaders,
     /// The destinations.
     to: Vec<TopicName>,
+    /// The topic for the records for which the conditions cannot be decided.
+    dlq: Option<TopicName>,
     /// Whether the binding is a subscription of a queue. Only the first of its destinations whose
     /// queue accepts a record then gets a copy.
     needs_queue: bool,
@@ -76,6 +82,11 @@ impl Binding {
         if let Some(same) = settings.outputs().find(|topic| settings.on.contains(topic)) {
             return Err(InvalidBinding::Loop(same.clone()));
         }
+        if let Some(same) =
+            settings.sources_and_outputs().find(|used| Some(*used) == settings.dlq())
+        {
+            return Err(InvalidBinding::DeadLetterTopic(same.clone()));
+        }
 
         let subscription = settings.subscription();
         let subscriber = subscription.map(|found| &found.subscriber);
@@ -92,6 +103,7 @@ impl Binding {
             headers: ConstantHeaders::new(&conditions.set_headers)?
                 .with_subscriber(&settings.on, subscriber_text.as_deref())?,
             to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
+            dlq: settings.dlq().cloned(),
             needs_queue: settings.needs_queue(),
             queues: settings.outputs().cloned().zip(queues.cloned()).collect(),
             is_subscription: subscriber.is_some(),
@@ -211,9 +223,45 @@ struct Step<'a> {
     /// The name of the binding or exchange that sends the record there.
     name: &'a DeploymentName,
     to: &'a TopicName,
-    /// The binding that has matched the record; `None` if the topic is an alternate for unrouted
-    /// records.
-    matched: Option<&'a Binding>,
+    why: Why<'a>,
+}
+
+/// Why a record is sent to a topic.
+enum Why<'a> {
+    /// This binding matches the record.
+    Matched(&'a Binding),
+    /// The topic is an alternate, and no binding matches the record.
+    Unrouted,
+    /// The topic is the dead-letter topic of a binding that cannot decide the record.
+    Undecidable(Undecidable),
+}
+
+/// A binding that cannot decide a record, and so makes a dead letter of it.
+#[derive(Debug)]
+pub struct Undecided<'a> {
+    pub binding: &'a DeploymentName,
+    /// The index in [`Destinations::found`] of the topic in which the binding got the record.
+    pub source: usize,
+    pub cause: Undecidable,
+}
+
+impl Undecided<'_> {
+    /// Returns as much of the dead letter's provenance as follows from the routes alone. `topic` is
+    /// the one in which the binding got the record.
+    pub fn provenance(&self, topic: &TopicName) -> DeadLetter {
+        let offset = RecordSource::NO_OFFSET;
+        let source = RecordSource { topic: topic.to_string(), partition: 0, offset };
+        let cause = self.cause.to_string();
+        DeadLetter::new(FailureReason::Undecidable, &cause, source, self.binding.as_str(), 0, None)
+    }
+}
+
+/// The dead letter of a binding that is being redriven.
+#[derive(Clone, Copy)]
+pub struct Redriven<'a> {
+    pub binding: &'a DeploymentName,
+    /// The topics that got the record on other paths when it was written.
+    pub copied_to: &'a [TopicName],
 }
 
 /// Why a record cannot get all the copies that it should.
@@ -300,6 +348,8 @@ pub struct Destination<'a> {
     pub headers: ConstantHeaders,
     /// The index in [`Destinations::found`] of each destination whose bindings lead to this one.
     pub from: Vec<usize>,
+    /// If the topic gets a dead letter or a copy of one, its index in [`Destinations::undecided`].
+    pub dead_letter: Option<usize>,
 }
 
 /// All topics that a record reaches, and what has prevented further copies.
@@ -307,11 +357,13 @@ pub struct Destination<'a> {
 pub struct Destinations<'a> {
     /// The destinations, by ascending distance from the record's own topic, which is the first.
     pub found: Vec<Destination<'a>>,
+    /// The bindings that make a dead letter of the record.
+    pub undecided: Vec<Undecided<'a>>,
     pub failures: RouteFailures,
 }
 
-/// The failures in routing one record. Only the first of each kind is kept, but all subscriptions
-/// whose queues do not accept the record. A failure does not keep the other bindings from being
+/// The failures in routing one record. Only the first of each kind is kept, except in the
+/// lists. A failure does not keep the other bindings from being
 /// evaluated.
 #[derive(Debug, Default)]
 pub struct RouteFailures {
@@ -323,6 +375,8 @@ pub struct RouteFailures {
     /// The conditions of a subscription needed too much work, so its dead-letter queue gets the
     /// copy.
     pub subscriber: Option<NoRoute>,
+    /// Each binding that cannot decide the record, and has no dead-letter topic.
+    pub without_dlq: Vec<DeploymentName>,
     /// Each subscription that matches the record, but whose own queue does not accept it, with the
     /// reason.
     pub undelivered: Vec<(DeploymentName, NoQueue)>,
@@ -371,13 +425,13 @@ fn key_in_queue(
 fn headers_for(
     routes: &dyn Routes,
     before: &ConstantHeaders,
-    binding: Option<&Binding>,
+    binding: &Binding,
     to: &TopicName,
     record: RecordRef<'_>,
 ) -> ConstantHeaders {
-    let Some(binding) = binding.filter(|binding| !binding.headers.is_empty()) else {
+    if binding.headers.is_empty() {
         return before.clone();
-    };
+    }
     let headers = before.followed_by(&binding.headers);
     if !binding.is_subscription {
         return headers;
@@ -443,10 +497,43 @@ pub fn destinations_until<'a>(
     input: &MatchInput<'_>,
     is_last: &dyn Fn(&TopicName) -> bool,
 ) -> Destinations<'a> {
-    // The index in `found` of each destination, by its topic, and by its subscription if it has a
-    // copy of its own.
-    let mut known: HashMap<(&TopicName, Option<&DeploymentName>), usize> =
-        HashMap::from([((source, None), 0)]);
+    search(routes, source, input, is_last, None)
+}
+
+/// Like [`destinations_until`], for the record of a dead letter that failed in `source`. There, only
+/// the dead letter's own binding copies it, or an alternate gets it if no binding matches.
+pub fn redrive_destinations<'a>(
+    routes: &'a dyn Routes,
+    source: &'a TopicName,
+    input: &MatchInput<'_>,
+    is_last: &dyn Fn(&TopicName) -> bool,
+    redriven: Redriven<'_>,
+) -> Destinations<'a> {
+    search(routes, source, input, is_last, Some(redriven))
+}
+
+/// What makes two copies of a record the same one: their topic, the subscription that has a copy of
+/// its own, and the binding whose dead letter they are.
+type CopyIdentity<'a> = (&'a TopicName, Option<&'a DeploymentName>, Option<&'a DeploymentName>);
+
+impl Redriven<'_> {
+    /// Whether a redrive omits the copy of a `step`, which is a first one if it leaves the source.
+    fn omits(self, step: &Step<'_>, is_first: bool, identity: CopyIdentity<'_>) -> bool {
+        let is_of_other = step.name != self.binding && !matches!(step.why, Why::Unrouted);
+        (is_first && is_of_other)
+            || matches!(identity, (to, None, None) if self.copied_to.contains(to))
+    }
+}
+
+fn search<'a>(
+    routes: &'a dyn Routes,
+    source: &'a TopicName,
+    input: &MatchInput<'_>,
+    is_last: &dyn Fn(&TopicName) -> bool,
+    redriven: Option<Redriven<'_>>,
+) -> Destinations<'a> {
+    // The index in `found` of each destination.
+    let mut known: HashMap<CopyIdentity<'a>, usize> = HashMap::from([((source, None, None), 0)]);
     let own = Destination {
         topic: source,
         depth: 0,
@@ -454,13 +541,15 @@ pub fn destinations_until<'a>(
         binding: None,
         headers: ConstantHeaders::default(),
         from: Vec::new(),
+        dead_letter: None,
     };
     let mut found = vec![own];
+    let mut undecided: Vec<Undecided<'a>> = Vec::new();
     let mut failures = RouteFailures::default();
 
     // This is a breadth-first search, in which `found` is also the queue.
     let mut next = 0_usize;
-    while let Some(&Destination { topic, depth, hops, .. }) = found.get(next) {
+    while let Some(&Destination { topic, depth, hops, dead_letter, .. }) = found.get(next) {
         if next > 0 && routes.bindings(topic).is_some() && is_last(topic) {
             next += 1;
             continue;
@@ -478,45 +567,75 @@ pub fn destinations_until<'a>(
             None => next_topics(routes, topic, input, &mut failures),
         };
 
-        for Step { name, to, matched } in steps {
-            let is_own = to != source && matched.is_some_and(|binding| binding.is_subscription);
-            let identity = (to, is_own.then_some(name));
+        for step in steps {
+            let Step { name, to, .. } = step;
+            let dead_letter_of = dead_letter.map(|at| undecided[at].binding);
+            let identity = match step.why {
+                Why::Undecidable(_) => (to, None, Some(name)),
+                Why::Matched(binding) if binding.is_subscription && to != source => {
+                    (to, Some(name), dead_letter_of)
+                }
+                Why::Matched(_) | Why::Unrouted => (to, None, dead_letter_of),
+            };
+            if redriven.is_some_and(|redriven| redriven.omits(&step, next == 0, identity)) {
+                continue;
+            }
             if let Some(at) = known.get(&identity).copied() {
                 found[at].from.push(next);
                 continue;
             }
 
-            let headers = headers_for(routes, &found[next].headers, matched, to, input.record);
-            let hops = hops + u8::from(!routes.is_route_only(to));
-            if !headers.fit(input.record) {
-                let detail = format!(
-                    "with the headers that are set, its copy for {to} exceeds the limits of a record"
-                );
-                failures.missing_copy.get_or_insert_with(|| no_route(name, "output-limit", detail));
-            } else if hops > HOPS_MAX {
-                let detail = format!("routing to {to} exceeds the limit of {HOPS_MAX} hops");
-                failures.missing_copy.get_or_insert_with(|| no_route(name, "hops", detail));
-            } else if depth == ROUTE_DEPTH_MAX {
-                let detail = format!(
-                    "routing to {to} exceeds the limit of {ROUTE_DEPTH_MAX} bindings in a row"
-                );
-                failures.missing_copy.get_or_insert_with(|| no_route(name, "hops", detail));
-            } else {
-                known.insert(identity, found.len());
-                let binding = Some(name);
-                found.push(Destination {
-                    topic: to,
-                    depth: depth + 1,
-                    hops,
-                    binding,
-                    headers,
-                    from: vec![next],
-                });
+            let before = &found[next].headers;
+            let (headers, failed) = match step.why {
+                Why::Matched(binding) => {
+                    (headers_for(routes, before, binding, to, input.record), None)
+                }
+                Why::Unrouted => (before.clone(), None),
+                Why::Undecidable(cause) => {
+                    let failed = Undecided { binding: name, source: next, cause };
+                    let provenance = failed.provenance(topic).attach_to(&Record::default());
+                    (before.with_provenance(&provenance), Some(failed))
+                }
+            };
+            let copy = Destination {
+                topic: to,
+                depth: depth + 1,
+                hops: hops + u8::from(!routes.is_route_only(to)),
+                binding: Some(name),
+                headers,
+                from: vec![next],
+                dead_letter: if failed.is_some() { Some(undecided.len()) } else { dead_letter },
+            };
+            if let Some((reason, detail)) = exceeded_limit(&copy, input.record) {
+                failures.missing_copy.get_or_insert_with(|| no_route(name, reason, detail));
+                continue;
             }
+            known.insert(identity, found.len());
+            found.push(copy);
+            undecided.extend(failed);
         }
         next += 1;
     }
-    Destinations { found, failures }
+    Destinations { found, undecided, failures }
+}
+
+/// Returns the kind and the description of a limit that a `copy` of `record` exceeds, if any.
+fn exceeded_limit(copy: &Destination<'_>, record: RecordRef<'_>) -> Option<(&'static str, String)> {
+    let to = copy.topic;
+    if !copy.headers.fit(record) {
+        let detail = format!(
+            "with the headers that are set, its copy for {to} exceeds the limits of a record"
+        );
+        Some(("output-limit", detail))
+    } else if copy.hops > HOPS_MAX {
+        Some(("hops", format!("routing to {to} exceeds the limit of {HOPS_MAX} hops")))
+    } else if copy.depth > ROUTE_DEPTH_MAX {
+        let detail =
+            format!("routing to {to} exceeds the limit of {ROUTE_DEPTH_MAX} bindings in a row");
+        Some(("hops", detail))
+    } else {
+        None
+    }
 }
 
 /// Returns the topics that the bindings of `topic` send a record to, or its alternates if no
@@ -531,10 +650,14 @@ fn next_topics<'a>(
     let Some(bindings) = routes.bindings(topic) else { return next };
     for (name, binding) in bindings.candidates(input) {
         let binding: &'a Binding = binding;
-        let matched = binding.matcher.matches(topic.as_str(), input);
-        if matches!(matched, Ok(false)) {
-            continue;
-        }
+        let matched = match (binding.matcher.matches(topic.as_str(), input), &binding.dlq) {
+            (Ok(false), _) => continue,
+            (Err(cause), Some(to)) => {
+                next.push(Step { name, to, why: Why::Undecidable(cause) });
+                continue;
+            }
+            (matched, _) => matched,
+        };
 
         let mut targets = binding.to.as_slice();
         if binding.needs_queue {
@@ -551,6 +674,7 @@ fn next_topics<'a>(
         let targets = match matched {
             Ok(_) => targets,
             Err(why) => {
+                failures.without_dlq.push(name.clone());
                 let dead_letters = if binding.is_subscription && binding.needs_queue {
                     first_with_queue(routes, binding, &binding.to[1..], input)
                 } else {
@@ -561,11 +685,11 @@ fn next_topics<'a>(
                 } else {
                     &mut failures.subscriber
                 };
-                first.get_or_insert_with(|| no_route(name, "deadline", why.to_string()));
+                first.get_or_insert_with(|| without_dead_letter(name, &why));
                 dead_letters
             }
         };
-        next.extend(targets.iter().map(|to| Step { name, to, matched: Some(binding) }));
+        next.extend(targets.iter().map(|to| Step { name, to, why: Why::Matched(binding) }));
     }
     if !next.is_empty() {
         return next;
@@ -574,7 +698,7 @@ fn next_topics<'a>(
     for (name, binding) in bindings.with_unrouted_policy() {
         match &binding.unrouted {
             Unrouted::Keep => {}
-            Unrouted::Alternate(to) => next.push(Step { name, to, matched: None }),
+            Unrouted::Alternate(to) => next.push(Step { name, to, why: Why::Unrouted }),
             Unrouted::Refuse => {
                 let detail = format!("no binding of topic {topic} matches it");
                 failures.rejection.get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, detail));
@@ -582,7 +706,7 @@ fn next_topics<'a>(
         }
     }
     match routes.alternate_exchange(topic) {
-        Some((name, Ok(to))) => next.push(Step { name, to, matched: None }),
+        Some((name, Ok(to))) => next.push(Step { name, to, why: Why::Unrouted }),
         Some((name, Err(why))) if next.is_empty() => {
             failures
                 .missing_copy
@@ -591,6 +715,19 @@ fn next_topics<'a>(
         _ => {}
     }
     next
+}
+
+/// Returns the failure of a binding that cannot decide a record, and has no dead-letter topic.
+fn without_dead_letter(binding: &DeploymentName, cause: &Undecidable) -> NoRoute {
+    match cause {
+        Undecidable::Mismatch(_) => {
+            let detail = format!("{cause}; give the binding a dead-letter topic with --dlq");
+            no_route(binding, FailureReason::Undecidable.as_str(), detail)
+        }
+        Undecidable::TooCostly(_) | Undecidable::FilterPolicy => {
+            no_route(binding, "deadline", cause.to_string())
+        }
+    }
 }
 
 fn no_route(binding: &DeploymentName, reason: &'static str, detail: String) -> NoRoute {
@@ -618,6 +755,7 @@ mod tests {
             let conditions = RecordConditions { pattern, ..Default::default() };
             let binding = Binding {
                 slot: Some(KeySlot::new(&conditions)),
+                dlq: None,
                 needs_queue: false,
                 queues: HashMap::new(),
                 is_subscription: false,

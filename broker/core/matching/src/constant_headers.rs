@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use logmill_model::limits::{METADATA_BYTES_MAX, PRODUCED_HEADERS_MAX};
 use logmill_model::{
-    BatchBuilder, Header, HeaderRole, Idempotency, PlainBatch, RECORD_OVERHEAD_BYTES, Record,
-    RecordBatch, RecordRef, TopicName,
+    BatchBuilder, DeadLetter, Header, HeaderRole, Idempotency, PlainBatch, RECORD_OVERHEAD_BYTES,
+    Record, RecordBatch, RecordRef, TopicName,
 };
 
 /// The maximum number of headers that one binding may set.
@@ -37,12 +37,15 @@ pub enum InvalidHeaders {
     Subscriber,
 }
 
-/// The headers that a binding, or a chain of bindings, sets on a copy. No name occurs twice.
+/// The headers that a binding, or a chain of bindings, sets on a copy. No name occurs twice. They
+/// include the provenance of a dead letter if a binding of the chain could not decide the record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConstantHeaders {
     headers: Vec<Header>,
     /// The encoded size of the headers, in bytes.
     bytes: usize,
+    /// Whether the headers include a provenance, which replaces all of a record's earlier one.
+    has_provenance: bool,
 }
 
 impl ConstantHeaders {
@@ -113,7 +116,17 @@ impl ConstantHeaders {
     /// [`to_record`](Self::to_record).
     pub fn from_record(record: Record) -> Self {
         let bytes = BatchBuilder::encoded_bytes(&record) - RECORD_OVERHEAD_BYTES;
-        Self { headers: record.headers, bytes }
+        let has_provenance = record.headers.iter().any(DeadLetter::is_provenance);
+        Self { headers: record.headers, bytes, has_provenance }
+    }
+
+    /// Returns these headers with the provenance of `dead_letter`, in place of any other.
+    #[must_use]
+    pub fn with_provenance(&self, dead_letter: &Record) -> Self {
+        let mut headers = DeadLetter::original(&self.to_record()).headers;
+        let provenance = dead_letter.headers.iter();
+        headers.extend(provenance.filter(|header| DeadLetter::is_provenance(header)).cloned());
+        Self::from_record(Record { headers, ..Record::default() })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -132,16 +145,22 @@ impl ConstantHeaders {
     }
 
     /// Whether `record` with these headers stays within the limits of a produced record, even if
-    /// they replace none of its own.
+    /// they replace none of its own. A provenance always fits, since room is reserved for it.
     pub(super) fn fit(&self, record: RecordRef<'_>) -> bool {
+        if self.has_provenance {
+            return Self::from_record(DeadLetter::original(&self.to_record())).fit(record);
+        }
         let bytes = record.encoded().len() - record.value.map_or(0, <[u8]>::len);
         self.is_empty()
             || (bytes + self.bytes <= METADATA_BYTES_MAX
                 && record.headers().count() + self.headers.len() <= PRODUCED_HEADERS_MAX)
     }
 
-    /// Returns `record` without each header that has the same name as one of these.
+    /// Returns `record` without each header that one of these replaces.
     pub fn removed_from(&self, mut record: Record) -> Record {
+        if self.has_provenance {
+            record = DeadLetter::original(&record);
+        }
         record.headers.retain(|header| {
             // An attribute with the name of the idempotency key is not that key.
             (header.name == Idempotency::HEADER && !header.is_control(Idempotency::HEADER))

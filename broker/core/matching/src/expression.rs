@@ -4,22 +4,30 @@
 //! Expressions are untrusted, and evaluation cannot be interrupted from outside. `check.rs`
 //! therefore rejects constructs that could build large values, and `cost.rs` limits the work of
 //! loops.
+//!
+//! A field that is missing or null is no match. Any other failure leaves the record
+//! [undecidable](Undecidable), unless the rest of the expression settles the result (`logic.rs`).
 
+mod binary;
 mod check;
 pub(crate) mod cost;
+mod deep;
+mod explain;
+mod logic;
 mod sets;
 
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::thread;
 
 use cel::common::types::CelString;
 use cel::common::value::CowVal;
 use cel::context::VariableResolver;
-use cel::{Context, Env, IdedExpr, Value};
+use cel::{Context, Env, ExecutionError, IdedExpr};
 
-use super::input::MatchInput;
+use super::input::{MatchInput, Unparsed};
 use super::{FailureCounter, number};
 use crate::limits::EXPRESSION_BYTES_MAX;
+use logic::{Possible, Truth};
 use sets::Sets;
 
 /// The stack size of the thread that parses an expression, in bytes. The parser is recursive, so
@@ -32,6 +40,8 @@ static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib().with_optional_support(false);
     number::declare_operators(&mut env);
     cost::declare_functions(&mut env);
+    binary::declare_functions(&mut env);
+    deep::declare_function(&mut env);
     Arc::new(env)
 });
 
@@ -40,6 +50,8 @@ static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
 pub struct Expression {
     /// The syntax tree, rewritten so that its loops count their cost.
     checked: IdedExpr,
+    /// The syntax tree for values that could be parsed only in part. It is built on first use.
+    guarded: OnceLock<IdedExpr>,
     summary: check::Summary,
     /// The hash sets that have replaced constant lists in the tree.
     sets: Sets,
@@ -70,14 +82,17 @@ pub enum InvalidExpression {
 )]
 pub struct TooCostly;
 
-/// Why an expression has no result for a record.
-#[derive(Debug, PartialEq, thiserror::Error)]
-pub enum NoResult {
-    /// The evaluation has failed with this error, usually because the record lacks a field.
+/// Why a condition is neither true nor false for a record. The record might have matched, so it must
+/// not be skipped silently.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Undecidable {
+    /// The record does not fit the expression, for example because a field has the wrong type.
     #[error("{0}")]
-    Failed(String),
-    #[error("{}", TooCostly)]
-    TooCostly,
+    Mismatch(String),
+    #[error(transparent)]
+    TooCostly(#[from] TooCostly),
+    #[error("the filter policy needs too many steps for this record")]
+    FilterPolicy,
 }
 
 impl Expression {
@@ -124,79 +139,66 @@ impl Expression {
             let column = before.iter().rev().take_while(|c| **c != '\n').count() + 1;
             InvalidExpression::Syntax(format!("{line}:{column}: {}", invalid.why))
         })?;
-        Ok(Self { checked: expression, summary, sets, failures: Arc::default() })
+        let guarded = OnceLock::new();
+        Ok(Self { checked: expression, guarded, summary, sets, failures: Arc::default() })
     }
 
-    /// Evaluates the expression on a record of `topic`. An evaluation error, such as a missing
-    /// field, is counted and treated as no match.
+    /// Evaluates the expression on a record of `topic`. A field that is missing or null is no match.
+    /// It is counted as a failure nevertheless, since its name may be misspelled.
     ///
     /// # Errors
-    /// [`TooCostly`] if the record needs too much work or memory.
-    pub fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, TooCostly> {
-        self.matches_or_report(topic, input, drop)
-    }
-
-    /// Like [`matches`](Self::matches), and also passes the text of any evaluation error to
-    /// `report`.
-    ///
-    /// # Errors
-    /// [`TooCostly`] if the record needs too much work or memory.
-    pub fn matches_or_report(
-        &self,
-        topic: &str,
-        input: &MatchInput<'_>,
-        report: impl FnOnce(String),
-    ) -> Result<bool, TooCostly> {
-        match self.is_true(topic, input) {
-            Ok(is_true) => Ok(is_true),
-            Err(NoResult::TooCostly) => Err(TooCostly),
-            Err(NoResult::Failed(why)) => {
-                tracing::trace!(topic, why, "expression evaluation failed");
-                self.failures.count(&why);
-                report(why);
-                Ok(false)
+    /// Why the expression is neither true nor false for the record. This is counted too.
+    pub fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, Undecidable> {
+        let undecidable = match self.evaluate(topic, input) {
+            Ok(Possible { cause: None, least, .. }) => return Ok(least == Truth::True),
+            Ok(Possible { cause: Some(cause), most, .. }) if most < Truth::True => {
+                self.failures.count(&cause.error.to_string());
+                return Ok(false);
             }
-        }
+            Ok(Possible { cause: Some(cause), .. }) => match (&cause.error, input.value()) {
+                (ExecutionError::UndeclaredReference(_), Err(Unparsed::NotJson)) => {
+                    Undecidable::Mismatch("the value is not JSON".to_owned())
+                }
+                (ExecutionError::UndeclaredReference(_), Err(Unparsed::TooLarge)) => {
+                    TooCostly.into()
+                }
+                _ => Undecidable::Mismatch(explain::explain(&cause)),
+            },
+            Err(TooCostly) => TooCostly.into(),
+        };
+        self.failures.count(&undecidable.to_string());
+        Err(undecidable)
     }
 
-    /// Evaluates the expression on a record of `topic`, without counting any failure.
-    ///
-    /// # Errors
-    /// If the evaluation fails, does not result in a Boolean, or needs too much work or memory.
-    pub fn is_true(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, NoResult> {
+    /// Returns the results that the expression could have for a record of `topic`.
+    fn evaluate(&self, topic: &str, input: &MatchInput<'_>) -> Result<Possible<'_>, TooCostly> {
         let variables = Variables { topic, input, sets: &self.sets };
         let mut context = Context::with_env(Arc::clone(&ENV));
         context.set_variable_resolver(&variables);
-        let evaluate = || Value::resolve(&self.checked, &context);
 
         let check::Summary { uses_value, has_loops, nodes } = self.summary;
-        let value = if uses_value {
-            Some(input.value().map_err(|TooCostly| NoResult::TooCostly)?)
+        let value = if uses_value { input.value().ok() } else { None };
+        let is_repaired = value.is_some() && input.is_value_repaired();
+        let tree = if is_repaired { self.guarded() } else { &self.checked };
+        let evaluate = || logic::evaluate(tree, &context);
+        if has_loops {
+            cost::limit(nodes.into(), value.map_or(0, cost::count_elements), evaluate)
         } else {
-            None
-        };
-        let result = if has_loops {
-            let elements = value.map_or(0, cost::count_elements);
-            cost::limit(nodes.into(), elements, evaluate)
-                .map_err(|TooCostly| NoResult::TooCostly)?
-        } else {
-            evaluate()
-        };
-
-        match result {
-            Ok(Value::Bool(is_true)) => Ok(is_true),
-            Ok(other) => {
-                Err(NoResult::Failed(format!("result must be a bool, got {}", other.type_of())))
-            }
-            Err(_) if uses_value && input.has_invalid_value() => {
-                Err(NoResult::Failed("the value is not JSON".to_owned()))
-            }
-            Err(error) => Err(NoResult::Failed(error.to_string())),
+            Ok(evaluate())
         }
+    }
+
+    fn guarded(&self) -> &IdedExpr {
+        self.guarded.get_or_init(|| {
+            let mut tree = self.checked.clone();
+            deep::guard_comparisons(&mut tree);
+            tree
+        })
     }
 }
 
-/// Resolves the variables of an expression, such as `key` and `value`, for one record.
+/// Resolves the variables of an expression, such as `key` and `value`, for one record. A value that
+/// cannot be parsed is undeclared, so only the parts of the expression that read it fail.
 struct Variables<'a, 'r> {
     topic: &'a str,
     input: &'a MatchInput<'r>,

@@ -1,5 +1,5 @@
-//! Counts the records for which an expression cannot be evaluated, such as because they lack a
-//! field.
+//! Counts the records on which an expression fails: those that lack a field, and those for which it
+//! cannot be decided.
 
 use logmill_model::DeploymentName;
 use logmill_model::limits::DETAIL_BYTES_MAX;

@@ -17,7 +17,7 @@ use cel::common::value::Val;
 use logmill_model::{FilterPolicyScope, SubscriberProtocol};
 use serde_json::{Map, Value};
 
-use super::{MatchInput, OverBudget, TooCostly};
+use super::{MatchInput, TooCostly, Undecidable};
 use rule::{OPERATORS, Rule, Scalar};
 
 /// The maximum size of a policy's text, in bytes.
@@ -100,12 +100,12 @@ impl FilterPolicy {
         &self,
         input: &MatchInput<'_>,
         protocol: Option<SubscriberProtocol>,
-    ) -> Result<bool, OverBudget> {
+    ) -> Result<bool, Undecidable> {
         let Some(root) = &self.root else { return Ok(true) };
         let document = match self.scope {
             FilterPolicyScope::MessageAttributes => input.attributes(),
             FilterPolicyScope::MessageBody => {
-                input.body(protocol).map_err(|TooCostly| OverBudget::FilterPolicy)?
+                input.body(protocol).map_err(|TooCostly| Undecidable::FilterPolicy)?
             }
         };
         if document.downcast_ref::<CelMap<'_>>().is_none() {
@@ -235,7 +235,7 @@ enum Node {
 
 impl Node {
     /// Whether `document` satisfies the node. Fails once `budget` is used up.
-    fn matches(&self, document: &dyn Val, budget: &mut Budget) -> Result<bool, OverBudget> {
+    fn matches(&self, document: &dyn Val, budget: &mut Budget) -> Result<bool, Undecidable> {
         match self {
             Self::All(nodes) => {
                 for node in nodes {
@@ -276,7 +276,7 @@ fn collect<'a>(
     path: Option<&str>,
     found: &mut Vec<Scalar<'a>>,
     budget: &mut Budget,
-) -> Result<(), OverBudget> {
+) -> Result<(), Undecidable> {
     budget.spend(1)?;
     if let Some(list) = value.downcast_ref::<CelList<'_>>() {
         return list.inner().iter().try_for_each(|item| collect(&**item, path, found, budget));
@@ -307,8 +307,8 @@ fn steps_for(text_bytes: usize) -> usize {
 struct Budget(usize);
 
 impl Budget {
-    fn spend(&mut self, steps: usize) -> Result<(), OverBudget> {
-        self.0 = self.0.checked_sub(steps).ok_or(OverBudget::FilterPolicy)?;
+    fn spend(&mut self, steps: usize) -> Result<(), Undecidable> {
+        self.0 = self.0.checked_sub(steps).ok_or(Undecidable::FilterPolicy)?;
         Ok(())
     }
 }

@@ -27,10 +27,24 @@ use super::repair::repair;
 use crate::TooCostly;
 use crate::limits::JSON_ELEMENTS_MAX;
 
-/// The result of parsing a record's value, or its message for a subscriber, as JSON. Invalid JSON
-/// becomes null. JSON with more than [`JSON_ELEMENTS_MAX`] elements is an error, because treating
-/// it as null would skip a record that may match.
-type Document<'r> = Result<Box<dyn Val + 'r>, TooCostly>;
+/// The result of parsing a record's value, or its message for a subscriber, as JSON.
+type Document<'r> = Result<Parsed<'r>, Unparsed>;
+
+/// A JSON document as CEL values.
+struct Parsed<'r> {
+    root: Box<dyn Val + 'r>,
+    /// Whether the parser has accepted the document only after [`repair`] replaced the parts that it
+    /// does not support, such as those that are nested too deeply.
+    is_repaired: bool,
+}
+
+/// Why a text has not been parsed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unparsed {
+    NotJson,
+    /// The text has more than [`JSON_ELEMENTS_MAX`] array items and object members.
+    TooLarge,
+}
 
 /// A record that conditions are evaluated on. Each of its converted forms, such as its parsed
 /// value, is computed when a condition first needs it, and is then shared by all conditions.
@@ -43,9 +57,6 @@ pub struct MatchInput<'r> {
     headers: OnceLock<Box<dyn Val + 'r>>,
     fields: OnceLock<Box<dyn Val + 'r>>,
     attributes: OnceLock<Box<dyn Val + 'r>>,
-    /// The record's value as JSON, if the parser accepts it only after [`repair`] has replaced its
-    /// unsupported parts, such as unpaired surrogates.
-    repaired: OnceLock<Document<'r>>,
     /// For the queue, HTTP and HTTPS subscribers of a fan-out topic, the parsed message that
     /// replaces the record's value; `None` if the record has no message for that protocol.
     messages: [OnceLock<Option<Document<'r>>>; 3],
@@ -58,13 +69,18 @@ pub struct MatchInput<'r> {
 /// A [`MatchInput`] whose lifetime is erased, so that a shorter-lived copy can share its parsed
 /// value.
 trait Original: Sync {
-    fn shared_value(&self) -> Result<&dyn Val, TooCostly>;
+    fn shared_value(&self) -> Result<&dyn Val, Unparsed>;
+    fn is_shared_value_repaired(&self) -> bool;
     fn shared_body(&self, protocol: Option<SubscriberProtocol>) -> Result<&dyn Val, TooCostly>;
 }
 
 impl Original for MatchInput<'_> {
-    fn shared_value(&self) -> Result<&dyn Val, TooCostly> {
+    fn shared_value(&self) -> Result<&dyn Val, Unparsed> {
         self.value()
+    }
+
+    fn is_shared_value_repaired(&self) -> bool {
+        self.is_value_repaired()
     }
 
     fn shared_body(&self, protocol: Option<SubscriberProtocol>) -> Result<&dyn Val, TooCostly> {
@@ -82,7 +98,6 @@ impl<'r> MatchInput<'r> {
             headers: OnceLock::new(),
             fields: OnceLock::new(),
             attributes: OnceLock::new(),
-            repaired: OnceLock::new(),
             messages: Default::default(),
             queue_message_bytes: OnceLock::new(),
             original: None,
@@ -115,26 +130,25 @@ impl<'r> MatchInput<'r> {
         &**self.key.get_or_init(|| self.record.key.map_or_else(|| Box::new(CelNull) as _, text))
     }
 
-    /// The record's value, parsed as JSON. It is null if the value is not valid JSON. Fails if the
-    /// value has more than [`JSON_ELEMENTS_MAX`] array items and object members.
-    pub(super) fn value(&self) -> Result<&(dyn Val + 'r), TooCostly> {
+    /// The record's value, parsed as JSON. That of a tombstone is null.
+    pub(super) fn value(&self) -> Result<&(dyn Val + 'r), Unparsed> {
         if let Some(original) = self.original {
             return original.shared_value();
         }
-        let text = self.record.value.unwrap_or_default();
-        borrow(self.value.get_or_init(|| to_document(Json::parse(text))))
+        borrow(self.value.get_or_init(|| to_document(self.record.value.unwrap_or(b"null"))))
     }
 
-    /// Whether the record has a value that is not JSON.
-    pub(super) fn has_invalid_value(&self) -> bool {
-        self.record.value.is_some_and(|value| value.trim_ascii() != b"null")
-            && self.value().is_ok_and(|value| value.downcast_ref::<CelNull>().is_some())
+    /// Whether the [value](Self::value) has been parsed, and parts of it were replaced for that.
+    pub(super) fn is_value_repaired(&self) -> bool {
+        match self.original {
+            Some(original) => original.is_shared_value_repaired(),
+            None => matches!(self.value.get(), Some(Ok(Parsed { is_repaired: true, .. }))),
+        }
     }
 
     /// Returns the body that a filter policy matches, parsed as JSON: the record's message for
-    /// subscribers with `protocol`, or else its value. Unlike in [`value`](Self::value), parts of
-    /// valid JSON that the parser rejects are [replaced](repair) first. Invalid JSON becomes null,
-    /// and JSON with too many elements is an error.
+    /// subscribers with `protocol`, or else its value. As in SNS, invalid JSON becomes null. JSON
+    /// with too many elements is an error, because the record may match.
     pub(super) fn body(
         &self,
         protocol: Option<SubscriberProtocol>,
@@ -142,24 +156,20 @@ impl<'r> MatchInput<'r> {
         if let Some(original) = self.original {
             return original.shared_body(protocol);
         }
-        if let Some(protocol) = protocol {
+        let message = protocol.and_then(|protocol| {
             let [queue, http, https] = &self.messages;
             let cell = match protocol {
                 SubscriberProtocol::Queue => queue,
                 SubscriberProtocol::Http => http,
                 SubscriberProtocol::Https => https,
             };
-            if let Some(message) = cell.get_or_init(|| message_for(self.record, protocol)) {
-                return borrow(message);
-            }
+            cell.get_or_init(|| message_for(self.record, protocol)).as_ref()
+        });
+        match message.map_or_else(|| self.value(), borrow) {
+            Ok(body) => Ok(body),
+            Err(Unparsed::NotJson) => Ok(&CelNull),
+            Err(Unparsed::TooLarge) => Err(TooCostly),
         }
-
-        let value = self.value()?;
-        if value.downcast_ref::<CelNull>().is_none() {
-            return Ok(value);
-        }
-        let text = self.record.value.unwrap_or_default();
-        borrow(self.repaired.get_or_init(|| Json::parse_repaired(text)))
     }
 
     /// The CEL variable `headers`: a map of all headers by name. Of repeated headers, the first
@@ -274,25 +284,33 @@ fn field<'r>(data_type: &[u8], value: &'r [u8]) -> Box<dyn Val + 'r> {
 fn message_for<'r>(record: RecordRef<'r>, protocol: SubscriberProtocol) -> Option<Document<'r>> {
     let name = protocol.message_header();
     let message: &'r [u8] = record.control(&name)?;
-    Some(match Json::parse(message) {
-        Err(error) if !error.is_data() => Json::parse_repaired(message),
-        parsed => to_document(parsed),
-    })
+    Some(to_document(message))
 }
 
-/// Converts the result of parsing: invalid JSON becomes null, and too many elements are an error.
-fn to_document<'r>(parsed: serde_json::Result<Box<dyn Val + 'r>>) -> Document<'r> {
-    match parsed {
-        Ok(value) => Ok(value),
-        // `serde_json` classifies a visitor's errors as data errors, and `Json` fails only at
-        // `JSON_ELEMENTS_MAX`.
-        Err(error) if error.is_data() => Err(TooCostly),
-        Err(_) => Ok(Box::new(CelNull)),
+/// Parses `text`, if necessary after a [`repair`].
+fn to_document(text: &[u8]) -> Document<'_> {
+    match Json::parse(text).map_err(Unparsed::from) {
+        Ok(root) => Ok(Parsed { root, is_repaired: false }),
+        Err(Unparsed::NotJson) => {
+            Ok(Parsed { root: Json::parse_repaired(text)?, is_repaired: true })
+        }
+        Err(Unparsed::TooLarge) => Err(Unparsed::TooLarge),
     }
 }
 
-fn borrow<'a, 'r>(document: &'a Document<'r>) -> Result<&'a (dyn Val + 'r), TooCostly> {
-    document.as_deref().map_err(|TooCostly| TooCostly)
+impl From<serde_json::Error> for Unparsed {
+    fn from(error: serde_json::Error) -> Self {
+        // `serde_json` classifies a visitor's errors as data errors, and `Json` fails only at
+        // `JSON_ELEMENTS_MAX`.
+        if error.is_data() { Self::TooLarge } else { Self::NotJson }
+    }
+}
+
+fn borrow<'a, 'r>(document: &'a Document<'r>) -> Result<&'a (dyn Val + 'r), Unparsed> {
+    match document {
+        Ok(parsed) => Ok(&*parsed.root),
+        Err(why) => Err(*why),
+    }
 }
 
 /// Builds the map of a record's attributes that a filter policy matches, without the binary ones.
@@ -370,13 +388,13 @@ impl<'r> Json<'r> {
     }
 
     /// Parses a `document` that [`parse`](Self::parse) rejects, after [`repair`] has replaced the
-    /// parts that the parser does not support. Returns null if it is not JSON. Strings are copied,
-    /// and numbers beyond 64 bits or with a fraction or an exponent are only as exact as doubles.
-    fn parse_repaired(document: &[u8]) -> Document<'r> {
-        let Some(repaired) = repair(document) else { return Ok(Box::new(CelNull)) };
+    /// parts that the parser does not support. Strings are copied, and numbers beyond 64 bits or with
+    /// a fraction or an exponent are only as exact as doubles.
+    fn parse_repaired(document: &[u8]) -> Result<Box<dyn Val + 'r>, Unparsed> {
+        let repaired = repair(document).ok_or(Unparsed::NotJson)?;
         let mut parser = serde_json::Deserializer::from_reader(repaired.as_slice());
         let mut json = Self { rest: &[], numbers: 0, elements_left: *JSON_ELEMENTS_MAX };
-        to_document(Deserializer::<'r>::deserialize_any(&mut parser, &mut json))
+        Ok(Deserializer::<'r>::deserialize_any(&mut parser, &mut json)?)
     }
 
     /// Finds the source text of the number that was read last, without its sign. The parser does

@@ -21,7 +21,7 @@ pub mod shared_map;
 use logmill_model::{RecordConditions, SubscriberProtocol, TopicName};
 
 pub use expression::cost::yield_with;
-pub use expression::{Expression, InvalidExpression, TooCostly};
+pub use expression::{Expression, InvalidExpression, TooCostly, Undecidable};
 pub use failures::FailureCounter;
 use filter_policy::FilterPolicy;
 pub use filter_policy::{InvalidFilterPolicy, check_filter_policy};
@@ -56,15 +56,8 @@ pub enum InvalidBinding {
     NoDestination,
     #[error("{0} is both a source and a destination")]
     Loop(TopicName),
-}
-
-/// Which of a binding's conditions needs too much work for a record.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum OverBudget {
-    #[error(transparent)]
-    Expression(#[from] TooCostly),
-    #[error("the filter policy needs too many steps for this record")]
-    FilterPolicy,
+    #[error("{0} is a source or a destination, so it cannot be the dead-letter topic")]
+    DeadLetterTopic(TopicName),
 }
 
 /// The compiled conditions of a binding. A record matches if all that are present hold.
@@ -124,9 +117,9 @@ impl Matcher {
         })
     }
 
-    /// Whether all conditions hold for a record of `topic`. Fails if one needs too much work,
+    /// Whether all conditions hold for a record of `topic`. Fails if one cannot be decided,
     /// unless another excludes the record.
-    pub(crate) fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, OverBudget> {
+    pub(crate) fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, Undecidable> {
         let has_key = input.routing_keys().any(|key| {
             self.key.as_ref().is_none_or(|wanted| wanted.as_bytes() == key.unwrap_or_default())
                 && self.pattern.as_ref().is_none_or(|pattern| pattern.matches(key))

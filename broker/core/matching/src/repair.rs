@@ -1,4 +1,4 @@
-//! Rewrites the parts of a valid JSON document that `serde_json` rejects, so that a filter policy
+//! Rewrites the parts of a valid JSON document that `serde_json` rejects, so that a condition
 //! can match the rest.
 
 use serde::de::IgnoredAny;

@@ -10,6 +10,8 @@
 //! the records that will be read again. A *call* is an HTTP request that a module made for the
 //! record. It is *pinned* if it may have had an effect.
 
+mod binding;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -63,17 +65,20 @@ pub struct RecordSource {
     pub topic: String,
     /// The partition that the record was read from.
     pub partition: u32,
-    /// The offset of the record in its partition.
+    /// The offset of the record in its partition, or [`NO_OFFSET`](Self::NO_OFFSET).
     pub offset: Offset,
 }
 
 /// Displays the position as `orders/0@17`. A module's HTTP request is in an internal topic, and is
-/// shown as `HTTP request 17`.
+/// shown as `HTTP request 17`. A record [without an offset](RecordSource::NO_OFFSET) is shown as
+/// its topic.
 impl std::fmt::Display for RecordSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { topic, partition, offset } = self;
         if topic == crate::HttpOutput::TOPIC {
             write!(f, "HTTP request {offset}")
+        } else if !self.has_offset() {
+            f.write_str(topic)
         } else {
             write!(f, "{topic}/{partition}@{offset}")
         }
@@ -324,8 +329,13 @@ impl DeadLetter {
     /// Returns the original record of a dead letter, without its provenance headers.
     pub fn original(dead_letter: &Record) -> Record {
         let mut record = dead_letter.clone();
-        record.headers.retain(|header| !(header.is_reserved() && header.name.starts_with(PREFIX)));
+        record.headers.retain(|header| !Self::is_provenance(header));
         record
+    }
+
+    /// Returns whether the broker has added `header` to a record that became a dead letter.
+    pub fn is_provenance(header: &Header) -> bool {
+        header.name.starts_with(PREFIX) && header.is_reserved()
     }
 
     /// Returns a copy of `dead_letter` with another value. The copy records that it replaces the

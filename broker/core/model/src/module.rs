@@ -62,7 +62,7 @@ impl World {
     }
 
     /// Returns whether a deployment of this kind gives each record of its sources an outcome. It
-    /// then has a cursor for each partition, and can have dead letters.
+    /// then has a cursor for each partition.
     pub fn has_lanes(self) -> bool {
         matches!(self, Self::Consumer | Self::Queue | Self::Webhook)
     }
@@ -284,6 +284,9 @@ crate::open_enum! {
         InvalidCall = "invalid-call",
         /// In a replay, the module made an HTTP call that has no recorded result.
         UnrecordedCall = "unrecorded-call",
+        /// The condition of a queue, webhook or binding is neither true nor false for the record,
+        /// for example because a field has the wrong type.
+        Undecidable = "undecidable",
     }
 }
 
@@ -300,6 +303,7 @@ impl FailureReason {
                     | Self::Hops
                     | Self::CallChanged
                     | Self::UnrecordedCall
+                    | Self::Undecidable
             )
     }
 

@@ -24,7 +24,7 @@ pub struct TopicBindings {
     by_key: KeyIndex<DeploymentName, Arc<Binding>>,
     /// The bindings that reject unrouted records, or have an alternate for them.
     with_unrouted_policy: SharedMap<DeploymentName, Arc<Binding>>,
-    /// How many bindings have each topic as a destination.
+    /// How many bindings have each topic as a destination or as their dead-letter topic.
     pub outputs: Counts<TopicName>,
     /// How many bindings have each number of destinations.
     widths: Counts<usize>,
@@ -47,7 +47,7 @@ impl TopicBindings {
 
         let Some(slot) = &binding.slot else { return };
         self.by_key.set(slot, name, entry());
-        for to in &binding.to {
+        for to in binding.to.iter().chain(&binding.dlq) {
             self.outputs.count(to, is_added);
         }
         self.widths.count(&binding.to.len(), is_added);

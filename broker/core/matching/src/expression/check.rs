@@ -268,12 +268,12 @@ fn charge_operands(call: &mut CallExpr) {
     }
 }
 
-fn is_constant(operand: &IdedExpr) -> bool {
+pub(super) fn is_constant(operand: &IdedExpr) -> bool {
     matches!(operand.expr, Expr::Literal(_) | Expr::List(_))
 }
 
 /// Replaces `node` by `function(node)` or `function(node, second)`.
-fn wrap(node: &mut IdedExpr, function: &str, second: Option<IdedExpr>) {
+pub(super) fn wrap(node: &mut IdedExpr, function: &str, second: Option<IdedExpr>) {
     let id = node.id;
     let args = [std::mem::take(node)].into_iter().chain(second).collect();
     let call = CallExpr { func_name: function.to_owned(), target: None, args };

@@ -81,7 +81,7 @@ pub fn yield_with(yield_now: fn()) {
 }
 
 /// Counts one call, and yields after every [`CALLS_PER_YIELD`] of them, if the evaluation may.
-fn yield_if_due() {
+pub(super) fn yield_if_due() {
     CALLS.set((CALLS.get() + 1) % CALLS_PER_YIELD);
     if CALLS.get() == 0 && MAY_YIELD.get() {
         YIELD.get()();
@@ -160,7 +160,10 @@ fn is_member(item: &(dyn Val + '_), container: &(dyn Val + '_)) -> Result<bool, 
     }
     match container.as_container() {
         Some(map) => map.contains(item),
-        None => Err(ExecutionError::function_error("in", "needs a list or a map")),
+        None => Err(ExecutionError::UnexpectedType {
+            got: container.get_type().name().to_owned(),
+            want: "a list or a map".to_owned(),
+        }),
     }
 }
 

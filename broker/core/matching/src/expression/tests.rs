@@ -22,9 +22,9 @@ fn batch(key: Option<&str>, value: &str, headers: &[(&str, &str)]) -> PlainBatch
     RecordBatch::from_records(&[record]).unwrap().plain().unwrap()
 }
 
-fn result(source: &str, batch: &PlainBatch) -> Result<bool, NoResult> {
+fn result(source: &str, batch: &PlainBatch) -> Result<bool, Undecidable> {
     let expression = Expression::new(source).unwrap_or_else(|why| panic!("{source}: {why}"));
-    expression.is_true("orders", &MatchInput::new(batch.iter().next().unwrap()))
+    expression.matches("orders", &MatchInput::new(batch.iter().next().unwrap()))
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn an_expression_sees_key_headers_value_and_topic() {
         assert_eq!(result(&format!("!({is_true})"), &order), Ok(false), "{is_true}");
     }
     let other = batch(None, "not JSON", &[]);
-    assert_eq!(result("key == null && value == null && size(headers) == 0", &other), Ok(true));
+    assert_eq!(result("key == null && value != null && size(headers) == 0", &other), Ok(true));
 }
 
 #[test]
@@ -125,19 +125,127 @@ fn large_whole_numbers_are_exact_in_every_spelling() {
 }
 
 #[test]
-fn a_missing_field_or_a_wrong_type_gives_no_result() {
-    let order = batch(Some("k"), r#"{"amount": 12, "name": "desk"}"#, &[]);
-    for (source, expected) in [
-        ("value.none > 1", "No such key: none"),
-        ("value.name > 1", "no matching overload"),
-        ("value.name + value.name == 'deskdesk'", "no matching overload"),
-        ("value.name", "result must be a bool, got string"),
-        ("value.amount / 0 == 1", "zero"),
-        ("headers['a'] == 'b'", "a"),
+fn a_missing_field_null_and_a_tombstone_are_no_match() {
+    let tombstone = RecordBatch::from_records(&[Record::default()]).unwrap().plain().unwrap();
+    let values = ["{}", r#"{"a": null}"#, "null"].map(|value| batch(None, value, &[]));
+    for source in [
+        "value.a",
+        "value.a > 1",
+        "1 < -value.a * 2",
+        "value.a.b == 1",
+        "has(value.a.b)",
+        "value.a[0] == 1",
+        "value['a'] >= 'x'",
+        "'x' in value.a",
+        "value.a in headers",
+        "headers[value.a] == 'x'",
+        "size(value.a) > 0",
+        "int(value.a) > 0",
+        "string(value.a) == 'x'",
+        "value.a.startsWith('x')",
+        "value.a.exists(item, item > 1)",
+        "value.a ? true : true",
+        "key.startsWith('x')",
+        "headers['a'] == 'b'",
+        "[1][3] == 1",
     ] {
-        let Err(NoResult::Failed(why)) = result(source, &order) else { panic!("{source}") };
+        for record in values.iter().chain([&tombstone]) {
+            assert_eq!(result(source, record), Ok(false), "{source}");
+            assert_eq!(result(&format!("!({source})"), record), Ok(false), "!({source})");
+        }
+    }
+    assert_eq!(result("value == null", &tombstone), Ok(true));
+}
+
+#[test]
+fn an_undecidable_record_has_its_cause() {
+    let order = r#"{"amount": "2500", "n": 12, "items": [{"n": "1"}]}"#;
+    for (source, value, expected) in [
+        (
+            "value.amount > 1000",
+            order,
+            "value.amount: wrong type: > does not apply to string and int",
+        ),
+        ("value.amount * value.n > 1", order, "value.amount, value.n: wrong type: * does not"),
+        ("value.items[0].n > 1", order, "value.items[].n: wrong type"),
+        ("value.amount.cents > 1", order, "wrong type: string has no fields"),
+        ("value.amount", order, "value.amount: wrong type: expected bool, got string"),
+        ("value.n.exists(item, true)", order, "expected a list or a map, got int"),
+        ("value.amount in value.n", order, "expected a list or a map, got int"),
+        ("value.n / 0 == 1", order, "division by zero"),
+        ("int(value) > 1", r#""many""#, "value: int: "),
+        ("value.amount > 1000", "[2500]", "value.amount: wrong type"),
+        ("value.amount > 1000", "<xml/>", "the value is not JSON"),
+        ("value.amount > 1000", r#"{"amount": 2500"#, "the value is not JSON"),
+        ("has(value.amount)", "", "the value is not JSON"),
+        ("value == 'text'", "text", "the value is not JSON"),
+    ] {
+        let why = result(source, &batch(None, value, &[])).expect_err(source).to_string();
         assert!(why.contains(expected), "{source}: {why}");
     }
+}
+
+#[test]
+fn a_record_is_undecidable_only_if_the_wrong_field_could_make_it_match() {
+    let value =
+        r#"{"bad": "7", "n": 7, "mixed": [{"n": "7"}, {}, {"n": 1}], "partial": [{}, {"n": 7}]}"#;
+    let record = batch(None, value, &[]);
+    for (source, expected) in [
+        ("BAD || MISSING", None),
+        ("MISSING || BAD", None),
+        ("BAD || value.n < 5", None),
+        ("BAD && value.n > 5", None),
+        ("!(BAD && MISSING)", None),
+        ("(BAD || MISSING) == true", None),
+        ("BAD ? true : false", None),
+        ("BAD || value.n > 5", Some(true)),
+        ("BAD && value.n < 5", Some(false)),
+        ("BAD && MISSING", Some(false)),
+        ("MISSING && BAD", Some(false)),
+        ("!(BAD || MISSING)", Some(false)),
+        ("value.n > 5 ? true : BAD", Some(true)),
+        ("value.mixed.exists(item, item.n > 5)", None),
+        ("value.mixed.exists(item, item.n > 0)", Some(true)),
+        ("value.mixed.all(item, item.n > 0)", Some(false)),
+        ("value.mixed.exists_one(item, has(item.n) && (item.n > 0 || item.m > 0))", None),
+        ("value.partial.exists(item, item.n > 5)", Some(true)),
+        ("value.partial.exists(item, item.n > 9)", Some(false)),
+    ] {
+        let source = source.replace("BAD", "value.bad > 5").replace("MISSING", "value.none > 5");
+        assert_eq!(result(&source, &record).ok(), expected, "{source}");
+    }
+    let text = batch(Some("k"), "text", &[]);
+    assert_eq!(result("value.n > 5 || key == 'k'", &text), Ok(true));
+    assert_eq!(result("value.n > 5 && key == 'other'", &text), Ok(false));
+}
+
+#[test]
+fn a_field_that_the_parser_rejects_matters_only_to_an_expression_that_reads_it() {
+    let nested = |depth, core| format!("{}{core}{}", "[".repeat(depth), "]".repeat(depth));
+    for other in [nested(130, 1), nested(100_000, 1), r#""\ud800""#.to_owned(), "1e999".to_owned()]
+    {
+        let record = batch(None, &format!(r#"{{"other": {other}, "a": [9], "b": [9]}}"#), &[]);
+        assert_eq!(result("value.a[0] > 5 && value.a == value.b", &record), Ok(true));
+        assert_eq!(result("value.a[0] < 5", &record), Ok(false));
+    }
+
+    let value = format!(r#"{{"a": {}, "b": [{}]}}"#, nested(130, 1), nested(129, 2));
+    let record = batch(None, &value, &[]);
+    assert_eq!(result("size(value.a) == 1", &record), Ok(true));
+    for source in ["value.a == value.b", "value.a[0] in value.b"] {
+        let why = result(source, &record).expect_err(source).to_string();
+        assert!(why.contains("nested too deeply"), "{source}: {why}");
+    }
+}
+
+#[test]
+fn a_header_that_is_not_text_can_be_searched_for_text() {
+    let record =
+        Record { headers: vec![Header::new("h", b"eu\xff1".to_vec())], ..Record::default() };
+    let record = RecordBatch::from_records(&[record]).unwrap().plain().unwrap();
+    let source =
+        "headers.h.startsWith('eu') && headers.h.endsWith('1') && !headers.h.contains('x')";
+    assert_eq!(result(source, &record), Ok(true));
 }
 
 #[test]
@@ -171,9 +279,9 @@ fn a_value_with_a_large_text_is_parsed() {
 fn a_value_that_is_too_large_to_parse_does_not_count_as_a_mismatch() {
     let ones = "1,".repeat(*crate::limits::JSON_ELEMENTS_MAX + 1);
     let list = batch(Some("k"), &format!("[{ones}1]"), &[]);
-    assert_eq!(result("value != null", &list), Err(NoResult::TooCostly));
+    assert_eq!(result("value[0] == 1", &list), Err(TooCostly.into()));
     assert_eq!(result("key == 'k'", &list), Ok(true));
-    assert_eq!(result("value != null", &batch(None, &ones, &[])), Ok(false));
+    assert_eq!(result("value[0] == 1 || key == 'k'", &list), Ok(true));
 }
 
 #[test]
@@ -189,14 +297,14 @@ fn one_pass_over_a_large_record_succeeds_and_a_pass_per_item_does_not() {
         ("item.sku == value.wanted", Ok(true)),
         ("item.tags.exists(tag, tag == 'c')", Ok(true)),
         ("size(value.items) > 1 && 'text' in value && item.sku.startsWith('d')", Ok(true)),
-        ("value.items.exists(other, other.sku == 'none')", Err(NoResult::TooCostly)),
-        ("value.items != value.items", Err(NoResult::TooCostly)),
+        ("value.items.exists(other, other.sku == 'none')", Err(TooCostly.into())),
+        ("value.items != value.items", Err(TooCostly.into())),
         ("item.sku in ['desk'] && item.tags[0] in item.tags && value.items != null", Ok(true)),
-        ("value in [1]", Err(NoResult::TooCostly)),
-        ("size(item) == value", Err(NoResult::TooCostly)),
-        ("value.text < 1", Err(NoResult::TooCostly)),
-        ("item.sku in value.items", Err(NoResult::TooCostly)),
-        ("!value.text.startsWith(value.text)", Err(NoResult::TooCostly)),
+        ("value in [1]", Err(TooCostly.into())),
+        ("size(item) == value", Err(TooCostly.into())),
+        ("value.text < 1", Err(TooCostly.into())),
+        ("item.sku in value.items", Err(TooCostly.into())),
+        ("!value.text.startsWith(value.text)", Err(TooCostly.into())),
     ] {
         assert_eq!(
             result(&format!("value.items.exists(item, {condition})"), &order),
@@ -290,7 +398,7 @@ fn a_hostile_expression_is_rejected_or_terminates_quickly() {
             let input = MatchInput::new(batch.iter().next().unwrap());
             input.value().unwrap();
             let started = Instant::now();
-            let result = expression.is_true("t", &input);
+            let result = expression.matches("t", &input);
             assert!(started.elapsed() < SOON, "{shown}: {result:?}");
         }
     }

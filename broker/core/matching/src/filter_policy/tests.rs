@@ -7,7 +7,7 @@ use serde_json::json;
 use super::*;
 use crate::Matcher;
 
-fn evaluate(policy: &str, scope: FilterPolicyScope, record: &Record) -> Result<bool, OverBudget> {
+fn evaluate(policy: &str, scope: FilterPolicyScope, record: &Record) -> Result<bool, Undecidable> {
     let conditions = RecordConditions {
         filter_policy: Some(policy.to_owned()),
         filter_policy_scope: scope,
@@ -18,7 +18,7 @@ fn evaluate(policy: &str, scope: FilterPolicyScope, record: &Record) -> Result<b
     Matcher::new(&conditions).unwrap().matches("t", &input)
 }
 
-fn on_body(policy: &str, body: &str) -> Result<bool, OverBudget> {
+fn on_body(policy: &str, body: &str) -> Result<bool, Undecidable> {
     let record = Record { value: Some(body.to_owned().into()), ..Record::default() };
     evaluate(policy, MessageBody, &record)
 }
@@ -207,7 +207,7 @@ fn the_work_for_a_hostile_body_is_bounded() {
     let policy = json!({"k": rules}).to_string();
     let zeros = |count: usize| json!({"k": vec![0; count]}).to_string();
     assert_eq!(on_body(&policy, &zeros(5000)), Ok(false));
-    assert_eq!(on_body(&policy, &zeros(10_000)), Err(OverBudget::FilterPolicy));
+    assert_eq!(on_body(&policy, &zeros(10_000)), Err(Undecidable::FilterPolicy));
     let deep = format!(r#"{{"k":{}1{}}}"#, "[".repeat(10_000), "]".repeat(10_000));
     assert_eq!(on_body(&policy, &deep), Ok(false));
 }
@@ -219,7 +219,7 @@ fn the_budget_does_not_matter_if_the_expression_excludes_the_record() {
     let record = Record { value: Some(body.into()), ..Record::default() };
     let batch = RecordBatch::from_records([&record]).unwrap().plain().unwrap();
     let input = MatchInput::new(batch.iter().next().unwrap());
-    for (expression, expected) in [("false", Ok(false)), ("true", Err(OverBudget::FilterPolicy))] {
+    for (expression, expected) in [("false", Ok(false)), ("true", Err(Undecidable::FilterPolicy))] {
         let conditions = RecordConditions {
             expression: Some(expression.to_owned()),
             filter_policy: Some(json!({"k": rules}).to_string()),
@@ -237,6 +237,6 @@ fn a_body_that_is_too_large_to_parse_does_not_count_as_a_mismatch() {
     // `Json::parse_repaired` instead.
     for number in ["1", "1e400"] {
         let body = format!(r#"{{"k":1,"items":[{number},{ones}1]}}"#);
-        assert_eq!(on_body(r#"{"k":[1]}"#, &body), Err(OverBudget::FilterPolicy), "{number}");
+        assert_eq!(on_body(r#"{"k":[1]}"#, &body), Err(Undecidable::FilterPolicy), "{number}");
     }
 }

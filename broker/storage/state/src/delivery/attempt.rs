@@ -1,13 +1,10 @@
-//! The results of an attempt to handle a record, and the retry policy that decides what follows a
-//! failure.
+//! The results of an attempt to handle a record.
 //!
 //! A record that is *parked* stays without an outcome, and is delivered again when it is due.
 
-use logmill_model::{Counts, FailureReason, Offset, Timestamp};
+use logmill_model::{Counts, FailureReason, Timestamp};
 
-use super::DeliveryPolicy;
-use crate::internal::{FailedAttempts, ParkedRecord};
-use crate::seed::mix;
+use crate::internal::FailedAttempts;
 
 /// The result of one attempt to handle a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +29,10 @@ pub enum AttemptResult {
         /// The retry delay that the consumer requests, in milliseconds; `None` to use the backoff.
         after_ms: Option<u64>,
     },
+    /// The session of the record's worker ended at the time `at`, so the record is retried at once.
+    /// Its reason is `retry`, but nobody has asked for that: the record may have crashed the worker,
+    /// so the attempt counts toward `max_attempts`.
+    Abandoned { at: Timestamp },
     /// The record was given back unhandled. It is parked, and no delay is added. This does not
     /// count as an attempt.
     Released,
@@ -57,6 +58,15 @@ pub enum Settlement {
 }
 
 impl AttemptResult {
+    /// Returns why the attempt has failed, or `None` if this result is not a failure.
+    pub fn failure_reason(self) -> Option<FailureReason> {
+        match self {
+            Self::Failed { reason, .. } => Some(reason),
+            Self::Abandoned { .. } => Some(FailureReason::Retry),
+            _ => None,
+        }
+    }
+
     /// Whether this result is the record's outcome by itself, regardless of the retry policy.
     #[inline]
     pub(super) fn is_final(self) -> bool {
@@ -76,7 +86,7 @@ impl AttemptResult {
             Self::Expired => counts.expired += 1,
             Self::Failed { reason, .. } => count_failure(counts, reason),
             Self::Waiting { .. } => counts.calls += 1,
-            Self::Released | Self::Postponed { .. } => {}
+            Self::Abandoned { .. } | Self::Released | Self::Postponed { .. } => {}
         }
     }
 }
@@ -96,9 +106,10 @@ fn count_failure(counts: &mut Counts, reason: FailureReason) {
         | FailureReason::UnrecordedCall
         | FailureReason::ProbableDuplicate
         | FailureReason::Unlisted => {}
-        FailureReason::Error | FailureReason::MissingKey | FailureReason::InvalidRecord => {
-            counts.errors += 1;
-        }
+        FailureReason::Error
+        | FailureReason::MissingKey
+        | FailureReason::InvalidRecord
+        | FailureReason::Undecidable => counts.errors += 1,
         FailureReason::Deadline => counts.timed_out += 1,
         FailureReason::Trap
         | FailureReason::Memory
@@ -108,45 +119,6 @@ fn count_failure(counts: &mut Counts, reason: FailureReason) {
         | FailureReason::StateLimit
         | FailureReason::InvalidCall
         | FailureReason::Crash => counts.trapped += 1,
-    }
-}
-
-impl DeliveryPolicy {
-    /// Applies the retry policy to the result of an attempt. `record` is the record's parked or
-    /// leased state; `None` for a new record.
-    ///
-    /// Returns the record's failed attempts including this one, and whether this was its last
-    /// attempt. Returns `None` if `result` is not a failure. If the reason is a crash of the
-    /// broker, each of the record's earlier crashes also counts as an attempt. A failure before the
-    /// record was delivered, such as its expiry, does not count as one.
-    pub fn fail(
-        &self,
-        offset: Offset,
-        record: Option<&ParkedRecord>,
-        result: AttemptResult,
-    ) -> Option<(FailedAttempts, bool)> {
-        let AttemptResult::Failed { reason, at, after_ms } = result else { return None };
-        let earlier =
-            record.and_then(|record| record.failed.as_deref()).filter(|failed| failed.attempts > 0);
-
-        let mut attempts = earlier.map_or(0, |failed| failed.attempts);
-        if reason == FailureReason::Crash
-            && let Some(record) = record
-        {
-            attempts = attempts.saturating_add(record.crashes);
-        }
-        if !reason.is_undelivered() {
-            attempts = attempts.saturating_add(1);
-        }
-
-        let wait_ms = || self.backoff.wait_ms(attempts, mix(self.seed, offset.0, attempts));
-        let failed = FailedAttempts {
-            attempts,
-            first_failed_ts: earlier.map_or(at, |failed| failed.first_failed_ts),
-            last_failed_ts: at,
-            retry_at: at.plus_ms(after_ms.unwrap_or_else(wait_ms)),
-        };
-        Some((failed, reason.is_permanent() || attempts >= self.max_attempts))
     }
 }
 
@@ -168,6 +140,7 @@ pub(super) fn postponed(
             first_failed_ts: at,
             last_failed_ts: at,
             retry_at,
+            requested: None,
         }),
     }
 }
