@@ -200,11 +200,11 @@ async fn an_invalid_or_expensive_expression_is_rejected_or_aborted() {
     let slow = "value.all(a, value.all(b, value.all(c, a == b)))";
     bind(&broker, "slow", &["--out", "u", "--where", slow]).await;
     let numbers = format!("[{}]", vec!["1"; 5000].join(","));
-    broker.logmill(&["produce", "t", &numbers]).await.rejected(1, "the expression took more than");
     produce(&broker, "k", "[1, 1, 1]").await;
-    assert_eq!(broker.values("u").await, ["[1, 1, 1]"]);
-    broker.run("binding delete slow --yes").await.ok();
     produce(&broker, "k", &numbers).await;
+    assert_eq!(broker.values("u").await, ["[1, 1, 1]"]);
+    let shown = broker.run("dlq show slow").await.ok();
+    assert!(shown.stdout.contains("the expression took more than"), "{shown}");
     let consumed = broker.logmill(&["consume", "t", "--where", slow]).await;
     let consumed = consumed.rejected(1, "filter failed at offset 1");
     assert!(consumed.stdout.contains("[1, 1, 1]"), "{consumed}");
@@ -242,10 +242,10 @@ async fn consume_counts_the_requested_records_that_its_expression_cannot_evaluat
     broker.produce("t", &[large, r#"{"amount":1}"#, "<xml/>", large, "{}"]).await;
     broker.produce("t", &["a,b"; 3]).await;
     for (flags, printed, omitted) in [
-        ("", 2, Some(("5 records", "0@2: the value is not JSON"))),
-        ("--group g -o json", 2, Some(("5 records", "0@2"))),
+        ("", 2, Some(("4 records", "0@2: the value is not JSON"))),
+        ("--group g -o json", 2, Some(("4 records", "0@2"))),
         ("--to 4", 2, Some(("1 record", "0@2"))),
-        ("--from 4 --to 7", 0, Some(("3 records", "0@4: No such key"))),
+        ("--from 4 --to 7", 0, Some(("2 records", "0@5: the value is not JSON"))),
         ("--to 2", 1, None),
         ("--to @2020-01-01T00:00:00Z", 0, None),
     ] {

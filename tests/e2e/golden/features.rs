@@ -46,6 +46,29 @@ async fn every_feature_continues_from_a_golden_bucket() {
 }
 
 #[tokio::test]
+async fn a_binding_of_format_31_gets_a_dead_letter_topic_with_its_first_undecidable_record() {
+    let golden = super::unpack_format(31);
+    for store in [Store::Directory, Store::Bucket] {
+        let path = golden.path().join(store.name());
+        let broker = start(store, &DataDir::copy_of(&path), read_manifest(&path).time).await;
+        let same = "binding create large --on orders --out orders.large --pattern eu.# --where value.amount>100";
+        assert!(broker.run(same).await.ok().stdout.contains("version 1"));
+        produce(&broker, "orders", "eu.b", &["{}"]).await;
+        assert!(!broker.has_topic("large.dlq").await);
+
+        produce(&broker, "orders", "eu.b", &[r#"{"amount":"2500"}"#, r#"{"amount":102}"#]).await;
+        ends_with(&broker, "orders.large", &[r#"{"amount":102}"#]).await;
+        ends_with(&broker, "large.dlq", &[r#"{"amount":"2500"}"#]).await;
+        broker
+            .run(&format!("{} --yes", same.replace("value.amount", "int(value.amount)")))
+            .await
+            .ok();
+        broker.run("dlq redrive large").await.ok();
+        ends_with(&broker, "orders.large", &[r#"{"amount":"2500"}"#]).await;
+    }
+}
+
+#[tokio::test]
 async fn golden_data_survives_cleaning_and_a_restore() {
     for golden in each_format() {
         let path = golden.path().join(Store::Directory.name());

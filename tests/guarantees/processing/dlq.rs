@@ -411,7 +411,7 @@ async fn dead_letters_that_cannot_be_redriven_are_skipped_with_the_reason() {
 
     let component = guest("scripted").await;
     broker.deploy("f", World::Filter, &component, "--on in").await;
-    broker.run("dlq redrive f").await.rejected(1, "only consumers and queues have dead letters");
+    broker.run("dlq redrive f").await.rejected(1, "has no dead-letter topic");
 }
 
 #[tokio::test]

@@ -172,7 +172,10 @@ impl View {
                 deployment.active_version.to_string(),
                 lane_figure(deployment.world, format!("{:.0}/s", rate(deployment).unwrap_or(0.0))),
                 lane_figure(deployment.world, deployment.lag()),
-                lane_figure(deployment.world, deployment.open_dead_letters),
+                match deployment.settings.dlq() {
+                    Some(_) => deployment.open_dead_letters.to_string(),
+                    None => lane_figure(deployment.world, deployment.open_dead_letters),
+                },
             ])
         });
         let widths = [

@@ -18,8 +18,8 @@ use logmill_model::internal::{
     CatalogRecord, DeploymentRecord, FormerInputs, ResourceName, TopicRecord, VersionRecord,
 };
 use logmill_model::{
-    DeploymentId, DeploymentName, DeploymentSpec, ExchangeRef, LaneId, ModuleDigest, PartitionId,
-    ShardId, TopicId, TopicName,
+    DeploymentId, DeploymentName, DeploymentSpec, ExchangeRef, Idempotency, IdempotencyScope,
+    LaneId, ModuleDigest, PartitionId, ShardId, TopicId, TopicName,
 };
 
 use crate::Error;
@@ -254,9 +254,36 @@ impl Catalog {
         self.deduplicated.get(&id)
     }
 
+    /// Returns among which records a topic compares idempotency keys.
+    ///
+    /// A module that claims the keys of this header per record key shows that they repeat among
+    /// different record keys. Unless a dedupe window says otherwise, the topic then does not take
+    /// such records for duplicates either.
+    pub fn key_scope(&self, topic: &TopicRecord) -> IdempotencyScope {
+        let claims_per_key = |settings: &DeploymentSpec| {
+            settings.consumer().is_some_and(|consumer| {
+                consumer.idempotency_scope == IdempotencyScope::Key
+                    && matches!(&consumer.idempotency, Idempotency::Header(name) if name == Idempotency::HEADER)
+            })
+        };
+        if topic.policy.dedupe_window_ms.is_none()
+            && let Some(name) = self.topic_name(topic.id)
+            && self.readers_of(name).any(|(_, settings)| claims_per_key(settings))
+        {
+            return IdempotencyScope::Key;
+        }
+        topic.policy.dedupe_scope
+    }
+
     /// Iterates over the names of the topics that have a dedupe window, in no particular order.
     pub fn deduplicated_topics(&self) -> impl Iterator<Item = &TopicName> {
         self.deduplicated.keys().filter_map(|id| self.topic_name(*id))
+    }
+
+    /// Returns the default dead-letter topic of the binding `name`, if that
+    /// [lacks it](DeploymentSpec::missing_binding_dlq) and no topic has its name.
+    pub fn addable_binding_dlq(&self, name: &DeploymentName) -> Option<TopicName> {
+        self.settings(name)?.missing_binding_dlq(name).filter(|dlq| self.topic(dlq).is_none())
     }
 
     /// Returns whether the active version of any deployment in this catalog sends its dead letters

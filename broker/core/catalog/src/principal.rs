@@ -611,7 +611,12 @@ impl Principal {
         settings: &DeploymentSpec,
         active: Option<&DeploymentSpec>,
     ) -> Result<(), Error> {
+        // The broker may have given a binding its dead-letter topic, which must not lock its owner out.
+        let keeps_binding_dlq = settings.world() == logmill_model::World::Binding
+            && active
+                .is_some_and(|active| (active.dlq(), &active.on) == (settings.dlq(), &settings.on));
         if let Some(dlq) = settings.dlq()
+            && !keeps_binding_dlq
             && !self.allows(Right::Deploy, dlq)
         {
             let resource = if active.and_then(DeploymentSpec::dlq) == Some(dlq) {

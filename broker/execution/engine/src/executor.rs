@@ -9,6 +9,7 @@
 //! request and a rejection interrupts no lane. The second time holds the lock of the catalog.
 //! **Only the second plan is committed**, so concurrent requests are serializable.
 
+pub(crate) mod binding_dlqs;
 pub(crate) mod breaker;
 mod facts;
 pub(crate) mod lifetimes;

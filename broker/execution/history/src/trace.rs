@@ -117,7 +117,8 @@ impl Traces {
         is_whole &= !copied.is_cut;
 
         let mut links = Box::pin(lineage.source(source, offset)).await?;
-        let is_copy = links.source.as_ref().is_some_and(|found| found.traced.copied);
+        let copied_from = links.source.as_ref().filter(|found| found.traced.copied);
+        let binding = copied_from.map(|found| found.traced.deployment.clone());
         let mut sources = Vec::new();
         while let Some(found) = links.source.take().filter(|found| shows(found.topic.as_ref())) {
             sources.push(found.traced.clone());
@@ -129,13 +130,13 @@ impl Traces {
         }
         is_whole &= !links.is_cut;
 
-        // A binding's copy of a dead letter has the same headers, but no status.
+        // A binding's copy of another deployment's dead letter has the same headers, but no status.
         let is_dlq = catalog.active_settings().any(|(_, settings)| settings.dlq() == Some(topic));
         let mut dead_letter = None;
         if is_dlq
-            && !is_copy
             && let Some((_, record)) = read_record(&db.reader, source, offset, quota).await?
-            && record.control(DeadLetter::MARKER).is_some()
+            && let Some(failed) = DeadLetter::deployment_of(&record)
+            && binding.is_none_or(|binding| binding.as_str().as_bytes() == failed)
         {
             dead_letter = Some(db.views.dead_letters().status(position));
         }
@@ -497,7 +498,7 @@ fn source_at(
 }
 
 /// Whether a queue or webhook that selects its records by this expression drops a record. Returns
-/// `false` if the evaluation exceeds its cost limit, since that fails the attempt instead.
+/// `false` if the expression cannot be decided, since the record then becomes a dead letter.
 fn is_unselected(expression: &str, topic: &TopicName, record: &Record) -> Result<bool, Error> {
     let records = RecordBatch::from_records([record])?.decompressed()?;
     let Some(encoded) = records.iter().next() else { return Ok(false) };

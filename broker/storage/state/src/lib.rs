@@ -47,7 +47,7 @@ pub mod views;
 
 pub use change::{
     Append, Commit, Committed, OnFullQueue, Outcome, Overflowed, Precondition, Rejection, Revision,
-    RevisionKey, TransactionError,
+    RevisionKey, TransactionError, UnlocatedLetter,
 };
 pub use corrupt::CorruptRange;
 pub use error::Error;

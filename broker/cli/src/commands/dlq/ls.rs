@@ -35,7 +35,7 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
     let admin = client.admin();
     let mut summaries = Vec::new();
     let mut deployments = admin.deployments().await?;
-    deployments.retain(|deployment| deployment.world.has_lanes());
+    deployments.retain(|found| found.world.has_lanes() || found.settings.dlq().is_some());
     for description in deployments {
         let note = Box::pin(describe_failure_handling(&admin, &description)).await?;
         let deployment = description.name;

@@ -142,8 +142,8 @@ impl Selection {
         let deployment = admin.deployment(name.clone()).await?;
         let world = deployment.world;
         ensure!(
-            world.has_lanes(),
-            "{name} is a {world}, and only consumers and queues have dead letters"
+            world.has_lanes() || deployment.settings.dlq().is_some(),
+            "{world} {name} has no dead-letter topic"
         );
         Box::pin(require_topic(&admin, &deployment)).await?;
         let topic = deployment.dlq();

@@ -41,7 +41,8 @@ impl Catalog {
                 if settings.world() == World::Binding {
                     // A binding applies in every shard that writes to one of its sources.
                     pending.extend_from_slice(&settings.on);
-                } else if let Some(record) = self.deployment(writer) {
+                }
+                if let Some(record) = self.deployment(writer) {
                     shards.extend(&record.shards);
                 }
             }
@@ -166,8 +167,8 @@ impl Catalog {
             || self.topic_corrected_in(topic).is_some_and(|corrected| has_topic(&corrected))
     }
 
-    /// Returns whether a deployment handles records in `shard`. A binding does so wherever one of
-    /// its sources is known; `has_topic` tells whether the shard has a topic.
+    /// Returns whether a deployment handles records in `shard`. A binding also does so wherever
+    /// one of its sources is known; `has_topic` tells whether the shard has a topic.
     fn acts_in(
         &self,
         shard: ShardId,
@@ -176,10 +177,8 @@ impl Catalog {
     ) -> bool {
         let Some(record) = self.deployment(name) else { return false };
         let Some(active) = self.active_version(name) else { return false };
-        match record.world {
-            World::Binding => active.settings.on.iter().any(has_topic),
-            _ => record.shards.contains(&shard),
-        }
+        record.shards.contains(&shard)
+            || (record.world == World::Binding && active.settings.on.iter().any(has_topic))
     }
 
     /// Returns all topics that a deployment's active version reads or may write to, and the topic

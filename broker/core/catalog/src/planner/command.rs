@@ -87,6 +87,9 @@ pub enum Maintenance {
     /// Pauses the deployment with the given reason, if it is still running the version with this
     /// number.
     Pause(u32, String),
+    /// Gives a binding the default dead-letter topic that it
+    /// [lacks](DeploymentSpec::missing_binding_dlq), unless a topic of that name exists.
+    AddDeadLetterTopic,
     /// Notes that the auto-delete queue with this ID has had a session.
     NoteSession(DeploymentId),
     /// Notes in the source topics of a queue that the queue was purged at this time.
@@ -290,6 +293,7 @@ impl Planner<'_> {
                 self.delete(discard)
             }
             Maintenance::Discard => self.delete(discard),
+            Maintenance::AddDeadLetterTopic => self.add_dead_letter_topic(name),
             Maintenance::Pause(..)
             | Maintenance::NoteSession(_)
             | Maintenance::EndSubscription(_) => Ok(()),

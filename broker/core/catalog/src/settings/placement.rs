@@ -1,7 +1,8 @@
 //! Chooses the shards of deployments, and checks the rules for those whose topics are in several
 //! shards.
 //!
-//! A deployment runs in the shards of its sources, and its dead letters stay there. Its outputs and
+//! A deployment runs in the shards of its sources, and its dead letters stay there. Those of a binding
+//! are forwarded like its copies, so it also runs in their shards, which redrive them. Outputs and
 //! tables may be anywhere. A topic is *spread* if its partitions are distributed over the shards,
 //! and its *shard offset* selects the shard of partition 0. A module *claims* an idempotency key to
 //! detect duplicates; a *topic-wide* claim holds across all record keys, and so needs a single
@@ -11,6 +12,7 @@
 
 use std::collections::BTreeSet;
 
+use itertools::Itertools as _;
 use logmill_model::internal::{
     CatalogRecord, DeploymentRecord, ResourceName, TopicRecord, shard_of_partition,
 };
@@ -50,7 +52,12 @@ pub fn shards_for(
 ) -> Result<Vec<ShardId>, String> {
     let sources = || settings.inputs().filter_map(|name| catalog.topic(name));
     if !settings.world().has_lanes() {
-        return Ok(Vec::from_iter(BTreeSet::from_iter(sources().flat_map(|topic| topic.shards()))));
+        // The dead letters come first, since a request for them goes to the shard at the index of
+        // its partition.
+        let dlq = settings.dlq().and_then(|dlq| catalog.topic(dlq));
+        let first = dlq.map(|topic| topic.shards()).unwrap_or_default();
+        let others = BTreeSet::from_iter(sources().flat_map(|topic| topic.shards()));
+        return Ok(first.into_iter().chain(others).unique().collect());
     }
 
     let mut shards = catalog.shards_of(&ResourceName::Deployment(name.clone()));
@@ -142,7 +149,8 @@ pub(crate) fn place_one(
     };
     let shards = shards_for(catalog, name, &active.settings)?;
 
-    if let Some(dlq) = active.settings.dlq()
+    if record.world.has_lanes()
+        && let Some(dlq) = active.settings.dlq()
         && let Some(topic) = catalog.topic(dlq)
     {
         let partitions = topic.partitions.max(count(&shards));
@@ -200,7 +208,7 @@ pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), 
     let outputs = |topic: &TopicName| {
         let bindings = catalog.readers_of(topic).filter(|(_, user)| user.world() == World::Binding);
         bindings
-            .flat_map(|(_, binding)| binding.targets())
+            .flat_map(|(_, binding)| binding.outputs().cloned())
             .chain(catalog.alternates_of(topic))
             .collect()
     };

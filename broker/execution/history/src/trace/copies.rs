@@ -79,7 +79,11 @@ impl Traces {
             KeySearch { db: &self.db, quota, envelope, record: record.clone(), bytes: 0 };
 
         for destination in destinations {
-            let Some(name) = destination.binding else { continue };
+            // No dedupe window drops a dead letter.
+            let Some(name) = destination.binding.filter(|_| destination.dead_letter.is_none())
+            else {
+                continue;
+            };
             let Some(binding) = catalog.deployment(name) else { continue };
             let Some(to) = catalog.topic(destination.topic) else { continue };
             let Some(window_ms) = to.policy.dedupe_window_ms else { continue };

@@ -14,14 +14,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use logmill_catalog::dependencies::written_topics;
 use logmill_catalog::{Catalog, Role};
 use logmill_matching::MatchInput;
 use logmill_matching::bindings::{Binding, Bindings, destinations};
 use logmill_matching::constant_headers::ConstantHeaders;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    Csn, DeploymentKind, DeploymentName, DeploymentSpec, Header, Idempotency, OutputGrant,
-    PartitionId, Record, RecordBatch, RecordConditions, Timestamp, TopicName, Unrouted, World,
+    Csn, DeadLetter, DeploymentKind, DeploymentName, DeploymentSpec, Header, Idempotency,
+    OutputGrant, PartitionId, Record, RecordBatch, RecordConditions, Timestamp, TopicName,
+    Unrouted, World,
 };
 use logmill_state::database::peers::{CommitQuery, Direction, ForwardedRecord, Links, Source};
 use logmill_state::internal::{RecordPosition, VersionRecord};
@@ -276,9 +278,9 @@ impl<'a> LinkSearch<'a> {
                 let settings = &version.settings;
                 let next: Vec<&TopicName> = match direction {
                     Direction::Copies if settings.on.contains(&topic) => {
-                        settings.outputs().collect()
+                        written_topics(settings).collect()
                     }
-                    Direction::Source if settings.outputs().any(|to| *to == topic) => {
+                    Direction::Source if written_topics(settings).any(|to| *to == topic) => {
                         settings.on.iter().collect()
                     }
                     Direction::Copies | Direction::Source => continue,
@@ -342,7 +344,7 @@ impl<'a> LinkSearch<'a> {
         let passed = self.with_route_only(topic, Direction::Source);
         let mut sources = BTreeSet::new();
         for BindingVersion { version, .. } in &self.bindings {
-            if version.settings.outputs().any(|to| passed.contains(to)) {
+            if written_topics(&version.settings).any(|to| passed.contains(to)) {
                 sources.extend(version.settings.on.iter());
             }
         }
@@ -533,7 +535,7 @@ impl<'a> LinkSearch<'a> {
 /// Whether any binding had `topic` as a destination at the time `ts`.
 pub(super) fn is_copied_to(catalog: &Catalog, topic: &TopicName, ts: Timestamp) -> bool {
     let bindings = bindings_at(catalog, ts);
-    bindings.iter().any(|binding| binding.version.settings.outputs().any(|to| to == topic))
+    bindings.iter().any(|binding| written_topics(&binding.version.settings).any(|to| to == topic))
 }
 
 /// Lists the bindings that existed at the time `ts`. Each has its active version if that existed
@@ -579,6 +581,7 @@ fn alternate_of(
             unrouted: Unrouted::Alternate(topic),
             queue: None,
             subscription: None,
+            dlq: None,
         },
         ..DeploymentSpec::new(&name, World::Binding)
     };
@@ -594,12 +597,16 @@ fn alternate_of(
 
 /// Whether two records are equal, apart from what a binding does to the idempotency key of a copy
 /// for a FIFO queue: it adds or removes the message group, which is the record's key, adds a
-/// [suffix](Idempotency::AFTER) for a recreated queue, and moves that header to the end.
+/// [suffix](Idempotency::AFTER) for a recreated queue, and moves that header to the end. Of the
+/// provenance of a dead letter, only the deployment counts, since the routes do not tell the rest.
 fn is_equal(one: &Record, other: &Record) -> bool {
-    let is_other = |header: &&Header| !header.is_control(Idempotency::HEADER);
+    let is_other = |header: &&Header| {
+        !header.is_control(Idempotency::HEADER) && !DeadLetter::is_provenance(header)
+    };
     (&one.key, &one.value, one.create_ts) == (&other.key, &other.value, other.create_ts)
         && one.headers.iter().filter(is_other).eq(other.headers.iter().filter(is_other))
         && published_key(one) == published_key(other)
+        && DeadLetter::deployment_of(one) == DeadLetter::deployment_of(other)
 }
 
 /// Returns the idempotency key of a record as its producer published it: without the prefix for the

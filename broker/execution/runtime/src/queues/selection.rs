@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use logmill_matching::{Expression, FailureCounter, InvalidExpression, MatchInput, TooCostly};
+use logmill_matching::{Expression, FailureCounter, InvalidExpression, MatchInput};
 use logmill_model::{
     DeadLetter, DeploymentName, FailureReason, Header, Message, Offset, RecordBatch,
     RecordSelection, Timestamp, TopicName,
@@ -278,9 +278,8 @@ fn evaluate_expression(
     };
     match expression.matches(topic.as_str(), &MatchInput::new(encoded)) {
         Ok(matches) => Evaluation::from_match(matches),
-        Err(TooCostly) => {
-            let detail = "the expression needs too many steps for this record".to_owned();
-            Evaluation::Skipped(Skipped::failed(now, FailureReason::Deadline, detail))
+        Err(cause) => {
+            Evaluation::Skipped(Skipped::failed(now, FailureReason::Undecidable, cause.to_string()))
         }
     }
 }

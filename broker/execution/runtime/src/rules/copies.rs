@@ -5,6 +5,8 @@
 //! is *unrouted* if no topic stores it or a copy of it. A router's outputs are *merged* with the
 //! copies if both go to the same topic, to keep their order.
 
+mod dead_letters;
+
 use std::collections::HashSet;
 
 use logmill_matching::MatchInput;
@@ -16,10 +18,13 @@ use logmill_model::internal::TopicRecord;
 use logmill_model::limits::{COMMIT_BYTES_MAX, HOPS_MAX};
 use logmill_model::{
     DeadLetter, DeathHistory, DeploymentName, Idempotency, PartitionId, PlainBatch, RecordBatch,
-    RecordIndex, RecordRef, TopicName,
+    RecordIndex, RecordRef, Timestamp, TopicName,
 };
 use logmill_state::Append;
 use logmill_state::internal::RecordWrite;
+
+use dead_letters::Positions;
+pub use dead_letters::{RedriveLetter, RedriveResult};
 
 use super::OnFailure;
 use super::deadline::RouteDeadline;
@@ -42,6 +47,8 @@ pub(super) struct Copier<'a> {
     /// For each record that may be unrouted, the indexes of the appends that have its copies.
     copied: Vec<Copied>,
     deadline: RouteDeadline,
+    /// The time at which the records of dead letters have failed.
+    now: Timestamp,
     /// Whether a skipped copy has been logged. Once per commit is enough.
     has_logged: bool,
 }
@@ -92,7 +99,34 @@ pub(super) fn move_merged_last(
     appends.partition_point(|append| !is_merged(append))
 }
 
+/// Why the copies of a commit were not made.
+pub(super) enum NotCopied {
+    /// This binding cannot decide a record, and must first get its dead-letter topic.
+    NeedsDlq(DeploymentName),
+    Failed(Error),
+}
+
+impl From<Error> for NotCopied {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
 impl<'a> Copier<'a> {
+    /// Creates a copier whose copies will follow the appends `preceding` in their commit.
+    fn new(table: &'a RoutingTable, preceding: &[Append], now: Timestamp) -> Self {
+        Self {
+            table,
+            on_failure: OnFailure::Reject,
+            is_transactional: false,
+            copies: PlannedCopies::after(preceding),
+            copied: Vec::new(),
+            deadline: RouteDeadline::start(),
+            now,
+            has_logged: false,
+        }
+    }
+
     /// Makes the copies of all records in `appends`, which will follow the first `kept` appends in
     /// their commit. The other appends are merged with the copies. Also returns where the copies of
     /// the records that may be unrouted are.
@@ -102,15 +136,12 @@ impl<'a> Copier<'a> {
         kept: usize,
         order: &InputOrder,
         on_failure: OnFailure,
-    ) -> Result<(PlannedCopies, Vec<Copied>), Error> {
+        now: Timestamp,
+    ) -> Result<(PlannedCopies, Vec<Copied>), NotCopied> {
         let mut copier = Self {
-            table,
             on_failure,
             is_transactional: appends.iter().any(|append| append.transaction.is_some()),
-            copies: PlannedCopies::after(&appends[..kept]),
-            copied: Vec::new(),
-            deadline: RouteDeadline::start(),
-            has_logged: false,
+            ..Self::new(table, &appends[..kept], now)
         };
 
         let sources = appends.iter().enumerate().filter_map(|(number, append)| {
@@ -127,7 +158,7 @@ impl<'a> Copier<'a> {
             }
             Some(match append.batch.decompressed() {
                 Ok(records) => Ok(Source { number, append, records, topic, binding, is_merged }),
-                Err(error) => Err(Error::from(error)),
+                Err(error) => Err(NotCopied::Failed(error.into())),
             })
         });
 
@@ -141,7 +172,7 @@ impl<'a> Copier<'a> {
 
     /// Evaluates the bindings for one record, and adds its copies. If a binding fails or a limit is
     /// reached, either rejects the commit or stores the record without some copies.
-    fn copy(&mut self, source: &Source<'_>, record: RecordRef<'_>) -> Result<(), Error> {
+    fn copy(&mut self, source: &Source<'_>, record: RecordRef<'_>) -> Result<(), NotCopied> {
         let own = if source.is_merged {
             self.merge(source, record)
         } else {
@@ -160,16 +191,10 @@ impl<'a> Copier<'a> {
         let too_slow = self.deadline.check().err().map(|detail| failure("deadline", detail));
 
         let table = self.table;
-        let is_routed_on_arrival = |name: &TopicName| {
-            let topic = table.catalog.topic(name).filter(|topic| topic.policy.dedupes_per_key());
-            topic.is_some_and(|topic| topic.is_routed_on_arrival(self.place(topic, record, 0)))
-        };
-        let mut destinations = destinations_until(
-            table,
-            source.topic,
-            &MatchInput::new(record),
-            &is_routed_on_arrival,
-        );
+        let is_last = |name: &TopicName| self.is_routed_on_arrival(name, record);
+        let mut destinations =
+            destinations_until(table, source.topic, &MatchInput::new(record), &is_last);
+        self.require_dlqs(&destinations)?;
         if let Some(skipped) = &destinations.failures.subscriber {
             self.report_skipped(source.topic, skipped);
         }
@@ -200,7 +225,7 @@ impl<'a> Copier<'a> {
         } else if let Some(failure) =
             missing_copy.take().or_else(|| rejection.take()).or(too_large).or(too_slow)
         {
-            return Err(rejected(failure));
+            return Err(rejected(failure).into());
         }
 
         report_undelivered(table, &destinations.failures.undelivered);
@@ -209,9 +234,16 @@ impl<'a> Copier<'a> {
             let detail = format!(
                 "a batch of a transaction may have {ATOMIC_BYTES_MAX} bytes with its copies, in {ATOMIC_APPENDS_MAX} partitions"
             );
-            return Err(rejected(failure("output-limit", detail)));
+            return Err(rejected(failure("output-limit", detail)).into());
         }
         Ok(())
+    }
+
+    /// Whether the copy of a record for the topic `name` is routed on only by the shard that
+    /// receives it.
+    fn is_routed_on_arrival(&self, name: &TopicName, record: RecordRef<'_>) -> bool {
+        let topic = self.table.catalog.topic(name).filter(|topic| topic.policy.dedupes_per_key());
+        topic.is_some_and(|topic| topic.is_routed_on_arrival(self.place(topic, record, 0)))
     }
 
     /// Describes the limit that the commit has reached, if it can take the copies of no more
@@ -279,6 +311,7 @@ impl<'a> Copier<'a> {
         let mut conditions: Vec<Option<Vec<RecordIndex>>> = vec![None; destinations.found.len()];
         conditions[0] = Some(may_be_dropped.then_some(own).into_iter().collect());
         let mut has_begun = source.is_merged;
+        let mut positions = Positions::new(destinations, append.partition, own);
 
         for at in destinations.in_flow_order() {
             let destination = &destinations.found[at];
@@ -299,12 +332,16 @@ impl<'a> Copier<'a> {
             // Records without a key are spread by batch checksum, so retries are deterministic.
             let partition =
                 PartitionId::new(topic.id, self.place(topic, record, append.batch.crc().into()));
-            let copy = self.copies.add(
-                partition,
-                append.hops + destination.hops,
-                &destination.headers,
-                &sources,
-            );
+            let hops = append.hops + destination.hops;
+            let copy = if let Some(letter) = destination.dead_letter {
+                let (provenance, failed) =
+                    self.provenance(source, record, destinations, letter, &positions);
+                let headers = destination.headers.with_provenance(&provenance);
+                self.copies.add_dead_letter(partition, hops, &headers, &sources, failed)
+            } else {
+                self.copies.add(partition, hops, &destination.headers, &sources)
+            };
+            positions.set(at, partition, copy);
 
             if needs_copy {
                 self.copied.push((own, copy.append));

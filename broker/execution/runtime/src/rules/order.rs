@@ -6,8 +6,6 @@
 
 use logmill_model::{PlainBatch, RecordIndex, RecordRef};
 
-use crate::Error;
-
 /// A batch of produced records, or of a router's outputs for them.
 pub trait InputBatch {
     fn records(&self) -> &PlainBatch;
@@ -41,11 +39,11 @@ impl InputOrder {
     ///
     /// # Errors
     /// Returns the first error of `batches` or of `visit`.
-    pub fn visit<B: InputBatch>(
+    pub fn visit<B: InputBatch, E>(
         &self,
-        batches: impl Iterator<Item = Result<B, Error>>,
-        mut visit: impl FnMut(&B, RecordRef<'_>) -> Result<(), Error>,
-    ) -> Result<(), Error> {
+        batches: impl Iterator<Item = Result<B, E>>,
+        mut visit: impl FnMut(&B, RecordRef<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
         if !self.is_list() {
             for batch in batches {
                 let batch = batch?;
@@ -56,7 +54,7 @@ impl InputOrder {
             return Ok(());
         }
 
-        let batches = batches.collect::<Result<Vec<B>, Error>>()?;
+        let batches = batches.collect::<Result<Vec<B>, E>>()?;
         let mut records = Vec::new();
         for batch in &batches {
             for record in batch.records() {

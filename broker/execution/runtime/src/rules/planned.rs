@@ -15,8 +15,8 @@ use logmill_catalog::Catalog;
 use logmill_matching::constant_headers::ConstantHeaders;
 use logmill_model::limits::{BATCH_RECORDS_MAX, SHARED_BATCH_BYTES_MAX};
 use logmill_model::{BatchBuilder, OutputSources, PartitionId, Record, RecordBatch, RecordIndex};
-use logmill_state::Append;
 use logmill_state::internal::{CopyRun, Originals};
+use logmill_state::{Append, UnlocatedLetter};
 
 use crate::limits::{ATOMIC_APPENDS_MAX, ATOMIC_BYTES_MAX};
 
@@ -39,6 +39,8 @@ pub(super) struct PlannedCopies {
     bytes: usize,
     /// The size of the originals and of the sets of headers that bindings add, in bytes.
     pub(super) original_bytes: usize,
+    /// Whether a copy is a dead letter, whose provenance may be far larger than its original.
+    has_dead_letters: bool,
 }
 
 /// The copies for one append: they share a partition and a hop count.
@@ -53,6 +55,8 @@ struct PlannedBatch {
     /// Pairs of a copy's index in this batch and one of its sources. Empty unless the sources may
     /// turn out to be duplicates.
     sources: Vec<(u32, RecordIndex)>,
+    /// The dead letters among the copies whose records are in the same commit.
+    unlocated: Vec<UnlocatedLetter>,
 }
 
 impl PlannedCopies {
@@ -68,6 +72,7 @@ impl PlannedCopies {
             count: 0,
             bytes: 0,
             original_bytes: 0,
+            has_dead_letters: false,
         }
     }
 
@@ -114,6 +119,33 @@ impl PlannedCopies {
         RecordIndex { append: self.first_append + at, index }
     }
 
+    /// Adds a copy as [`add`](Self::add) does, whose `headers` make it a dead letter. `failed` is the
+    /// position of its record, if this commit gives that its offset.
+    pub(super) fn add_dead_letter(
+        &mut self,
+        partition: PartitionId,
+        hops: u8,
+        headers: &ConstantHeaders,
+        sources: &[RecordIndex],
+        failed: Option<RecordIndex>,
+    ) -> RecordIndex {
+        self.has_dead_letters = true;
+        // The sequencer places appends in order, so the dead letter must follow its record.
+        let open = self.open.get(&partition).map(|at| self.first_append + at);
+        if open.zip(failed).is_some_and(|(open, failed)| open <= failed.append) {
+            self.open.remove(&partition);
+        }
+
+        let letter = self.add(partition, hops, headers, sources);
+        let unlocated = failed.map(|failed| UnlocatedLetter {
+            letter: letter.index,
+            appends_before: letter.append - failed.append,
+            record: failed.index,
+        });
+        self.batches[letter.append - self.first_append].unlocated.extend(unlocated);
+        letter
+    }
+
     /// Begins a new batch for a partition, and returns its index.
     fn open_batch(&mut self, partition: PartitionId, hops: u8) -> usize {
         let at = self.batches.len();
@@ -124,6 +156,7 @@ impl PlannedCopies {
             count: 0,
             bytes: BatchBuilder::default().encoded_len(),
             sources: Vec::new(),
+            unlocated: Vec::new(),
         });
         self.open.insert(partition, at);
         at
@@ -148,7 +181,7 @@ impl PlannedCopies {
     pub(super) fn are_atomic(&self) -> bool {
         self.first_append + self.batches.len() <= ATOMIC_APPENDS_MAX
             && (self.preceding_bytes + self.bytes <= ATOMIC_BYTES_MAX
-                || self.count == self.originals.records.len())
+                || (self.count == self.originals.records.len() && !self.has_dead_letters))
     }
 
     /// Returns an append for each batch, in the order of their first copies. If the copies are not
@@ -158,7 +191,8 @@ impl PlannedCopies {
         let is_atomic = self.are_atomic();
         let Self { originals, batches, .. } = self;
         let mut appends = Vec::with_capacity(batches.len());
-        for PlannedBatch { partition, hops, runs, count, sources: pairs, .. } in batches {
+        for PlannedBatch { partition, hops, runs, count, sources: pairs, unlocated, .. } in batches
+        {
             let batch =
                 if is_atomic { originals.batch(&runs) } else { RecordBatch::empty(count - 1) };
             let mut sources = None;
@@ -172,7 +206,9 @@ impl PlannedCopies {
             // destination.
             let mut append =
                 Append { hops, sources, ends_with_topic: true, ..Append::new(partition, batch) };
-            if !is_atomic {
+            if is_atomic {
+                append.unlocated = unlocated;
+            } else {
                 let scope = super::key_scope(catalog, partition);
                 append.keys = scope.map(|scope| originals.keys(&runs, scope));
                 append.deferred = Some(runs);

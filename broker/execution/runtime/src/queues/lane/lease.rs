@@ -8,7 +8,9 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow::Continue;
 
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
-use logmill_model::{BatchBuilder, CommitClass, FailureReason, Offset, Timestamp, as_ms};
+use logmill_model::{
+    BatchBuilder, CommitClass, DeadLetter, FailureReason, Offset, Record, Timestamp, as_ms,
+};
 use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::{Lease, Lessee};
 use tokio::time::Instant;
@@ -24,6 +26,13 @@ use crate::queues::{Leased, QueuedRecord, Receive, ReceiveMode, SettleOutcome};
 
 /// The failure detail in the dead letter of a redriven record that the queue does not select.
 const NOT_SELECTED: &str = "it does not match the current expression or filter";
+
+/// Whether the queue had selected the record of a dead letter. If its expression could not be decided
+/// instead, a redrive that finds no match has settled the question.
+fn was_selected(dead_letter: &Record) -> bool {
+    let provenance = DeadLetter::from_record(dead_letter).map(DeadLetter::latest);
+    provenance.is_none_or(|latest| latest.reason != FailureReason::Undecidable.as_str())
+}
 
 impl QueueLane {
     /// Returns whether records may be leased now. If so, first skips the records that retention has
@@ -336,7 +345,7 @@ impl QueueLane {
             };
 
             let mut stays = result != AttemptResult::Dropped;
-            if !stays && record.redriven_from.is_some() {
+            if !stays && record.redriven_from.as_deref().is_some_and(was_selected) {
                 // The redrive has closed the record's earlier dead letter, so it needs a new one.
                 let at = self.driver.db.clock.now();
                 let reason = FailureReason::Rejected;

@@ -6,7 +6,7 @@
 //! worker would. Methods that return [`ControlFlow`] break when the broker shuts down.
 
 use std::ops::ControlFlow::{self, Continue};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use logmill_model::{CommitClass, Timestamp};
 use logmill_state::delivery::AttemptResult;
@@ -17,6 +17,9 @@ use super::{QueueLane, expiry, max_length};
 use crate::limits::{QUEUE_SWEEP_MS_MAX, QUEUE_SWEEP_MS_MIN};
 use crate::queues::{QueuedRecord, SettleOutcome};
 
+/// The time after which a step dead-letters no more undecidable records, so that acks are not delayed.
+const UNDECIDABLE_TIME_MAX: Duration = Duration::from_millis(20);
+
 impl QueueLane {
     /// Whether the lane may now drop the unselected records at its cursor without a worker.
     pub(super) fn can_drop_unselected(&self) -> bool {
@@ -25,14 +28,52 @@ impl QueueLane {
             && self.commits.has_room()
     }
 
-    /// Drops a bounded number of the new records that precede the next selected one. The lane calls
-    /// this once per step.
+    /// Drops or dead-letters a bounded number of the new records that precede the next selected one.
+    /// The lane calls this once per step.
     pub(super) async fn drop_unselected(&mut self) {
         let Some(selector) = &mut self.reader.selector else { return };
         selector.begin_step();
-        if self.can_drop_unselected() && self.driver.has_unread() {
-            self.reader.drop_unselected(&mut self.driver, &mut self.attempts).await;
+        let started = Instant::now();
+        while self.can_drop_unselected()
+            && self.driver.has_unread()
+            && let Some(record) =
+                self.reader.drop_unselected(&mut self.driver, &mut self.attempts).await
+            && Box::pin(self.fail_undecidable(&record)).await
+        {
+            if self.driver.delivery.is_commit_full() || started.elapsed() > UNDECIDABLE_TIME_MAX {
+                break;
+            }
         }
+    }
+
+    /// Dead-letters the new `record` if the expression cannot be decided for it, and returns whether
+    /// it did. The record stays in the queue if its dead letter cannot be written now.
+    async fn fail_undecidable(&mut self, record: &QueuedRecord) -> bool {
+        let offset = record.offset;
+        let selector = self.reader.selector.as_ref();
+        let Some(failure) = selector.and_then(|selector| selector.undecidable(offset)) else {
+            return false;
+        };
+        if !self.prepare_lease() || !self.failures.check_ready(&self.driver) {
+            return false;
+        }
+
+        let now = self.driver.db.clock.now();
+        let lease = self.driver.delivery.new_lease(now);
+        self.must_commit = true;
+        let Some(selector) = &mut self.reader.selector else { return false };
+        // Without a lease, the next step tries again after this one's commit.
+        selector.stopped_at = None;
+        let Some(lease) = lease else { return false };
+        selector.forget(offset);
+
+        let info = self.order.info(record);
+        self.driver.delivery.lease(Lease::own(lease, now), offset, || info);
+        if self.settle(lease, offset, failure.result, failure.detail).await == SettleOutcome::Done {
+            return true;
+        }
+        self.driver.delivery.settle_leased(lease, offset, AttemptResult::Released);
+        false
     }
 
     /// Applies the priorities and the maximum length to the records that have arrived or returned

@@ -192,20 +192,21 @@ impl RecordReader {
             && driver.delivery.has_room()
     }
 
-    /// Drops a bounded number of the new records that precede the next selected one.
+    /// Drops a bounded number of the new records that are not selected. Returns the record at which
+    /// that stops, if there is one.
     pub(super) async fn drop_unselected(
         &mut self,
         driver: &mut LaneDriver,
         attempts: &mut AttemptLog,
-    ) {
+    ) -> Option<QueuedRecord> {
         let before = driver.delivery.cursor().next;
         let found = self.next_selected(driver, attempts).await;
         let next = driver.delivery.cursor().next;
-        let is_stopped = match found {
+        let is_stopped = match &found {
             Ok(Some(_)) => true,
             Ok(None) => next == before && !self.pause.is_active(),
             Err(error) => {
-                self.pause.begin_after_read(driver, next, &error);
+                self.pause.begin_after_read(driver, next, error);
                 false
             }
         };
@@ -214,6 +215,7 @@ impl RecordReader {
             selector.stopped_at = is_stopped.then_some(next);
             selector.begin_step();
         }
+        found.ok().flatten()
     }
 
     /// Moves the cursor past the discarded records at it, if the queue skips those.

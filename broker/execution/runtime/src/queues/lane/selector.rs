@@ -2,7 +2,8 @@
 //! limits of a lane.
 //!
 //! A new record that is not selected is dropped as the cursor reaches it, without a lease and
-//! whether or not a worker waits. A parked record is evaluated again each time it is leased, since
+//! whether or not a worker waits. One for which the expression cannot be decided becomes a dead
+//! letter at that point. A parked record is evaluated again each time it is leased, since
 //! the selection may have changed.
 //!
 //! A *step* is one turn of the lane's event loop. Each step evaluates and drops only a limited
@@ -11,7 +12,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use logmill_model::Offset;
+use logmill_model::{FailureReason, Offset};
 use logmill_state::delivery::AttemptResult;
 
 use super::batches::BatchCache;
@@ -100,6 +101,18 @@ impl Selector {
         };
         self.selection.take_evaluation(offset);
         action
+    }
+
+    /// Returns the failure of the new record at `offset`, if the expression cannot be decided for it.
+    pub(super) fn undecidable(&self, offset: Offset) -> Option<Skipped> {
+        let Evaluation::Skipped(skipped) = self.selection.evaluation(offset)? else { return None };
+        matches!(skipped.result, AttemptResult::Failed { reason: FailureReason::Undecidable, .. })
+            .then(|| skipped.clone())
+    }
+
+    /// Discards the cached evaluation of a record that the lane has settled.
+    pub(super) fn forget(&mut self, offset: Offset) {
+        self.selection.take_evaluation(offset);
     }
 
     /// Discards the cached evaluations that are outdated for the records of a new lease: all of

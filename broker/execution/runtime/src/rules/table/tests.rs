@@ -49,8 +49,13 @@ fn binding(on: u8, pattern: &str, to: &[u8], unrouted: Unrouted) -> DeploymentSp
     settings.on.push(topic(on));
     settings.out.extend(to.iter().map(|to| OutputGrant { alias: None, topic: topic(*to) }));
     let conditions = RecordConditions { pattern: Some(pattern.to_owned()), ..Default::default() };
-    settings.kind =
-        DeploymentKind::Binding { conditions, unrouted, queue: None, subscription: None };
+    settings.kind = DeploymentKind::Binding {
+        conditions,
+        unrouted,
+        queue: None,
+        subscription: None,
+        dlq: None,
+    };
     settings
 }
 
