@@ -118,7 +118,9 @@ async fn a_module_learns_which_record_claimed_a_key_and_only_done_and_drop_claim
     broker.create_topic("more", 1).await;
     let data = broker.kill().await;
     let broker = Broker::start_on(PROGRAM, &data).await;
-    broker.deploy("r", World::Consumer, &component, "--on more --yes").await;
+    broker
+        .deploy("r", World::Consumer, &component, "--on more --idempotency-keys shared --yes")
+        .await;
     let values = ["12 once a", "13 once f", "14 once g", "15 once g"].map(str::to_owned);
     produce(&broker, "more", 0, &values).await;
     let counts = broker
@@ -243,7 +245,7 @@ async fn a_redeploy_keeps_claims_and_a_delete_removes_them() {
     broker.deploy("r", World::Consumer, &component, &flags).await;
     broker.settled("r").await;
     for (flags, number) in [
-        ("--on in --on more", 1),
+        ("--on in --on more --idempotency-keys shared", 1),
         ("--on more --idempotency-window 2h --yes", 2),
         ("--on in --on more --idempotency-window 10m --yes", 3),
     ] {
