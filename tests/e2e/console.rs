@@ -181,6 +181,7 @@ fn target(page: &str, text: &str) -> Option<String> {
 async fn a_search_covers_all_partitions_within_the_rights_of_its_token() {
     let broker = Broker::start(PROGRAM).await;
     add_orders(&broker).await;
+    broker.produce("orders", &[r#"{"amount":"12"}"#]).await;
     broker.create_topic("secret", 1).await;
     let reader = broker.with_token("reader", "--allow consume --topic orders").await;
     let mut next = Some("/topics/orders/search?where=value.amount+%3E%3D+10".to_owned());
@@ -197,7 +198,7 @@ async fn a_search_covers_all_partitions_within_the_rights_of_its_token() {
         let rows = pages.matches(&format!("<code>c{amount}</code>")).count();
         assert_eq!(rows, usize::from(amount >= 10), "{amount}");
     }
-    assert!(pages.contains("The expression failed on 1 record,"), "{pages}");
+    assert!(pages.contains("The expression cannot be decided for 1 record,"), "{pages}");
     let invalid = open(&reader, "/topics/orders/search?where=value.amount+%3D+3").await;
     assert!(invalid.body.contains("invalid expression: 1:14"), "{invalid:?}");
     assert_eq!(open(&reader, "/topics/secret/search?where=true").await.status, 403);

@@ -203,8 +203,8 @@ impl Subscriber {
     }
 
     /// Returns a summary of the records that were omitted because the expression of
-    /// [`SubscribeOptions::matching`] failed on them, up to the end of the current batch. Returns
-    /// `None` if there are no such records.
+    /// [`SubscribeOptions::matching`] cannot be decided for them, up to the end of the current batch.
+    /// Returns `None` if there are no such records. The first one is also logged as a warning.
     #[must_use]
     pub fn unevaluated(&self) -> Option<&UnevaluatedRecords> {
         self.unevaluated.as_ref()
@@ -283,7 +283,12 @@ impl Subscriber {
             Content::Unevaluated(records) => {
                 match &mut self.unevaluated {
                     Some(all) => all.count += records.map_or(0, |records| records.count),
-                    None => self.unevaluated = records,
+                    None => {
+                        if let Some(first) = &records {
+                            tracing::warn!(target: "logmill_client::undecidable", "{}", first.warning());
+                        }
+                        self.unevaluated = records;
+                    }
                 }
                 Ok(None)
             }

@@ -3,6 +3,7 @@
 //!
 //! A *member* is a subscription that belongs to a consumer group.
 
+use std::io::Write as _;
 use std::sync::Arc;
 
 use futures::stream::BoxStream;
@@ -23,7 +24,7 @@ pub(crate) enum Request {
     /// Commits the offsets of a member.
     Commit,
     /// Reports how many records a subscription has omitted: those that retention removed before a
-    /// member read them, and those on which its filter expression failed.
+    /// member read them, and those for which its filter expression cannot be decided.
     Omitted,
     Close,
 }
@@ -48,6 +49,8 @@ enum Source {
         /// Whether the subscription belongs to a group. A member reads one record at a time,
         /// because each read counts the previous record as processed.
         is_member: bool,
+        /// Whether the warning about undecidable records has been written to stderr.
+        has_warned: bool,
     },
     /// Any other sequence. The stream keeps its work in progress if [`Cursor::next`] is canceled.
     Stream(BoxStream<'static, Result>),
@@ -61,7 +64,12 @@ impl From<Cursor> for Value {
 
 impl Cursor {
     pub(crate) fn records(topic: TopicName, subscriber: Subscriber, is_member: bool) -> Self {
-        Self::new(Source::Records { topic, subscriber: Box::new(subscriber), is_member })
+        Self::new(Source::Records {
+            topic,
+            subscriber: Box::new(subscriber),
+            is_member,
+            has_warned: false,
+        })
     }
 
     /// Creates a cursor that returns each item of a stream as a list of one item.
@@ -88,16 +96,26 @@ impl Cursor {
         let mut source = self.lock()?;
         let next = async {
             match source.as_mut()? {
-                Source::Records { topic, subscriber, is_member } => {
+                Source::Records { topic, subscriber, is_member, has_warned } => {
                     let convert = |record| Value::record(topic.as_str(), record);
                     let records = if *is_member {
-                        let record = subscriber.next().await?;
-                        record.map(|record| vec![convert(record)])
+                        let record = subscriber.next().await;
+                        record.map(|record| record.map(|record| vec![convert(record)]))
                     } else {
-                        let batch = subscriber.next_batch().await?;
-                        batch.map(|batch| batch.records().map(convert).collect())
+                        let batch = subscriber.next_batch().await;
+                        batch.map(|batch| batch.map(|batch| batch.records().map(convert).collect()))
                     };
-                    Some(records.map(Value::List).map_err(Failure::from))
+                    // The calling language does not see the log of the Rust client.
+                    if let Some(omitted) = subscriber.unevaluated()
+                        && !std::mem::replace(has_warned, true)
+                    {
+                        let _ = writeln!(
+                            std::io::stderr(),
+                            "logmill: topic {topic}: {}",
+                            omitted.warning()
+                        );
+                    }
+                    Some(records?.map(Value::List).map_err(Failure::from))
                 }
                 Source::Stream(stream) => stream.next().await,
             }

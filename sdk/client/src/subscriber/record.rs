@@ -51,8 +51,8 @@ impl ConsumedBatch {
     }
 }
 
-/// The records that a subscription has omitted because its filter expression failed on them, for
-/// example because a value is not JSON or lacks a field.
+/// The records that a subscription has omitted because its filter expression cannot be decided for
+/// them, for example because a value is not JSON or a field has the wrong type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnevaluatedRecords {
@@ -65,4 +65,15 @@ pub struct UnevaluatedRecords {
     /// The expression's error for the first omitted record, of at most 1 KiB. It may quote the
     /// record.
     pub first_error: String,
+}
+
+impl UnevaluatedRecords {
+    /// Returns a warning that names the first of the records, and its cause.
+    #[must_use]
+    pub fn warning(&self) -> String {
+        let Self { first_partition, first_offset, first_error, .. } = self;
+        format!(
+            "a subscription omits records for which its expression cannot be decided; the first is {first_partition}@{first_offset}: {first_error}"
+        )
+    }
 }

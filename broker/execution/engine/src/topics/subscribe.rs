@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use logmill_history::corrected::{CorrectedPosition, CorrectedReader};
 use logmill_log::StoredBatch;
-use logmill_matching::{Expression, MatchInput};
+use logmill_matching::{Expression, MatchInput, Undecidable};
 use logmill_model::limits::DETAIL_BYTES_MAX;
 use logmill_model::{
     DeploymentName, Envelope, Message, Offset, PartitionId, PlainBatch, Record, RecordBatch,
@@ -56,8 +56,8 @@ pub struct Chunk {
     /// The batches in order. The first may start before the requested position, and a filter may have removed
     /// records, or all of them.
     pub batches: Vec<StoredBatch>,
-    /// The records that were removed because the subscription's expression failed on them, grouped
-    /// by batch and in order.
+    /// The records that were removed because the subscription's expression cannot be decided for
+    /// them, grouped by batch and in order.
     pub unevaluated: Vec<Unevaluated>,
     /// The offset at which the next chunk continues. In a corrected subscription, it is zero until
     /// the end is reached.
@@ -106,7 +106,7 @@ enum Selector {
 struct Selection {
     /// The batches with only their matching records. None is empty.
     batches: Vec<StoredBatch>,
-    /// The records on which the expression has failed.
+    /// The records for which the expression cannot be decided.
     unevaluated: Vec<Unevaluated>,
     /// The offset after the last record that was examined.
     next: Offset,
@@ -341,11 +341,14 @@ impl Subscription {
             Selector::Expression(expression) => {
                 let mut unevaluated = Vec::new();
                 let filtered = filter_batches(&batches, from, |stored, _, record, offset| {
-                    let report =
-                        |error: String| add_unevaluated(&mut unevaluated, stored, offset, &error);
-                    let input = MatchInput::new(record);
-                    let matches = expression.matches_or_report(topic.as_str(), &input, report);
-                    matches.map_err(|why| Error::TooCostly { offset, why: why.to_string() })
+                    match expression.matches(topic.as_str(), &MatchInput::new(record)) {
+                        Ok(matches) => Ok(matches),
+                        Err(Undecidable::Mismatch(why)) => {
+                            add_unevaluated(&mut unevaluated, stored, offset, &why);
+                            Ok(false)
+                        }
+                        Err(why) => Err(Error::TooCostly { offset, why: why.to_string() }),
+                    }
                 });
                 filtered.map(|(batches, next)| Selection { batches, unevaluated, next })
             }

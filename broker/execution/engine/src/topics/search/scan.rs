@@ -226,7 +226,7 @@ impl Scanner {
             return;
         }
         let result = match &self.expression {
-            Some(expression) => expression.is_true(self.topic.as_str(), &MatchInput::new(record)),
+            Some(expression) => expression.matches(self.topic.as_str(), &MatchInput::new(record)),
             None => Ok(true),
         };
         match result {

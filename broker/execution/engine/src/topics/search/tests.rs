@@ -107,9 +107,11 @@ async fn key_partition_and_time_narrow_a_search() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failures_are_counted_and_invalid_requests_are_rejected() {
     let (engine, _directory) = start().await;
-    let pages = pages(&engine, matching("value.n >= 7 && value.missing == 1"), u64::MAX).await;
+    let missing = pages(&engine, matching("value.missing == 1"), u64::MAX).await;
+    assert!(missing.iter().all(|page| page.failures == 0 && page.matches.is_empty()));
+    let pages = pages(&engine, matching("value.n >= 7 && value.n < 'x'"), u64::MAX).await;
     assert_eq!(pages.iter().map(|page| page.failures).sum::<u64>(), 293);
-    assert!(pages[0].first_failure.as_ref().unwrap().error.contains("missing"));
+    assert!(pages[0].first_failure.as_ref().unwrap().error.contains("value.n: wrong type"));
     let invalid = engine.topics().search(&topic(), &matching("value.n = 3"), &quota(1)).await;
     assert!(
         matches!(invalid, Err(Error::Catalog(CatalogError::BadExpression(why))) if why.to_string().starts_with("1:9: "))
