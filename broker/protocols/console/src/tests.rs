@@ -603,7 +603,7 @@ async fn a_search_reports_what_it_left_out_and_is_not_live() {
     let (_, page) = get(&console, "/topics/in/search?where=true&from=-30s").await;
     for expected in [
         "Scanned 1,204 records (1.5 KiB) and reached the limit",
-        "failed on 3 records",
+        "cannot be decided for 3 records",
         "Skipped 4 corrupt offsets",
         "href=\"/topics/in/1/2\"",
         "from=%401970-01-01T00%3A00%3A30Z",
