@@ -59,6 +59,8 @@ async fn a_module_with_several_sources_chooses_whether_they_share_keys() {
             handle_event(&broker, topic).await;
         }
         assert_eq!(passed(&broker).await, expected);
+        let exported = broker.run("export").await.ok().stdout;
+        assert!(exported.contains(&format!("idempotency_keys = \"{choice}\"")), "{exported}");
         broker.assert_needs_no_repair("m").await;
     }
 }

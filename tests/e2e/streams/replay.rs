@@ -20,7 +20,8 @@ async fn differences(fixture: &Fixture, flags: &str) -> Vec<Value> {
 #[tokio::test]
 async fn only_a_changed_version_differs_from_a_history_with_retries_and_timers() {
     let fixture = Fixture::start(&[("a", 1), ("b", 1)]).await;
-    fixture.deploy_script(&format!("--on a b {TIMED} {GATED} --backoff fixed:5ms")).await;
+    let flags = format!("--on a b {TIMED} {GATED} --backoff fixed:5ms --idempotency-keys shared");
+    fixture.deploy_script(&flags).await;
     fixture.send_all("gates", [record("rate", "1"), record("broken", "reject")]).await;
     fixture.send("a", timed("k", 100, "count n; lookup gates rate; window 1000")).await;
     fixture.send("b", timed("k", 200, "count n; gate broken; say redriven")).await;

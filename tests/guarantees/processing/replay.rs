@@ -63,7 +63,8 @@ async fn a_stateful_module_replays_identically_from_any_offset() {
 async fn a_claim_of_another_source_has_the_name_of_its_topic() {
     let broker = handled("stateful", &["0 claimant k"]).await;
     broker.create_topic("more", 1).await;
-    broker.deploy("m", World::Consumer, &guest("stateful").await, "--on in more").await;
+    let flags = "--on in more --idempotency-keys shared";
+    broker.deploy("m", World::Consumer, &guest("stateful").await, flags).await;
     broker.produce("more", &["1 claimant k"]).await;
     broker.settled("m").await;
     assert_eq!(broker.values("out").await, ["in"]);
