@@ -25,6 +25,7 @@ mod e2e {
     mod control;
     mod corrupt;
     mod crash;
+    mod defaults;
     mod discovery;
     mod disk_full;
     mod durability;

@@ -139,7 +139,7 @@ def measure_repair(program, module, step, one_in):
     with setup.serve() as broker:
 
         def deploy(name, *flags):
-            settings = ("--on", "in", "--out", name, "--event-time", "create-time", "--max-attempts", 1)
+            settings = ("--on", "in", "--out", name, "--event-time", "create-time", "--grace", "0s", "--max-attempts", 1)
             with broker.cached_code(module):
                 broker.run("module", "deploy", name, module, *settings, *flags)
 
@@ -257,7 +257,8 @@ def pipeline(program):
         def deploy(prefix, *flags):
             source, event_time = "in", "create-time"
             for name in (prefix + stage for stage in stages):
-                settings = ("--on", source, "--out", name, "--event-time", event_time, "--max-attempts", 1)
+                settings = ("--on", source, "--out", name, "--event-time", event_time, "--grace", "0s")
+                settings += ("--max-attempts", 1)
                 with broker.cached_code(module):
                     broker.run("module", "deploy", name, module, "--paused", *settings, *flags)
                 source, event_time = name, "upstream"

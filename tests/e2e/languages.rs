@@ -158,7 +158,7 @@ async fn long_running_python_handles_a_large_record_and_a_large_window_with_the_
     fs::write(project.dir.join("app.py"), PYTHON_LARGE_INPUTS).unwrap();
     let file = fs::read_to_string(project.dir.join("logmill.toml")).unwrap();
     let (module, _) = file.split_once("[deploy]").unwrap();
-    let deploy = "[deploy]\non = ['in']\nout = ['items', 'medians']\nevent_time = 'create-time'\nmax_attempts = 1\n";
+    let deploy = "[deploy]\non = ['in']\nout = ['items', 'medians']\nevent_time = 'create-time'\ngrace = '0s'\nmax_attempts = 1\n";
     fs::write(project.dir.join("logmill.toml"), [module, deploy].concat()).unwrap();
     let (broker, _dev) = project.deploy().await;
     broker.run("topic alter in --max-record-size 16MiB").await.ok();

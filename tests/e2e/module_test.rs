@@ -157,7 +157,7 @@ async fn records_of_several_sources_are_handled_in_the_order_of_their_lines() {
         event("b", "k", "count n", 9001),
         event("a", "k", "count n", 1000),
     ];
-    let deploy = "on = ['a', 'b'], out = ['out'], event_time = 'create-time'";
+    let deploy = "on = ['a', 'b'], out = ['out'], event_time = 'create-time', grace = '0s'";
     let dir = with_steps("stream", &[deploy], &steps).await;
     let results = results(dir.path(), "m0").await;
     let counts = ["1", "2", "3"].map(|line| results[line]["outputs"][0]["value"].as_str());
@@ -264,7 +264,7 @@ async fn the_watermark_follows_the_slowest_source_that_is_not_idle() {
 async fn a_duration_advances_the_watermark_from_the_slowest_source_with_a_record() {
     let modules = [
         "on = ['a', 'b', 'empty'], out = ['out'], event_time = 'create-time', grace = '1s'",
-        "on = ['empty'], out = ['out'], event_time = 'create-time'",
+        "on = ['empty'], out = ['out'], event_time = 'create-time', grace = '0s'",
     ];
     let steps = [
         event("a", "x", "at 101000", 100_000),
@@ -280,7 +280,7 @@ async fn a_duration_advances_the_watermark_from_the_slowest_source_with_a_record
 #[tokio::test]
 async fn a_duration_needs_a_record_that_has_moved_the_watermark() {
     for first in [json!({"advance_time": "1s"}), event("a", "k", "at 1000", START + 60_001)] {
-        let deploy = "on = ['a'], out = ['out'], event_time = 'create-time'";
+        let deploy = "on = ['a'], out = ['out'], event_time = 'create-time', grace = '0s'";
         let dir =
             with_steps("timed", &[deploy], &[first, json!({"advance_watermark": "2m"})]).await;
         test(dir.path(), &[]).await.rejected(1, "line 2: cannot advance the watermark of m0");
@@ -291,7 +291,7 @@ async fn a_duration_needs_a_record_that_has_moved_the_watermark() {
 async fn a_watermark_follows_the_outputs_of_the_module_upstream() {
     let modules = [
         "on = ['out'], out = ['out=last'], event_time = 'upstream'",
-        "on = ['a'], out = ['out'], event_time = 'create-time'",
+        "on = ['a'], out = ['out'], event_time = 'create-time', grace = '0s'",
     ];
     let steps = [
         event("a", "k", "at 1000", 0),

@@ -220,6 +220,7 @@ def idle(setup):
         on = ["in-{index}"]
         out = ["out"]
         event_time = "create-time"
+        grace = "0s"
         idle = "1s"
         memory = "8MiB"
         config = {{ task = "count" }}

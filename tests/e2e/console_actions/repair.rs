@@ -148,7 +148,7 @@ async fn the_console_continues_with_later_stages_and_refetches_their_calls() {
 #[tokio::test]
 async fn the_console_admits_late_records() {
     let broker = Broker::start(PROGRAM).await;
-    deploy(&broker, "m", "--on in --out out --event-time header:time").await;
+    deploy(&broker, "m", "--on in --out out --event-time header:time --grace 0s").await;
     for header in ["time=100", "time=5000", "time=200"] {
         broker
             .logmill(&["produce", "in", "window 1000", "--key", "k", "--header", header])

@@ -9,7 +9,8 @@ use crate::PROGRAM;
 #[tokio::test]
 async fn a_deleted_value_is_shown_only_within_the_state_history() {
     let broker = Broker::start(PROGRAM).await;
-    deploy_script(&broker, "s", "--on in --from earliest --event-time create-time").await;
+    deploy_script(&broker, "s", "--on in --from earliest --event-time create-time --grace 0s")
+        .await;
     let scripts = ["set address elm-street", "delete address"];
     for script in scripts {
         send(&broker.client().await, "in", [record("ada", script)]).await;

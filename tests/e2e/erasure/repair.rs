@@ -17,7 +17,8 @@ async fn start() -> (Broker, Client) {
     let client = broker.client().await;
     broker.run("topic create rows --compact").await.ok();
     send(&client, "rows", [record("ada", "elm-street")]).await;
-    let flags = "--on in --table rows --out out --from earliest --event-time create-time";
+    let flags =
+        "--on in --table rows --out out --from earliest --event-time create-time --grace 0s";
     deploy_script(&broker, "s", flags).await;
 
     send(&client, "in", ["ada", "bob", "ada", "bob"].map(|key| record(key, BUGGY))).await;
@@ -52,7 +53,12 @@ async fn a_repair_across_an_erasure_corrects_only_the_other_keys() {
 #[tokio::test]
 async fn a_repair_is_incomplete_if_a_later_stage_has_read_the_wrong_outputs_of_an_erased_key() {
     let (broker, _client) = start().await;
-    deploy_script(&broker, "totals", "--on out --from earliest --event-time create-time").await;
+    deploy_script(
+        &broker,
+        "totals",
+        "--on out --from earliest --event-time create-time --grace 0s",
+    )
+    .await;
     broker.settled("totals").await;
     broker.run("erase ada --topic * --yes").await.ok();
 

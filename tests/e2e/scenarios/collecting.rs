@@ -12,7 +12,8 @@ use crate::PROGRAM;
 async fn long_running_large_windows_are_cheap_complete_and_deleted() {
     let config = Some("journal_file_bytes = \"1MiB\"\n".to_owned());
     let broker = Broker::start_with(PROGRAM, Setup { config, ..Setup::default() }).await;
-    let settings = json!({"on": ["in"], "out": ["out"], "event_time": "create-time"});
+    let settings =
+        json!({"on": ["in"], "out": ["out"], "event_time": "create-time", "grace": "0s"});
     let project = Component::build("rust").await.project(&settings);
     broker.logmill(&["module", "deploy", project.path().to_str().unwrap()]).await.ok();
     broker.run("module limits conformance --deadline 20s").await.ok();

@@ -182,7 +182,7 @@ async fn all_missing_grants_for_state_are_listed_without_revealing_topics() {
 #[tokio::test]
 async fn only_a_reset_of_the_whole_module_moves_its_clocks_back() {
     let broker = Broker::start(PROGRAM).await;
-    deploy(&broker, "s", "--on in --event-time create-time").await;
+    deploy(&broker, "s", "--on in --event-time create-time --grace 0s").await;
     broker.run("produce in v --key k").await.ok();
     assert!(broker.settled("s").await.stream_lanes[0].watermark.is_some());
     try_deploy(&broker, "s", "--event-time none").await.rejected(2, "never goes back");
@@ -202,7 +202,12 @@ async fn only_a_reset_of_the_whole_module_moves_its_clocks_back() {
 #[tokio::test]
 async fn a_description_names_what_holds_the_watermark() {
     let broker = Broker::start(PROGRAM).await;
-    deploy(&broker, "shop.up", "--on busy quiet --out shop.mid --event-time create-time").await;
+    deploy(
+        &broker,
+        "shop.up",
+        "--on busy quiet --out shop.mid --event-time create-time --grace 0s",
+    )
+    .await;
     deploy(&broker, "shop.down", "--on shop.mid --event-time upstream").await;
     broker.run("produce busy v --key k").await.ok();
     broker.described("shop.up", |found| found.stream_lanes[0].is_stalled).await;
@@ -233,7 +238,7 @@ async fn a_project_grows_a_source_for_its_lanes_and_keeps_them() {
         let text = format!(
             "project = 'shop'\n[[topic]]\nname = 'in'\npartitions = {partitions}\n\
              [[module]]\nname = 's'\nworld = 'consumer'\ncomponent = {component:?}\n\
-             [module.deploy]\non = ['in']\nevent_time = 'create-time'\n{lanes}"
+             [module.deploy]\non = ['in']\nevent_time = 'create-time'\ngrace = '0s'\n{lanes}"
         );
         std::fs::write(dir.path().join("logmill.toml"), text).unwrap();
         broker.logmill(&["apply", dir.path().to_str().unwrap()]).await
@@ -251,7 +256,8 @@ async fn a_project_grows_a_source_for_its_lanes_and_keeps_them() {
 #[tokio::test]
 async fn a_check_rejects_a_version_that_cannot_read_the_current_state() {
     let fixture = Fixture::start(&[("in", 1)]).await;
-    let flags = "--on in --event-time header:time --idempotency header:time --config format=1";
+    let flags =
+        "--on in --event-time header:time --grace 0s --idempotency header:time --config format=1";
     fixture.deploy_script(&format!("{flags} --max-attempts 1")).await;
     let records = [
         // By now, this one is late and its keys are claimed.

@@ -14,8 +14,8 @@ use crate::PROGRAM;
 pub(super) const MINUTE_MS: u64 = 60_000;
 /// The flags with which the step `gate` parks a record until the test opens the gate.
 pub(super) const GATED: &str = "--table gates --max-attempts 10000";
-/// The flag with which records have the event time of [`timed`].
-pub(super) const TIMED: &str = "--event-time header:time";
+/// The flags with which records have the event time of [`timed`].
+pub(super) const TIMED: &str = "--event-time header:time --grace 0s";
 
 pub(super) struct Fixture {
     pub(super) broker: Broker,

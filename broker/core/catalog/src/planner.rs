@@ -6,6 +6,8 @@
 //! command is a *step*. Finally, the resulting catalog is validated as a whole. **Every change of a
 //! definition passes here**, so the CLI, a project, a gateway and a dry run follow the same rules.
 
+mod binding_dlq;
+pub(crate) mod choices;
 mod command;
 pub mod corrections;
 pub mod crons;
@@ -279,7 +281,9 @@ impl Planner<'_> {
             Mode::Apply { .. } => own_mode != Some(&Mode::Force),
             Mode::Force => false,
         };
-        if let Err(error) = self.run(command).and_then(|()| self.align_corrections()) {
+        let planned = self.run(command).and_then(|()| self.align_corrections());
+        if let Err(error) = planned.and_then(|()| self.require_retention_choice(command, &saved.0))
+        {
             (self.catalog, self.next_id) = saved;
             self.expected.extend(defined);
             return Err(error);

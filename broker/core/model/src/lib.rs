@@ -90,7 +90,7 @@ pub use dead_letter::{DeadLetter, RecordOrigin, RecordSource};
 pub use deaths::{DeadRecord, Death, DeathHistory, DeathReason, RouteEnd};
 pub use deployment::{
     Annotations, Backoff, ConsumerSpec, Counts, DeadLetterRoute, DedupeScope, DeliverySpec,
-    DeploymentKind, DeploymentPatch, DeploymentSpec, DesiredState, FailureAction,
+    DeploymentKind, DeploymentPatch, DeploymentSpec, DesiredState, FailureAction, IdempotencyKeys,
     InapplicableSetting, LimitsChange, ModuleLimits, OnFailure, Order, OutputGrant, Overflow,
     QueueLifetime, QueueSpec, Reference, RouteTarget, Unrouted, Update,
 };
@@ -141,7 +141,7 @@ pub use queue_policy::{QueuePolicy, QueuePolicyParser, UnsupportedPolicy};
 pub use rate::{Rate, TokenBucket};
 pub use read::{CorrectedPage, ReadRecord, ReadRecords};
 pub use record::{Record, RecordParts, RecordRef, RecordView};
-pub use schedule::{DeliverAt, ScheduleId};
+pub use schedule::{DeliverAt, MissedRuns, ScheduleId};
 pub use search::{Search, SearchCursor, SearchFailure, SearchMatch, SearchPage};
 pub use secret::{SealedSecret, Secret};
 pub use source_position::{is_source_position, split_source_position, without_source_positions};
@@ -155,8 +155,8 @@ pub use subscription::{
 };
 pub use text::{NotUtf8, counted, decode_text, is_unsafe_to_display, shell_word, strip_bom};
 pub use topic::{
-    DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RecordSize, RetentionLimit,
-    TopicLifetime, TopicPolicy,
+    DedupeWindow, KafkaCleanup, OnExpired, OnFull, OnUnprocessed, PolicyChange, RecordSize,
+    RetentionLimit, TopicLifetime, TopicPolicy,
 };
 pub use transaction::{AbortedRange, TransactionIndex, TransactionRole};
 pub use webhook::WebhookScheme;

@@ -12,8 +12,9 @@
 
 use logmill_model::{
     Backoff, DedupeScope, DedupeWindow, DeploymentPatch, EventTime, FilterPolicyScope, Idempotency,
-    IdempotencyScope, MisplacedKeys, OnExpired, OnFull, Order, Overflow, PolicyChange, Rate,
-    RecordConditions, RecordSize, RetentionLimit, StartPosition, TopicName, TopicPolicy, Update,
+    IdempotencyKeys, IdempotencyScope, MisplacedKeys, OnExpired, OnFull, OnUnprocessed, Order,
+    Overflow, PolicyChange, Rate, RecordConditions, RecordSize, RetentionLimit, StartPosition,
+    TopicName, TopicPolicy, Update,
 };
 
 use super::form::{Context, Definitions, Limit, Never, OmitDefault, Set, or};
@@ -29,7 +30,7 @@ use crate::values;
 setting_group! {
     /// Where a queue starts, and how it leases and retries records.
     QueueDeliverySettings for DeploymentPatch {
-        /// The start position, which applies only when the queue is created: `"earliest"`, `"latest"`, an offset,
+        /// The start position, which applies only to a new queue or source: `"earliest"`, `"latest"`, an offset,
         /// a time such as `"@2026-07-01T12:00:00Z"`, or a duration before now such as `"-15m"`. Default: `"earliest"`.
         #[arg(
             long, value_name = "POSITION", allow_hyphen_values = true,
@@ -53,17 +54,28 @@ setting_group! {
         )]
         "rate" rate: Option<Update<Rate>> as Limit<Rate>;
 
-        /// The number of failed attempts before a record is dead-lettered, or `"unlimited"`. Default: `5`.
+        /// The number of failed attempts before a record is dead-lettered, or `"unlimited"`. If it is set without
+        /// `retry_for`, a worker's failures count too. Default: `5`, for expired leases and lost workers.
         #[arg(
             long, value_name = "N", value_parser = values::parse_count,
-            help = "Failed attempts before a record is dead-lettered, or unlimited [default: 5]",
+            help = "Failed attempts before a record is dead-lettered, or unlimited; without --retry-for, a \
+                worker's failures count too [default: 5, for expired leases and lost workers]",
         )]
         "max_attempts" max_attempts: Option<u32> as Option<Count>;
 
-        /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Default: `"exp:100ms..30s"`.
+        /// How long a record is retried while workers report failures, at most `"7d"`. Default: `"1h"`, unless
+        /// `max_attempts` is set.
+        #[arg(
+            long = "retry-for", value_name = "D", value_parser = crate::parse_ms,
+            help = "How long a record is retried while workers report failures [default: 1h, unless \
+                --max-attempts is set]",
+        )]
+        "retry_for" retry_for_ms: Option<u64> as Option<Millis>;
+
+        /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Default: `"exp:100ms..3m"`.
         #[arg(
             long, value_name = "BACKOFF",
-            help = "Delay before a retry: fixed:D, exp:D..D or list:D,D,… [default: exp:100ms..30s]",
+            help = "Delay before a retry: fixed:D, exp:D..D or list:D,D,… [default: exp:100ms..3m]",
         )]
         "backoff" backoff: Option<Backoff>;
 
@@ -173,28 +185,39 @@ setting_group! {
 setting_group! {
     /// Where a consumer module starts, how it retries and deduplicates records, and how long it keeps old state.
     ConsumerSettings for DeploymentPatch {
-        /// The start position, which applies only to the first deployment: `"earliest"`, `"latest"`, an offset, a
+        /// The start position, which applies only to a new deployment or source: `"earliest"`, `"latest"`, an offset, a
         /// time such as `"@2026-07-01T12:00:00Z"`, or a duration before now such as `"-15m"`. Consumers only.
-        /// Default: `"latest"`.
+        /// It is required if such a source has records. Default: none.
         #[arg(
             long, value_name = "POSITION", allow_hyphen_values = true,
-            help = "Start position of a new deployment: earliest, latest, an offset, @TIME or -DURATION, e.g. \
-                @2026-07-01T12:00:00Z or -15m [default: latest]. Consumers only",
+            help = "Start position in new sources, required if they have records: earliest, latest, an offset, @TIME \
+                or -DURATION, e.g. @2026-07-01T12:00:00Z or -15m. Consumers only",
         )]
         "from" from: Option<StartPosition>;
 
-        /// The number of failed attempts before a record is dead-lettered. Consumers only. Default: `5`.
+        /// The number of failed attempts before a record is dead-lettered. If it is set without `retry_for`, the
+        /// verdict `retry` counts too. Consumers only. Default: `5`, for exceptions and traps.
         #[arg(
             long, value_name = "N",
-            help = "Failed attempts before a record is dead-lettered [default: 5]. Consumers only",
+            help = "Failed attempts before a record is dead-lettered; without --retry-for, the verdict retry \
+                counts too [default: 5, for exceptions and traps]. Consumers only",
         )]
         "max_attempts" max_attempts: Option<u32>;
 
+        /// How long a record is retried while the module returns the verdict `retry`, at most `"7d"`. Consumers only.
+        /// Default: `"1h"`, unless `max_attempts` is set.
+        #[arg(
+            long = "retry-for", value_name = "D", value_parser = crate::parse_ms,
+            help = "How long a record is retried while the module returns the verdict retry [default: 1h, \
+                unless --max-attempts is set]. Consumers only",
+        )]
+        "retry_for" retry_for_ms: Option<u64> as Option<Millis>;
+
         /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Consumers only.
-        /// Default: `"exp:100ms..30s"`.
+        /// Default: `"exp:100ms..3m"`.
         #[arg(
             long, value_name = "BACKOFF",
-            help = "Delay before a retry: fixed:D, exp:D..D or list:D,D,… [default: exp:100ms..30s]. Consumers only",
+            help = "Delay before a retry: fixed:D, exp:D..D or list:D,D,… [default: exp:100ms..3m]. Consumers only",
         )]
         "backoff" backoff: Option<Backoff>;
 
@@ -232,6 +255,15 @@ setting_group! {
                 json:/pointer. Consumers only",
         )]
         "idempotency" idempotency: Option<Idempotency>;
+
+        /// Whether each source has its own idempotency keys (`"per-topic"`), or all have the same (`"shared"`).
+        /// Consumers only. Default: none, so a module that claims keys on several sources must choose.
+        #[arg(
+            long, value_name = "per-topic|shared",
+            help = "Whether each source has its own idempotency keys, or all have the same; required to claim \
+                keys on several sources. Consumers only",
+        )]
+        "idempotency_keys" idempotency_keys: Option<IdempotencyKeys>;
 
         /// How long idempotency keys are kept, at most `"365d"`. Consumers only. Default: `"24h"`.
         #[arg(
@@ -281,12 +313,12 @@ setting_group! {
         )]
         "event_time" event_time: Option<EventTime>;
 
-        /// How far a partition's watermark stays behind its highest event time, such as `"4s"`. Requires an
-        /// `event_time` other than `"upstream"`. Default: `"0s"`.
+        /// How far a partition's watermark stays behind its highest event time, such as `"4s"`: the disorder that
+        /// windows tolerate. It is required with an `event_time` other than `"upstream"`. Default: none.
         #[arg(
             long = "grace", value_name = "D", value_parser = crate::parse_ms,
-            help = "How far a partition's watermark stays behind its highest event time, e.g. 4s [default: 0s]. \
-                Requires an --event-time other than upstream",
+            help = "How far a partition's watermark stays behind its highest event time, e.g. 4s. \
+                Required with an --event-time other than upstream",
         )]
         "grace" grace_ms: Option<u64> as Option<Millis>;
 
@@ -385,11 +417,12 @@ setting_group! {
 setting_group! {
     /// Where a webhook starts, and how it retries records.
     WebhookDeliverySettings for DeploymentPatch {
-        /// The start position, which applies only when the webhook is created: `"earliest"`, `"latest"`, an offset,
-        /// a time such as `"@2026-07-01T12:00:00Z"`, or a duration before now such as `"-15m"`. Default: `"latest"`.
+        /// The start position, which applies only to a new webhook or source: `"earliest"`, `"latest"`, an offset,
+        /// a time such as `"@2026-07-01T12:00:00Z"`, or a duration before now such as `"-15m"`. It is required if such
+        /// a source has records. Default: none.
         #[arg(
             long, value_name = "POSITION", allow_hyphen_values = true,
-            help = "Start position: earliest, latest, an offset, @TIME or -DURATION [default: latest]",
+            help = "Start position, required if a source has records: earliest, latest, an offset, @TIME or -DURATION",
         )]
         "from" from: Option<StartPosition>;
 
@@ -475,7 +508,9 @@ setting_group! {
             long = "where", value_name = "CEL",
             help = "Copy records for which this expression is true, e.g. 'value.amount > 100'",
             long_help = "Copy records for which this expression is true, e.g. 'value.amount > 100'\n\nThe CEL \
-                expression can use key, headers, value (as JSON) and topic. Missing fields do not match.",
+                expression can use key, headers, value (as JSON) and topic. Missing fields do not match. \
+                A record for which it cannot be decided, such as one with a field of the wrong type, becomes a \
+                dead letter.",
         )]
         "where" expression: Option<String>;
 
@@ -543,6 +578,16 @@ setting_group! {
         )]
         "on_full" on_full: Option<OnFull> as OmitDefault<OnFull>;
 
+        /// What the retention limits do with records that a deployment has not processed: `"wait"` for it, and reject
+        /// producers when those records reach `retention_bytes`, or `"drop"` them. Required if the topic has both a limit
+        /// and a deployment. Default: the choice that the topic already has.
+        #[arg(
+            long, value_name = "wait|drop",
+            help = "When a retention limit reaches records that a deployment has not processed: wait for it, and reject \
+                producers when the topic is full, or drop them. Required if the topic has both a limit and a deployment",
+        )]
+        "on_unprocessed" on_unprocessed: Option<OnUnprocessed>;
+
         /// Whether to remove the records that all deployments and consumer groups of the topic have processed.
         /// Default: `false`.
         #[arg(
@@ -563,19 +608,20 @@ setting_group! {
         "allow_discards" allow_discards: Option<bool> as OmitDefault<bool>;
 
         /// Stores records with the same `idempotency-key` header only once within this duration, such as
-        /// `"5m"`. Default: `"off"`.
+        /// `"5m"`, whoever writes them. Default: `"off"`, with which only the keys of Logmill's clients and of HTTP
+        /// requests are compared, for 24 hours.
         #[arg(
             long = "dedupe-window", value_name = "D", value_parser = values::parse_window, allow_hyphen_values = true,
-            help = "Store records with the same idempotency-key header only once within this time, e.g. 5m; or \
-                `off`",
+            help = "Store records with the same idempotency-key header only once within this time, e.g. 5m, \
+                whoever writes them; `off` compares only the keys of Logmill's clients and HTTP, for 24h",
         )]
         "dedupe_window" dedupe_window_ms: Option<DedupeWindow> as OmitDefault<Window>;
 
-        /// Which records the dedupe window compares: all of the `"topic"`, or those with the same record `"key"`.
+        /// Among which records idempotency keys are compared: all of the `"topic"`, or those with the same record `"key"`.
         /// Only `"key"` lets a cluster spread the topic. Default: `"topic"`.
         #[arg(
             long, value_name = "topic|key",
-            help = "Which records the dedupe window compares: all, or those with the same record key, which lets \
+            help = "Among which records idempotency keys are compared: all, or those with the same record key, which lets \
                 a cluster spread the topic",
         )]
         "dedupe_scope" dedupe_scope: Option<IdempotencyScope> as OmitDefault<IdempotencyScope>;

@@ -8,7 +8,7 @@ use super::ALL;
 #[tokio::test]
 async fn after_a_raised_grace_a_late_order_has_its_price() {
     let fixture = Fixture::start(&[("prices", 1), ("orders", 1)]).await;
-    fixture.deploy_script(&format!("--on prices orders {TIMED} --grace 5s")).await;
+    fixture.deploy_script("--on prices orders --event-time header:time --grace 5s").await;
     let prices = [(0, "right 10"), (50_000, "right 20"), (100_000, "right 30")];
     fixture.send_all("prices", prices.map(|(ms, script)| timed("tea", ms, script))).await;
     fixture

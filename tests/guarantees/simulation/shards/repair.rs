@@ -80,6 +80,7 @@ pub(super) fn module_on(
         out: Some(vec![OutputGrant { alias: None, topic: topic(out) }]),
         from: Some(StartPosition::Earliest),
         lanes: event_time.is_some().then_some(LANES),
+        grace_ms: event_time.is_some().then_some(0),
         event_time,
         max_attempts: Some(2),
         backoff: Some(Backoff::Fixed(BACKOFF_MS)),

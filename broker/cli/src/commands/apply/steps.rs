@@ -193,7 +193,7 @@ pub(super) fn propose<'a>(
             has_new_component: resource.deploy().and_then(|request| request.digest)
                 != deployed.and_then(|found| found.digest),
             resume,
-            note: missing_route_note(resource, &topics)
+            note: missing_route_note(resource, deployed, &topics)
                 .or_else(|| inactive_note(resource, deployed, live, now))
                 .or_else(|| single_shard_note(resource, desired, deployed, live, options)),
             ..Step::new(resource.kind, &resource.name, change)
@@ -400,11 +400,18 @@ fn single_shard_note(
     ))
 }
 
-/// Returns a note if `queue` routes its failed records to a topic that is not among `topics`.
-fn missing_route_note(queue: &Resource, topics: &HashSet<&str>) -> Option<String> {
+/// Returns a note if `queue` keeps its route for failed records, whose topic was deleted and so is
+/// not among `topics`. The broker creates the topic of a new route.
+fn missing_route_note(
+    queue: &Resource,
+    deployed: Option<&DeploymentDescription>,
+    topics: &HashSet<&str>,
+) -> Option<String> {
     let Update::Set(route) = queue.deploy()?.patch.route.as_ref()? else { return None };
     let RouteTarget::Topic(topic) = &route.target else { return None };
-    if topics.contains(topic.as_str()) {
+    if deployed?.settings.dead_letter_route()?.target != route.target
+        || topics.contains(topic.as_str())
+    {
         return None;
     }
     Some(format!(

@@ -263,11 +263,13 @@ async fn request(
     drop(progress);
     let mut request = flags.request(module, uploaded.digest)?;
 
-    // `from` in the file applies only to the first deployment. The broker rejects `--from`
-    // afterward.
+    // `from` stays in the file, but applies only to new sources. The broker rejects it otherwise.
     if module.deploy.from.is_some() {
         match admin.deployment(request.name.clone()).await {
-            Ok(_) => request.patch.from = flags.consumer.from,
+            Ok(active) => {
+                let from = request.patch.start_in_added_sources(Some(&active.settings));
+                request.patch.from = flags.consumer.from.or(from);
+            }
             Err(Error::Rejected { code: ErrorCode::UnknownDeployment, .. }) => {}
             Err(error) => return Err(error.into()),
         }

@@ -118,6 +118,8 @@ impl Planner<'_> {
             }
             _ => {
                 self.check_identity(name, &settings)?;
+                self.require_idempotency_keys(name, &settings)?;
+                let from = self.choose_start(name, &settings, request.patch.from)?;
                 let record = match before {
                     Some(record) => record,
                     None => self.new_deployment(request, settings.world())?,
@@ -136,6 +138,7 @@ impl Planner<'_> {
                     name,
                     DeploymentRecord { state, limits, declared: in_file, ..record },
                     version,
+                    from,
                 )?;
             }
         }
@@ -276,12 +279,13 @@ impl Planner<'_> {
     }
 
     /// Stores and activates a new version, and removes the oldest versions so that at most
-    /// [`VERSIONS_MAX`] remain.
+    /// [`VERSIONS_MAX`] remain. Its new lanes begin at `from`.
     fn add_version(
         &mut self,
         name: &DeploymentName,
         mut record: DeploymentRecord,
         version: VersionRecord,
+        from: StartPosition,
     ) -> Result<(), Error> {
         let settings = &version.settings;
         // The key authenticates the IDs of leases and of HTTP requests.
@@ -300,11 +304,6 @@ impl Planner<'_> {
             record.revealed.add_revealed(&removed.settings, settings);
         }
 
-        let from = match settings.delivery().map(|delivery| delivery.from) {
-            // The offset applied to the sources of the first version.
-            Some(StartPosition::Offset(_)) if !numbers.is_empty() => StartPosition::Latest,
-            from => from.unwrap_or(StartPosition::Latest),
-        };
         record.active_version = numbers.last().map_or(1, |last| last + 1);
         self.put(&CatalogRecord::Version(name.clone(), record.active_version, Some(version)));
         self.activate(name, record, from)?;

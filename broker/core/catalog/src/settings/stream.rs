@@ -5,7 +5,7 @@
 //! A *table* is a topic whose latest value per key the module can look up.
 
 use logmill_model::limits::PARTITIONS_MAX;
-use logmill_model::{DeploymentName, DeploymentSpec, EventTime, TopicName, World};
+use logmill_model::{DeploymentName, DeploymentSpec, TopicName, World};
 use logmill_wire::DeployRequest;
 
 use super::{first_duplicate, rejected};
@@ -75,7 +75,7 @@ pub(super) fn check(settings: &DeploymentSpec) -> Result<(), Error> {
         let lanes = stream.lanes;
         return Err(rejected(format!("lanes must be between 1 and {PARTITIONS_MAX}, got {lanes}")));
     }
-    if matches!(stream.event_time, EventTime::None | EventTime::Upstream) {
+    if !stream.event_time.needs_grace() {
         for (ms, flag, off) in
             [(stream.grace_ms, "--grace", "0s"), (stream.idle_ms, "--idle", "never")]
         {
@@ -300,7 +300,8 @@ mod tests {
     fn the_deploy_that_closes_a_cycle_of_watermarks_is_rejected() {
         let mut catalog = Catalog::default();
         let mut link = |name: &str, on: &str, out: &str, event_time: &str| {
-            let patch = json!({"on": [on], "out": [{"topic": out}], "event_time": event_time});
+            let mut patch = json!({"on": [on], "out": [{"topic": out}], "event_time": event_time});
+            patch["grace_ms"] = json!(0);
             deploy(&mut catalog, name, true, patch)
         };
         assert_rejected(link("own", "a", "a", "upstream"), "depend on itself");

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Annotations, Backoff, DeadLetterRoute, DedupeScope, DeploymentKind, DeploymentName,
-    DeploymentSpec, EventTime, FailureAction, FanOutSubscription, Idempotency, IdempotencyScope,
-    MisplacedKeys, ModuleLimits, OnFailure, Order, OutputGrant, Overflow, Rate, RecordConditions,
-    RecordSelection, StartPosition, TopicName, Unrouted, WebhookSettings, World,
+    DeploymentSpec, EventTime, FailureAction, FanOutSubscription, Idempotency, IdempotencyKeys,
+    IdempotencyScope, MisplacedKeys, ModuleLimits, OnFailure, Order, OutputGrant, Overflow, Rate,
+    RecordConditions, RecordSelection, StartPosition, TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// The error for a patch with a setting that the deployment cannot have.
@@ -237,10 +237,14 @@ settings! {
     out: Vec<OutputGrant>, "--out" => self.spec.out;
     /// The whole configuration that is passed to the module's `init`.
     config: Vec<(String, String)>, "--config" => self.spec.config;
-    /// The position at which a new deployment starts. It is rejected for an existing one.
+    /// The position at which a new deployment starts, or an existing one in the sources that the
+    /// patch adds. It is rejected for an existing one that gains no source.
     from: StartPosition, "--from" => self.spec.delivery_mut()?.from;
     /// The number of failed attempts after which a record is dead-lettered.
     max_attempts: u32, "--max-attempts" => self.spec.delivery_mut()?.max_attempts;
+    /// How long a record is retried while its module or worker asks for that, in milliseconds. A
+    /// patch that has `max_attempts` without this sets it to 0.
+    retry_for_ms: u64, "--retry-for" in Option<u64> => *self.spec.retry_for_mut()?;
     /// How long a failed record waits for its next attempt.
     backoff: Backoff, "--backoff" => self.spec.delivery_mut()?.backoff;
     /// Which later records wait while a failed record awaits its retry.
@@ -249,7 +253,7 @@ settings! {
     /// [`Order::Key`].
     max_parked: u32, "--max-parked" => self.spec.delivery_mut()?.max_parked;
     /// The topic that receives the deployment's dead letters.
-    dlq: TopicName, "--dlq" => field!(self.spec.delivery_mut()?.on_failure, OnFailure::DeadLetter.dlq);
+    dlq: TopicName, "--dlq" => *self.spec.dlq_mut()?;
     /// The selection of the records that a queue delivers. It replaces both the expression and the
     /// filter.
     selection: RecordSelection, "`logmill queue create --where`"
@@ -318,6 +322,9 @@ settings! {
     /// Among which of a consumer's records an idempotency key is unique.
     idempotency_scope: IdempotencyScope, "--idempotency-scope"
         => self.spec.consumer_mut()?.idempotency_scope;
+    /// Whether a consumer's sources share their idempotency keys. Later versions keep this choice.
+    idempotency_keys: IdempotencyKeys, "--idempotency-keys" in Option<IdempotencyKeys>
+        => self.spec.consumer_mut()?.idempotency_keys;
     /// How long superseded values of the module's state are kept, in milliseconds.
     state_history_ms: u64, "--state-history" in Option<u64>
         => self.spec.consumer_mut()?.state_history_ms;
@@ -363,7 +370,7 @@ settings! {
 
 impl DeploymentPatch {
     /// Returns the patch that turns the [defaults](DeploymentSpec::defaults) of the deployment `name` into `spec` and
-    /// `limits`. Settings that have their default value are `None`.
+    /// `limits`. Settings that have their default value are `None`, unless they are required.
     pub fn from_spec(
         name: &DeploymentName,
         spec: &DeploymentSpec,
@@ -374,6 +381,11 @@ impl DeploymentPatch {
             StoredSettings { spec: &mut spec.defaults(name), limits: &mut ModuleLimits::default() };
 
         let mut patch = Self::differences(&mut stored, &mut defaults);
+        if let Some(stream) = spec.stream().filter(|stream| stream.event_time.needs_grace()) {
+            patch.grace_ms = Some(stream.grace_ms);
+        }
+        patch.idempotency_keys = spec.idempotency_keys();
+        patch.declare_retries(spec);
         patch.on_failure = spec.drops_failed().then_some(FailureAction::Drop);
         patch.route = spec.dead_letter_route().map(|route| Update::Set(Box::new(route.clone())));
         patch.annotated(spec.annotations.clone())
@@ -397,6 +409,10 @@ impl DeploymentPatch {
         }
 
         self.change_on_failure(name, spec)?;
+        self.limit_all_attempts(spec);
+        if let (DeploymentKind::Binding { dlq, .. }, Some(topic)) = (&mut spec.kind, &self.dlq) {
+            *dlq = Some(topic.clone());
+        }
         self.write(&mut StoredSettings { spec, limits })?;
         if spec.kind == DeploymentKind::Filter && !spec.out.is_empty() {
             return Err(InapplicableSetting::Flag("--out", World::Filter));
@@ -442,6 +458,14 @@ impl DeploymentPatch {
             (Some(_), ..) => return Err(InapplicableSetting::Routing),
         };
         Ok(())
+    }
+
+    /// Returns the patch's start position if it applies to sources that the patch adds to the
+    /// `active` version. An offset never does, since it is a place in the first sources.
+    pub fn start_in_added_sources(&self, active: Option<&DeploymentSpec>) -> Option<StartPosition> {
+        let active = active?;
+        let adds_source = self.on.iter().flatten().any(|source| !active.on.contains(source));
+        self.from.filter(|from| adds_source && !matches!(from, StartPosition::Offset(_)))
     }
 
     /// Returns the patch, extended to also set these annotations.
@@ -493,6 +517,9 @@ impl DeploymentPatch {
         let mut stored = StoredSettings { spec, limits };
         for setting in names {
             stored.swap(setting, &mut defaults);
+        }
+        if names.contains("max_attempts") {
+            spec.restore_retry_period();
         }
     }
 

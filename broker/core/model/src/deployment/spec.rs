@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Backoff, DeadLetterRoute, DeploymentName, EventTime, ExchangeRef, FanOutSubscriber,
-    FanOutSubscription, HttpGrants, HttpLimits, Idempotency, IdempotencyScope, MisplacedKeys,
-    OnFailure, Order, OutputGrant, QueueLifetime, QueueSpec, Rate, RecordConditions,
+    FanOutSubscription, HttpGrants, HttpLimits, Idempotency, IdempotencyKeys, IdempotencyScope,
+    MisplacedKeys, OnFailure, Order, OutputGrant, QueueLifetime, QueueSpec, Rate, RecordConditions,
     RecordSelection, StartPosition, StreamSpec, TopicName, Unrouted, WebhookSettings, World,
 };
 
@@ -81,6 +81,11 @@ pub enum DeploymentKind {
         /// The SNS subscription that the binding implements, if any.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         subscription: Option<Box<FanOutSubscription>>,
+        /// The topic that receives the records for which the conditions cannot be decided. A
+        /// binding with an expression that [lacks it](DeploymentSpec::missing_binding_dlq) gets it
+        /// with the first such record.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        dlq: Option<TopicName>,
     },
 }
 
@@ -98,6 +103,18 @@ pub struct ConsumerSpec {
     /// broker claims and to those that the module claims itself.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub idempotency_scope: IdempotencyScope,
+    /// Whether the sources share their idempotency keys, if that was chosen. Like the scope, it
+    /// also applies to the keys that the module claims itself.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub idempotency_keys: Option<IdempotencyKeys>,
+    /// Whether the version has several sources and no such choice, so that its module may claim no
+    /// key. The planner sets this.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub needs_idempotency_keys: bool,
+    /// With keys per topic, the only source that the deployment had before that choice. Its keys
+    /// get no prefix, so that its earlier claims stay valid. The planner sets this.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub unprefixed_source: Option<TopicName>,
     /// The hosts and secrets that the module may use in HTTP requests.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub http: HttpGrants,
@@ -121,11 +138,16 @@ pub struct ConsumerSpec {
 /// Where a consumer, queue or webhook starts, and how it retries and dead-letters records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliverySpec {
-    /// The position at which the deployment's first version starts reading.
+    /// The position at which the deployment starts reading a source that it did not have before.
     pub from: StartPosition,
     /// The number of failed attempts after which a record is dead-lettered, at least 1. A queue may
     /// have [`UNLIMITED`](Self::UNLIMITED).
     pub max_attempts: u32,
+    /// How long a record is retried while its module or worker asks for that, in milliseconds.
+    /// Those attempts do not count toward `max_attempts`, unless this is 0 or `None`. It is `None`
+    /// for a webhook, and for a deployment from before format 32.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub retry_for_ms: Option<u64>,
     /// How long a failed record waits for its next attempt.
     pub backoff: Backoff,
     /// Which later records wait while a failed record awaits its retry.
@@ -160,6 +182,7 @@ impl DeliverySpec {
         Self {
             from: StartPosition::Latest,
             max_attempts: 5,
+            retry_for_ms: Some(Self::RETRY_FOR_MS_DEFAULT),
             backoff: Backoff::default(),
             order: Order::default(),
             max_parked: Self::UNLIMITED,
@@ -179,6 +202,9 @@ impl DeploymentSpec {
                 idempotency: Idempotency::None,
                 idempotency_window_ms: Idempotency::WINDOW_MS,
                 idempotency_scope: IdempotencyScope::Topic,
+                idempotency_keys: None,
+                needs_idempotency_keys: false,
+                unprefixed_source: None,
                 http: HttpGrants::default(),
                 http_limits: HttpLimits::default(),
                 http_max_attempts: None,
@@ -193,6 +219,7 @@ impl DeploymentSpec {
                     order: Order::Key,
                     // Five hours in total, not counting time during which the receiver is down.
                     max_attempts: HttpLimits::ATTEMPTS_DEFAULT,
+                    retry_for_ms: None,
                     backoff: Backoff::Exponential { first_ms: 1000, max_ms: 3_600_000 },
                     ..delivery
                 },
@@ -204,6 +231,7 @@ impl DeploymentSpec {
                 unrouted: Unrouted::Keep,
                 queue: None,
                 subscription: None,
+                dlq: None,
             },
         };
         Self {
@@ -245,17 +273,21 @@ impl DeploymentSpec {
     }
 
     /// Copies from the `active` version the values that a deploy keeps even if it replaces all
-    /// settings: the start position, whether an administrator has approved the HTTP hosts, and for
-    /// a queue, when an earlier queue on its topic was deleted.
-    pub fn inherit_history(&mut self, active: &Self) {
+    /// settings: the start position unless `from` replaces it, whether an administrator has
+    /// approved the HTTP hosts, and for a queue, when an earlier queue on its topic was deleted.
+    pub fn inherit_history(&mut self, active: &Self, from: Option<StartPosition>) {
         if let Some((delivery, active)) = self.delivery_mut().zip(active.delivery()) {
-            delivery.from = active.from;
+            delivery.from = from.unwrap_or(active.from);
         }
         if let Some(consumer) = self.consumer_mut() {
             consumer.http.has_unapproved_hosts = active.http().has_unapproved_hosts;
         }
         if let Some((queue, active)) = self.queue_mut().zip(active.queue()) {
             queue.predecessor_deleted_ts = active.predecessor_deleted_ts;
+        }
+        // A binding that no longer has an expression may still have dead letters to redrive.
+        if let DeploymentKind::Binding { dlq: dlq @ None, .. } = &mut self.kind {
+            *dlq = active.dlq().cloned();
         }
     }
 
@@ -308,6 +340,11 @@ impl DeploymentSpec {
     /// its timers topic.
     pub fn inputs(&self) -> impl Iterator<Item = &TopicName> {
         self.on.iter().chain(self.timers())
+    }
+
+    /// Iterates over the sources that the `active` version lacks. Without one, those are all.
+    pub fn added_sources(&self, active: Option<&Self>) -> impl Iterator<Item = &TopicName> {
+        self.on.iter().filter(move |source| active.is_none_or(|active| !active.on.contains(source)))
     }
 
     /// Returns the queue settings, or `None` if the deployment is not a queue.
@@ -435,9 +472,34 @@ impl DeploymentSpec {
         }
     }
 
-    /// Returns the dead-letter topic of a consumer, queue or webhook, unless it drops or routes its
-    /// failed records.
+    /// Returns the dead-letter topic that the binding `name` gets by default, if it has none yet but
+    /// needs one for its expression. The expressions of other protocols can always be decided.
+    pub fn missing_binding_dlq(&self, name: &DeploymentName) -> Option<TopicName> {
+        let DeploymentKind::Binding { conditions, dlq: None, .. } = &self.kind else { return None };
+        if conditions.expression.is_none() || crate::ForeignName::is_generated(name) {
+            return None;
+        }
+        let dlq = name.dead_letter_topic();
+        self.sources_and_outputs().all(|topic| *topic != dlq).then_some(dlq)
+    }
+
+    pub(super) fn dlq_mut(&mut self) -> Option<&mut TopicName> {
+        if self.world() == World::Binding {
+            let DeploymentKind::Binding { dlq, .. } = &mut self.kind else { return None };
+            return dlq.as_mut();
+        }
+        match &mut self.delivery_mut()?.on_failure {
+            OnFailure::DeadLetter { dlq } => Some(dlq),
+            OnFailure::Drop | OnFailure::Route { .. } => None,
+        }
+    }
+
+    /// Returns the deployment's dead-letter topic. A router and a filter have none, nor has a queue
+    /// that drops or routes its failed records, or a binding that needs none.
     pub fn dlq(&self) -> Option<&TopicName> {
+        if let DeploymentKind::Binding { dlq, .. } = &self.kind {
+            return dlq.as_ref();
+        }
         if let OnFailure::DeadLetter { dlq } = &self.delivery()?.on_failure {
             Some(dlq)
         } else {

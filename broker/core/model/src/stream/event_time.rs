@@ -61,6 +61,12 @@ impl EventTime {
         matches!(self, Self::None)
     }
 
+    /// Returns whether the watermark is computed from the records' own times, and so needs a grace
+    /// period for their disorder.
+    pub fn needs_grace(&self) -> bool {
+        !matches!(self, Self::None | Self::Upstream)
+    }
+
     /// Returns the event time of a record. The result is `None` for [`EventTime::None`], and for a
     /// tombstone if the time is in the value.
     ///

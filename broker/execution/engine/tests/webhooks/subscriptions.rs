@@ -293,7 +293,8 @@ async fn the_webhook_of_a_subscription_does_not_create_the_topic_of_a_redrive_qu
 /// Declares these as the topics of missing queues.
 fn queue_topics(topics: &[&TopicName]) -> DeclaredTopics {
     let policy = TopicPolicy { retention_time_ms: Some(3_600_000), ..TopicPolicy::default() };
-    topics.iter().map(|&topic| (topic.clone(), (policy, TopicLifetime::Vacant))).collect()
+    let declared = (policy.or_dropping(), TopicLifetime::Vacant);
+    topics.iter().map(|&topic| (topic.clone(), declared)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeploymentId, DeploymentName, DeploymentSpec, ForeignName, Placement, TopicLifetime, TopicName,
-    TopicPolicy,
+    DeploymentId, DeploymentName, DeploymentSpec, ForeignName, Placement, RouteTarget,
+    TopicLifetime, TopicName, TopicPolicy,
 };
 use logmill_wire::DeployRequest;
 
@@ -24,6 +24,20 @@ use crate::settings::{placement, rejected, route_only};
 
 /// The placement of the topics that clients declare: entirely in the controller shard.
 const DECLARED: Placement = Placement { shard_offset: 0, spread: false };
+
+/// Returns the topic to which `spec` routes failed records, unless the `active` version does so too.
+/// The topic of an existing route is missing only if somebody has deleted it on purpose.
+fn new_route_topic<'a>(
+    spec: &'a DeploymentSpec,
+    active: Option<&DeploymentSpec>,
+) -> Option<&'a TopicName> {
+    let target = &spec.dead_letter_route()?.target;
+    let before = active.and_then(DeploymentSpec::dead_letter_route).map(|route| &route.target);
+    match target {
+        RouteTarget::Topic(topic) if before != Some(target) => Some(topic),
+        _ => None,
+    }
+}
 
 impl Planner<'_> {
     /// Creates the missing topics of a new version of the deployment `id`, and sets their
@@ -42,8 +56,10 @@ impl Planner<'_> {
         );
         for (topic, (policy, lifetime)) in declared.iter().filter(|(topic, _)| new.contains(topic))
         {
-            let record =
-                TopicRecord { lifetime: *lifetime, ..self.new_topic(1, *policy, DECLARED) };
+            let record = TopicRecord {
+                lifetime: *lifetime,
+                ..self.new_topic(1, policy.or_dropping(), DECLARED)
+            };
             self.put_topic(topic, record);
         }
         if let Some(policy) = &request.queue_topic {
@@ -95,16 +111,17 @@ impl Planner<'_> {
                     "the topic of a queue cannot be route-only, an exchange or an SNS topic",
                 ));
             }
-            Err(_) => self.new_topic(1, wanted, DECLARED),
+            Err(_) => self.new_topic(1, wanted.or_dropping(), DECLARED),
             Ok(vacant) if is_vacant(&self.catalog, name) && !self.facts.is_held(name) => {
                 let policy = TopicPolicy {
                     retention_time_ms: wanted.retention_time_ms,
+                    on_unprocessed: wanted.on_unprocessed,
                     remove_processed: wanted.remove_processed
                         && vacant.policy.dedupe_window_ms.is_none(),
                     max_record_bytes: vacant.policy.max_record_bytes.or(wanted.max_record_bytes),
                     ..vacant.policy
                 };
-                TopicRecord { policy: policy.check()?, ..vacant }
+                TopicRecord { policy: policy.check()?.or_dropping(), ..vacant }
             }
             Ok(_) => return Ok(()),
         };
@@ -117,7 +134,7 @@ impl Planner<'_> {
     /// - An output topic gets as many partitions as the largest source.
     /// - A dead-letter topic gets one partition. Its records are then in the order in which they
     ///   failed, a redrive keeps the order of records without a key, and an offset alone identifies
-    ///   a dead letter.
+    ///   a dead letter. So does the topic to which a queue starts to route its failed records.
     /// - A stream module's sources get one partition per lane, and so does its timers topic, which
     ///   is created even if the broker does not create topics on deploy.
     ///
@@ -139,8 +156,9 @@ impl Planner<'_> {
         let sources = spec.on.iter().filter_map(|source| self.catalog.topic(source));
         let output_partitions = sources.map(|source| source.partitions).max().unwrap_or(lanes);
 
+        let needed = spec.topics().chain(new_route_topic(spec, self.catalog.settings(name)));
         let missing = BTreeSet::from_iter(
-            spec.topics().filter(|topic| self.catalog.topic(topic).is_none()).cloned(),
+            needed.filter(|topic| self.catalog.topic(topic).is_none()).cloned(),
         );
         for topic in &missing {
             self.check_creatable(name, spec, topic)?;
@@ -149,7 +167,7 @@ impl Planner<'_> {
                     retention_time_ms: Some(SUBSCRIBER_DEAD_LETTER_RETENTION_MS),
                     ..TopicPolicy::default()
                 };
-                self.new_topic(1, policy, input)
+                self.new_topic(1, policy.or_dropping(), input)
             } else if ForeignName::needs_declaration(topic) {
                 TopicRecord {
                     lifetime: TopicLifetime::WhileReferenced,

@@ -164,7 +164,7 @@ fn some_changes_of_a_module_need_confirmation_only_once_it_has_data() {
         ("state_history_ms", json!(1), WithHistoryBeyond(Some(1)), DeletesState, "state history"),
     ] {
         let mut fixture = Fixture::new(&[stream("s").on("in")]);
-        let change = stream("s").with(setting, value);
+        let change = stream("s").with(setting, value).with("grace_ms", 0);
         fixture.assert_impacts(&change, &[]);
 
         fixture.set_deployment_measure("s", measure, 1);

@@ -84,7 +84,10 @@ fn the_settings_of_a_deployment_must_suit_the_shards_of_its_sources() {
             (queue("q").on("far").with("from", "1"), "starting at an offset needs"),
             (stream("s").on("wide").with("lanes", 1), "must be co-partitioned"),
             (idempotent().on("wide"), "idempotency needs sources that are not spread"),
-            (per_key().with("on", ["near", "wide"]), "must be co-partitioned"),
+            (
+                per_key().with("on", ["near", "wide"]).with("idempotency_keys", "shared"),
+                "must be co-partitioned",
+            ),
         ],
     );
 }
