@@ -94,6 +94,9 @@ pub struct Settling {
     /// long as no other worker has received the record; see
     /// [`QueuePoll::resumes_expired`](logmill_wire::QueuePoll::resumes_expired).
     pub resumes_expired: bool,
+    /// Whether the worker is gone, and its retries only return what it has left behind. They then
+    /// count like expired leases.
+    pub is_abandoning: bool,
 }
 
 /// Where a record returns to when its worker requests a retry.

@@ -119,6 +119,12 @@ impl QueueSession {
         self.session.set_retry_position(position);
     }
 
+    /// Notes that the session's worker is gone, so that later [retries](Disposition::Retry) go to
+    /// the front, and count like expired leases.
+    pub fn abandon(&self) {
+        self.session.abandon();
+    }
+
     /// The name of the session's queue.
     #[must_use]
     pub fn queue_name(&self) -> &DeploymentName {

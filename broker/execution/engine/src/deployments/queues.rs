@@ -294,6 +294,7 @@ impl Queues {
             } else {
                 RetryPosition::Front
             },
+            is_abandoning: false,
             is_in_order: poll.key_runs,
             resumes_expired: poll.resumes_expired,
         };

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_model::DeploymentName;
-use logmill_service::{QueueSession, RetryPosition};
+use logmill_service::QueueSession;
 use logmill_task::TaskError;
 use logmill_wire::{Disposition, LeaseId, QueuePoll};
 use tokio::sync::oneshot;
@@ -138,7 +138,7 @@ impl Connection {
             });
             for SettleRequest { session, dispositions, .. } in by_session(requeued, |_| false) {
                 // As at the end of the session: the client has not rejected these messages.
-                session.set_retry_position(RetryPosition::Front);
+                session.abandon();
                 if let Err(error) = consumer::settle(&self.caller, &session, dispositions).await {
                     tracing::debug!(%error, "failed to requeue the messages of an AMQP channel");
                     may_requeue = false;

@@ -47,8 +47,8 @@ pub struct Session {
     unsettled: watch::Sender<Unsettled>,
     /// Held during a receive, so that two receives cannot spend the same credit.
     receiving: Mutex<()>,
-    /// Where in the queue the records go that this session retries.
-    retry_position: parking_lot::Mutex<RetryPosition>,
+    /// How the session's settlements are applied.
+    settling: parking_lot::Mutex<Settling>,
 }
 
 /// Identifies a lease by its lane, its record's offset and its number.
@@ -134,7 +134,7 @@ impl Queues {
             sessions,
             unsettled: watch::Sender::new(Unsettled::default()),
             receiving: Mutex::new(()),
-            retry_position: parking_lot::Mutex::default(),
+            settling: parking_lot::Mutex::default(),
         };
         if role != SessionRole::Passive {
             Box::pin(self.note_first_session(&session)).await?;
@@ -283,7 +283,7 @@ impl Session {
         check(&poll)?;
         self.check_queue()?;
 
-        let settling = Settling { position: *self.retry_position.lock(), ..Settling::default() };
+        let settling = *self.settling.lock();
         let submitted = self.queues.submit(&self.name, &poll.answers, settling).await?;
         // Free the credit now, so that the next receive can share the commit but cannot overtake a
         // retry.
@@ -338,7 +338,13 @@ impl Session {
     /// Sets where in the queue the session's later [retries](Disposition::Retry) go. The records
     /// that the session still holds when it ends always return to the front.
     pub fn set_retry_position(&self, position: RetryPosition) {
-        *self.retry_position.lock() = position;
+        self.settling.lock().position = position;
+    }
+
+    /// Notes that the session's worker is gone. Later [retries](Disposition::Retry) then return their
+    /// records as the end of the session would: to the front, and counted like expired leases.
+    pub fn abandon(&self) {
+        *self.settling.lock() = Settling { is_abandoning: true, ..Settling::default() };
     }
 
     /// Returns the number of the session's leases that use credit.

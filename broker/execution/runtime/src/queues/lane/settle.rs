@@ -41,7 +41,7 @@ impl QueueLane {
     pub(super) async fn settle_dispositions(
         &mut self,
         dispositions: Vec<(LeaseId, Disposition)>,
-        Settling { position, is_in_order, resumes_expired }: Settling,
+        Settling { position, is_in_order, resumes_expired, is_abandoning }: Settling,
     ) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(dispositions.len());
         for (LeaseId { mut lease, offset, .. }, disposition) in dispositions {
@@ -78,6 +78,9 @@ impl QueueLane {
                     (AttemptResult::Done { outputs: 0 }, String::new())
                 }
                 Disposition::Release => (AttemptResult::Released, String::new()),
+                Disposition::Retry { reason, .. } if is_abandoning => {
+                    (AttemptResult::Abandoned { at: now }, reason)
+                }
                 Disposition::Retry { after_ms, reason } => {
                     (failed(FailureReason::Retry, after_ms), reason)
                 }
