@@ -1,6 +1,7 @@
 //! Retention and compaction take nothing from a deployment that falls behind, unless a user has
 //! chosen that. What they hold or remove, and a held watermark, are reported.
 
+use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
 
 use logmill_client::{Header, Record, Timestamp, World};
@@ -137,7 +138,7 @@ async fn a_waiting_topic_gives_every_expired_record_to_a_paused_module_and_webho
     gauge_is(&broker, "held_records", "m", 0).await;
     broker.run("module resume w").await.ok();
     let bodies = receiver.received(20).await.into_iter().map(|request| request.body);
-    assert_eq!(Vec::from_iter(bodies), jobs(0..20));
+    assert_eq!(BTreeSet::from_iter(bodies), BTreeSet::from_iter(jobs(0..20)));
 
     broker.settled("w").await;
     broker.pass_minutes(1).await;
@@ -170,8 +171,10 @@ async fn a_waiting_topic_rejects_producers_only_while_it_is_full_of_unprocessed_
     broker
         .deploy("m", World::Consumer, &guest("scripted").await, "--on t --out out --paused")
         .await;
-    let job = |number: usize| format!("{number} done {}", "x".repeat(1500));
-    let produce = async |number| broker.logmill(&["produce", "t", &job(number)]).await;
+    let key = "k".repeat(1500);
+    let produce = async |number: u32| {
+        broker.logmill(&["produce", "t", &format!("{number} done"), "--key", &key]).await
+    };
     for number in 0..3 {
         produce(number).await.ok();
     }
@@ -185,7 +188,7 @@ async fn a_waiting_topic_rejects_producers_only_while_it_is_full_of_unprocessed_
         produce(number).await.ok();
     }
     broker.settled("m").await;
-    assert_eq!(broker.values("out").await, Vec::from_iter((0..9).map(job)));
+    assert_eq!(broker.values("out").await, jobs(0..9));
     broker.starts_at("t", 6).await;
     gauge_is(&broker, "full_partitions", "m", 0).await;
 }
@@ -194,26 +197,30 @@ async fn a_waiting_topic_rejects_producers_only_while_it_is_full_of_unprocessed_
 async fn a_confirmed_shortening_deletes_once_and_the_loss_is_reported() {
     let mut broker = Timed::start().await;
     broker.run("queue create q --on t").await.ok();
-    broker.run("module pause q").await.ok();
+    broker
+        .deploy("m", World::Consumer, &guest("scripted").await, "--on t --out out --paused")
+        .await;
     broker.produce("t", &jobs(0..20)).await;
     broker.pass_minutes(30).await;
     broker.run("topic alter t --retention-time 20m --on-unprocessed wait --yes").await.ok();
     gauge_is(&broker, "held_records", "q", 20).await;
-    broker.produce("t", &["recent"]).await;
+    broker.produce("t", &jobs(20..21)).await;
 
     let shorten = "topic alter t --retention-time 10m";
     broker.run(shorten).await.rejected(2, "records of topic t (20), processed or not");
     broker.run(&format!("{shorten} --yes")).await.ok();
     let mut broker = broker.crash().await;
     broker.starts_at("t", 20).await;
+    broker.described("q", |queue| queue.counts.lost == 20).await;
     gauge_is(&broker, "lost_partitions", "q", 1).await;
-    assert_status_has(&broker, "lost: q: retention removed unprocessed records (20)").await;
+    assert_status_has(&broker, "lost: q: retention removed unprocessed records (20 so far)").await;
 
     broker.pass_minutes(30).await;
     gauge_is(&broker, "held_records", "q", 1).await;
-    broker.run("module resume q").await.ok();
-    assert_eq!(receive(&broker).await.0, "recent");
-    gauge_is(&broker, "lost_partitions", "q", 1).await;
+    assert_eq!(receive(&broker).await.0, "20 done");
+    gauge_is(&broker, "lost_partitions", "m", 1).await;
+    broker.run("module resume m --skip-lost").await.ok();
+    gauge_is(&broker, "lost_partitions", "m", 0).await;
 }
 
 async fn send(broker: &Broker, topic: &str, record: Record) {

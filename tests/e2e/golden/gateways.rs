@@ -204,6 +204,7 @@ async fn recreated_queues_keep_their_topics(broker: &Broker, client: &mut Connec
     assert_eq!(receive(broker, "tuned").await["Body"], "new");
     let tuned: Value = broker.json("topic describe tuned").await;
     assert_eq!(tuned["policy"]["retention_time_ms"], 30 * 86_400_000_u64);
+    assert_eq!(tuned["policy"]["on_unprocessed"], "drop");
     for topic in ["shared", "tuned"] {
         assert_eq!(broker.values(topic).await, ["old", "new"], "{topic}");
     }

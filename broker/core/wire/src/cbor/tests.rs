@@ -144,7 +144,6 @@ fn deployment() -> DeploymentDescription {
             in_flight: 4,
             state: LaneState::Lost,
             lost: Some(LostOffsets { from: Offset(1), to: Offset(2) }),
-            removed: 0,
             removed_ts: None,
             blocked_at: None,
             waiting: None,

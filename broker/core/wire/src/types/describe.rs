@@ -518,10 +518,6 @@ pub struct LaneDescription {
     /// The offsets of this partition that retention removed, if the lane is halted for that reason.
     /// For a table, see [`StreamLaneDescription::lost_table`].
     pub lost: Option<LostOffsets>,
-    /// The number of offsets that retention has removed before the lane processed them, and that
-    /// it has not passed yet.
-    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
-    pub removed: u64,
     /// When a queue or webhook last skipped records that retention had removed, if that was within
     /// a day. The deployment counts them as `lost`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -349,14 +349,7 @@ impl DeploymentDescription {
             problems.push(new(ProblemKind::Waiting, text));
         }
 
-        // A module's lane reports its loss as the reason for which it has halted.
-        let skipping = self.lanes.iter().filter(|lane| lane.lost.is_none());
-        if let removed @ 1.. = skipping.map(|lane| lane.removed).sum::<u64>() {
-            let text = format!(
-                "retention removed unprocessed records ({removed}), which delivery will skip; keep records longer, or make the topic wait with `--on-unprocessed wait`"
-            );
-            problems.push(new(ProblemKind::Lost, text));
-        } else if let Some(time) = self.lanes.iter().filter_map(|lane| lane.removed_ts).max() {
+        if let Some(time) = self.lanes.iter().filter_map(|lane| lane.removed_ts).max() {
             let text = format!(
                 "retention removed unprocessed records ({} so far), most recently at {}; delivery continues with the rest; keep records longer, or process them sooner",
                 self.counts.lost,

@@ -263,11 +263,6 @@ impl Reports {
             in_flight,
             state,
             lost: status.lost.or(lost),
-            removed: self
-                .db
-                .lanes
-                .removed(lane, cursor)
-                .map_or(0, |gone| gone.from.distance_to(gone.to)),
             removed_ts: cursor.record.removed_ts.filter(is_recent),
             blocked_at: open_transaction.filter(|first| *first <= cursor.record.next),
             waiting: with_limit(waiting, status.limit.map(|limit| limit.reason)),

@@ -49,8 +49,8 @@ pub struct Lag {
     /// The number of lanes whose watermark is held until an operator acts, or a quiet partition
     /// gets a record.
     pub stalled_lanes: u64,
-    /// The number of partitions in which retention has removed unprocessed records: records that a
-    /// lane has not passed yet, or that a queue or webhook has recently skipped.
+    /// The number of partitions in which retention has removed unprocessed records: records at which
+    /// a module has halted, or that a queue or webhook has recently skipped.
     pub lost_partitions: u64,
     /// The number of records that topics keep beyond their limits for the deployment.
     pub held_records: u64,
@@ -254,12 +254,12 @@ impl Reports {
     ) {
         lag.parked += cursor.parked();
         lag.requests += cursor.parked_records.calling() as u64;
+        let lost = settings.and_then(|settings| self.db.lanes.lost(settings.world(), lane, cursor));
         let has_skipped = cursor
             .record
             .removed_ts
             .is_some_and(|time| time.ms_until(now) < QUEUE_REMOVAL_REPORTED_MS);
-        lag.lost_partitions +=
-            u64::from(has_skipped || self.db.lanes.removed(lane, cursor).is_some());
+        lag.lost_partitions += u64::from(has_skipped || lost.is_some());
 
         // This offset excludes redriven records, whose age does not indicate lag.
         let from = cursor.low_watermark();

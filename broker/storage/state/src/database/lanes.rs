@@ -28,15 +28,12 @@ impl LaneCursors {
     /// are none. `world` is the kind of the lane's deployment.
     ///
     /// Only the lane of a consumer module halts at such a loss, so this returns `None` for queues
-    /// and webhooks, which skip removed records.
+    /// and webhooks, which skip removed records. It also returns `None` if the cursor may be
+    /// outdated because a part of `_cursors` is lost.
     pub fn lost(&self, world: World, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
-        if world == World::Consumer { self.removed(lane, cursor) } else { None }
-    }
-
-    /// Returns the offsets that retention has removed, and that a lane of any kind has not passed.
-    /// Returns `None` if there are none, or if the cursor may be outdated because a part of
-    /// `_cursors` is lost.
-    pub fn removed(&self, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
+        if world != World::Consumer {
+            return None;
+        }
         let from = cursor.low_watermark();
         let to = self.reader.views.removed_end(lane.source);
         let is_lost =

@@ -81,7 +81,8 @@ fn what_loses_nothing_or_cannot_choose_needs_no_choice() {
     fixture.apply(&[
         queue("q").on("full"),
         binding("b").on("t").out(&["copies"]),
-        router("r").on("t").out(&["routed"]),
+        limited("unsorted"),
+        router("r").on("unsorted").out(&["routed"]),
         filter("f").on("t"),
         consumer("writer").on("in").out(&["t"]),
         limited("q.dlq"),
