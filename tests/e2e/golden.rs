@@ -1,6 +1,7 @@
 //! The broker reads the golden data as it was written, and continues its unfinished work. See
 //! `tests/golden/README.md`.
 
+mod choices;
 mod features;
 mod gateways;
 mod kafka;

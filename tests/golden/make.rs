@@ -1,6 +1,7 @@
 //! Writes the golden data. See `tests/golden/README.md`.
 #![expect(clippy::unwrap_used, reason = "it fails as a test does, by panicking")]
 
+mod choices;
 mod features;
 mod gateways;
 mod kafka;
@@ -27,6 +28,7 @@ async fn main() {
         Box::pin(gateways::write(program, store, to)).await;
     }
     Box::pin(spread::write(program, to)).await;
+    Box::pin(choices::write(program, to)).await;
     storage::write(to).await;
     pack(to, &archive(logmill_log::FORMAT_VERSION));
 }
