@@ -24,8 +24,10 @@ from logmill import (
     Tumbling,
     ValueState,
     _host,
+    state,
 )
 from logmill._owner import Owner
+from logmill.testing import TestHost
 
 MS = timedelta(milliseconds=1)
 
@@ -121,3 +123,18 @@ def test_a_window_that_does_not_end_where_its_length_says_is_not_closed() -> Non
     timer = Timer(key=b"a", name=f"w/{20:020}", value=b"1", domain=TimeDomain.EVENT, at_ms=19)
     with pytest.raises(ValueError, match=r"does not have the declared length; .* new name"):
         windows.close(timer)
+
+
+def test_the_state_of_a_consumer_may_gain_or_lose_a_field_but_a_renamed_one_is_not_reset() -> None:
+    @dataclass
+    class Totals:
+        sum: int = 0
+        count: int = 0
+
+    with TestHost():
+        for stored in ({"sum": 5}, {"sum": 5, "count": 0, "max": 3}):
+            state.set_json("a", stored)
+            assert state.get_json("a", Totals) == Totals(5)
+        state.set_json("a", {"total": 5, "count": 1})
+        with pytest.raises(ValueError, match="with the field total, but without sum"):
+            state.get_json("a", Totals)

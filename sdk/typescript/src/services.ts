@@ -87,10 +87,17 @@ export const state = {
 
   /**
    * Parses the value of a key as JSON, as `Message.json` does. Returns undefined if it is not set.
+   * Throws if a field of the schema seems to be renamed, so that its default would replace the
+   * stored value.
    */
   getJson<T = unknown>(key: string, schema?: Schema<T>): T | undefined {
     const text = state.getText(key);
-    return text === undefined ? text : validate(parseStored(text), schema);
+    if (text === undefined) return text;
+    const stored = parseStored(text);
+    const value = validate(stored, schema);
+    // Any other schema than that of an object, in Zod or Valibot, may convert fields on purpose.
+    if (schema && ("shape" in schema || "entries" in schema)) checkNotRenamed(key, stored, value);
+    return value;
   },
 
   /** Sets the value of a key. */
@@ -145,3 +152,19 @@ export const idempotency = {
     return consumerHost("claims").claimKey(key);
   },
 };
+
+/** Throws if a schema has removed one field of the stored value of `key`, and added another. */
+function checkNotRenamed(key: string, stored: unknown, value: unknown): void {
+  const before: object = Object(stored);
+  const after: object = Object(value);
+  for (const lost in before) {
+    if (lost in after) continue;
+    const added = Object.keys(after).find((name) => !(name in before));
+    if (added === undefined) return;
+    throw new Error(
+      `an earlier version has stored ${JSON.stringify(key)} with the field ${lost}, but without ` +
+        `${added}; keep that field in the schema, use a new key, or rebuild the state with ` +
+        "`logmill replay MODULE --from earliest --apply`",
+    );
+  }
+}

@@ -17,6 +17,7 @@ import {
   Tumbling,
   ValueState,
   Verdict,
+  state,
 } from "@logmill/module";
 import { expect, onTestFinished, test, vi } from "vitest";
 import { z } from "zod";
@@ -106,6 +107,18 @@ test("an untyped window is not closed once the type of its values is rejected", 
     windows.close(timer);
   });
   expect(detail).toContain("was an object");
+});
+
+test("a consumer's state may gain or lose a field, but a renamed one is not reset", async () => {
+  const number = z.number().default(0);
+  const { detail } = await failure(() => {
+    state.setJson("a", { sum: 5, count: 1 });
+    expect(state.getJson("a", z.object({ sum: number }))).toEqual({ sum: 5 });
+    const wider = z.object({ sum: number, count: number, max: number });
+    expect(state.getJson("a", wider)).toEqual({ sum: 5, count: 1, max: 0 });
+    state.getJson("a", z.object({ total: number, count: number }));
+  });
+  expect(detail).toContain('"a" with the field sum, but without total');
 });
 
 test("the builder reads the type arguments that describe plain data", () => {

@@ -57,6 +57,18 @@ test("JSON is encoded and decoded as in modules", async () => {
   assert.throws(() => record?.json(rejectAll), ValidationError);
 });
 
+test("two IDs beyond 2^53 stay two", async () => {
+  const ids = [2n ** 53n, 2n ** 53n + 1n];
+  const producer = await producerOf("ids");
+  for (const id of ids) await producer.send({ json: { id } });
+  assert.deepEqual(await values("ids"), ['{"id":9007199254740992}', '{"id":9007199254740993}']);
+
+  const found = [];
+  for await (const record of await client.subscribe("ids", { untilEnd: true }))
+    found.push(record.json());
+  assert.deepEqual(found, [{ id: ids[0] }, { id: ids[1] }]);
+});
+
 test("invalid arguments are rejected", async () => {
   /** @type {any} */
   const producer = await producerOf("invalid");

@@ -33,9 +33,31 @@ def get_json(key: str) -> Any: ...
 @overload
 def get_json(key: str, type: type[T]) -> T | None: ...
 def get_json(key: str, type: Any = Any) -> Any:
-    """Parses the value of a state key with `logmill.json.decode`. Returns None if it is not set."""
+    """Parses the value of a state key with `logmill.json.decode`. Returns None if it is not set.
+
+    Raises `DecodeError` if a field of a dataclass seems to be renamed, so that its default would
+    replace the stored value.
+    """
     value = get(key)
-    return None if value is None else json.decode(value, type)
+    if value is None:
+        return None
+    if not hasattr(type, "__dataclass_fields__"):
+        return json.decode(value, type)
+
+    stored: Any = json.decode(value, object)
+    result = json._reader(type)(stored)
+    names = json._field_names(type) or ()
+    if (
+        tuple(stored) != names
+        and (lost := stored.keys() - names)
+        and (new := names - stored.keys())
+    ):
+        raise json.DecodeError(
+            f"an earlier version has stored {key!r} with the field {min(lost)}, but without "
+            f"{min(new)}; keep that field in the type, use a new key, or rebuild the state with "
+            "`logmill replay MODULE --from earliest --apply`"
+        )
+    return result
 
 
 def set(key: str, value: Data) -> None:
