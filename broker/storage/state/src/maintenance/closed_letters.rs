@@ -225,8 +225,8 @@ impl Original {
             kept_ms.is_some_and(|ms| append_ts.plus_ms(ms) <= db.clock.confirmed_now())
         };
         let partition = PartitionId::new(topic.id, source.partition);
-        if catalog.forwarded_to(partition).is_some() {
-            return append_ts.is_some_and(is_old);
+        if !source.has_offset() || catalog.forwarded_to(partition).is_some() {
+            return topic.policy.route_only || append_ts.is_some_and(is_old);
         }
         // A topic that removes processed records does so to save space, and not to limit their age.
         is_trimmed(partition) && (!topic.policy.follows_readers() || append_ts.is_some_and(is_old))
