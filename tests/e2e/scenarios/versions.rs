@@ -60,7 +60,7 @@ pub(super) async fn a_changed_window_or_type_gives_no_wrong_total(component: &Co
     send(broker, 12_500, r#"[["tumbling",8]]"#).await;
     send(broker, 20_000, "[]").await;
     let corrected = logmill_tests::until("the last window has closed", async || {
-        let corrected = broker.run("consume out --corrected --from earliest --until-end").await;
+        let corrected = broker.run("consume out --corrected").await;
         Some(corrected.ok().stdout).filter(|text| text.contains("12000..14000 8"))
     })
     .await;
