@@ -22,7 +22,7 @@ async fn set_secret(broker: &Broker, topic: &str, scheme: &str, secret: &str) ->
 
 /// Creates a topic that is named after its scheme.
 async fn create_topic(broker: &Broker, scheme: &str) {
-    broker.run(&format!("topic create {scheme} --dedupe-window 1h")).await.ok();
+    broker.run(&format!("topic create {scheme}")).await.ok();
     set_secret(broker, scheme, scheme, SECRET).await.ok();
 }
 
@@ -178,14 +178,6 @@ async fn slack_requests_are_stored_as_json_and_get_an_empty_response() {
         assert_eq!(record["headers"], json!([["event", event]]));
         assert_eq!((&record["key"], &record["value"]), (&json!("a"), &json!(value)));
     }
-}
-
-#[tokio::test]
-async fn setting_a_secret_warns_if_the_topic_would_store_retries() {
-    let broker = Broker::start(PROGRAM).await;
-    broker.create_topic("t", 1).await;
-    let result = set_secret(&broker, "t", "stripe", SECRET).await.ok();
-    assert!(result.stderr.contains("--dedupe-window"), "{result}");
 }
 
 #[tokio::test]

@@ -70,6 +70,7 @@ async fn restart_at(broker: Broker, time_ms: u64) -> Broker {
 #[tokio::test]
 async fn a_default_topic_stores_a_repeated_payment_once_across_a_crash() {
     let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create payments").await.ok();
     for _ in 0..2 {
         send_payments(&broker, "payments").await;
     }
@@ -229,6 +230,9 @@ async fn a_cron_entry_produces_its_missed_runs_unless_it_is_set_to_skip_them() {
     let noon_ms = (clock::now().0 / DAY_MS + 1) * DAY_MS + DAY_MS / 2;
     let variables = vec![(START_TIME_VARIABLE.to_owned(), noon_ms.to_string())];
     let broker = Broker::start_with(PROGRAM, Setup { variables, ..Setup::default() }).await;
+    for topic in ["bills", "polls"] {
+        broker.create_topic(topic, 1).await;
+    }
     broker.run("cron create bill --out bills @daily bill").await.ok();
     broker.run("cron create poll --out polls @daily poll --missed latest").await.ok();
     let broker = restart_at(broker, noon_ms + 3 * DAY_MS).await;

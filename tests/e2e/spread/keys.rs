@@ -175,7 +175,7 @@ async fn check_rejections(broker: &Broker) {
     for (world, flags, expected) in [
         (
             World::Consumer,
-            "--on events --on four --idempotency key --idempotency-keys shared",
+            "--on events --on four --from latest --idempotency key --idempotency-keys shared",
             "must be co-partitioned",
         ),
         (World::Router, "--on routed --out four", "a dedupe window and a router"),
