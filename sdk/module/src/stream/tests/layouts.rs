@@ -64,6 +64,6 @@ fn a_window_that_does_not_end_where_its_length_says_is_not_closed() {
     let mut driver = driver(&["in"], move |_| windows(10).add(1), close);
     driver.send("in", record("a", 15, ""));
     driver.send("in", record("a", 25, ""));
-    assert_eq!(driver.take_outputs(), []);
     assert_eq!(reasons(&mut driver), ["error"]);
+    assert_eq!(driver.take_outputs(), []);
 }
