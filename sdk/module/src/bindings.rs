@@ -1823,21 +1823,91 @@ pub mod logmill {
                 }
             }
             #[allow(unused_unsafe, clippy::all)]
+            /// States the layout of the entries that belong to `name`, such as a window, before they are read or written. The lane
+            /// remembers it, and returns an error for the module's author if another version has stated an incompatible one.
+            ///
+            /// Each line of `layout` is an aspect with its words, as in `size: 1000 ms` or `fields of value: count, sum`. Two layouts
+            /// are compatible if, for each aspect that both have, the words of one include those of the other. An aspect for which a
+            /// single version states different words is not compared again.
+            ///
+            /// If the result is true, the call need not be repeated until the current export returns. Otherwise the lane has noted
+            /// something that it discards with the attempt's other changes, unless the verdict is `done`.
+            #[allow(async_fn_in_trait)]
             pub fn declare(name: &str, layout: &str) -> Result<bool, _rt::String> {
                 unsafe {
-                    let mut ret_area = [0_usize; 3];
+                    #[cfg_attr(target_pointer_width = "64", repr(align(8)))]
+                    #[cfg_attr(target_pointer_width = "32", repr(align(4)))]
+                    struct RetArea(
+                        [::core::mem::MaybeUninit<
+                            u8,
+                        >; 3 * ::core::mem::size_of::<*const u8>()],
+                    );
+                    let mut ret_area = RetArea(
+                        [::core::mem::MaybeUninit::uninit(); 3
+                            * ::core::mem::size_of::<*const u8>()],
+                    );
+                    let vec0 = name;
+                    let ptr0 = vec0.as_ptr().cast::<u8>();
+                    let len0 = vec0.len();
+                    let vec1 = layout;
+                    let ptr1 = vec1.as_ptr().cast::<u8>();
+                    let len1 = vec1.len();
+                    let ptr2 = ret_area.0.as_mut_ptr().cast::<u8>();
+                    #[cfg(target_arch = "wasm32")]
                     #[link(wasm_import_module = "logmill:module/keyed-state@1.0.0")]
                     unsafe extern "C" {
                         #[link_name = "declare"]
-                        fn wit_import3(_: *const u8, _: usize, _: *const u8, _: usize, _: *mut usize);
+                        fn wit_import3(
+                            _: *mut u8,
+                            _: usize,
+                            _: *mut u8,
+                            _: usize,
+                            _: *mut u8,
+                        );
                     }
-                    wit_import3(name.as_ptr(), name.len(), layout.as_ptr(), layout.len(), ret_area.as_mut_ptr());
-                    let [tag, value, len] = ret_area;
-                    if tag as u8 == 0 {
-                        Ok(value as u8 != 0)
-                    } else {
-                        Err(_rt::string_lift(_rt::Vec::from_raw_parts(value as *mut u8, len, len)))
+                    #[cfg(not(target_arch = "wasm32"))]
+                    unsafe extern "C" fn wit_import3(
+                        _: *mut u8,
+                        _: usize,
+                        _: *mut u8,
+                        _: usize,
+                        _: *mut u8,
+                    ) {
+                        unreachable!()
                     }
+                    wit_import3(ptr0.cast_mut(), len0, ptr1.cast_mut(), len1, ptr2);
+                    let l4 = i32::from(*ptr2.add(0).cast::<u8>());
+                    let result9 = match l4 {
+                        0 => {
+                            let e = {
+                                let l5 = i32::from(
+                                    *ptr2.add(::core::mem::size_of::<*const u8>()).cast::<u8>(),
+                                );
+                                _rt::bool_lift(l5 as u8)
+                            };
+                            Ok(e)
+                        }
+                        1 => {
+                            let e = {
+                                let l6 = *ptr2
+                                    .add(::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>();
+                                let l7 = *ptr2
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>();
+                                let len8 = l7;
+                                let bytes8 = _rt::Vec::from_raw_parts(
+                                    l6.cast(),
+                                    len8,
+                                    len8,
+                                );
+                                _rt::string_lift(bytes8)
+                            };
+                            Err(e)
+                        }
+                        _ => _rt::invalid_enum_discriminant(),
+                    };
+                    result9
                 }
             }
         }
@@ -2569,10 +2639,6 @@ mod _rt {
             alloc::dealloc(ptr, layout);
         }
     }
-    #[cfg(target_arch = "wasm32")]
-    pub fn run_ctors_once() {
-        wit_bindgen::rt::run_ctors_once();
-    }
     pub unsafe fn bool_lift(val: u8) -> bool {
         if cfg!(debug_assertions) {
             match val {
@@ -2583,6 +2649,10 @@ mod _rt {
         } else {
             val != 0
         }
+    }
+    #[cfg(target_arch = "wasm32")]
+    pub fn run_ctors_once() {
+        wit_bindgen::rt::run_ctors_once();
     }
     pub use alloc_crate::alloc;
     extern crate alloc as alloc_crate;
@@ -2619,7 +2689,39 @@ mod _rt {
         = "component-type:wit-bindgen:0.60.0:logmill:sdk:timers:imports and exports")]
         #[doc(hidden)] #[allow(clippy::octal_escapes)] pub static
         __WIT_BINDGEN_COMPONENT_TYPE : [u8; 1314] = *
-        b"\x00asm\x0d\x00\x01\x00\x00\x19\x16wit-component-encoding\x04\x00\x07\xa5\x09\x01A\x02\x01A\x0b\x01B\x1a\x01w\x04\x00\x09timestamp\x03\x00\x00\x01o\x02ss\x01p\x02\x04\x00\x06config\x03\x00\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\x00\x06header\x03\x00\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\x00\x08position\x03\x00\x09\x01kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\x00\x07message\x03\x00\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\x00\x07attempt\x03\x00\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\x00\x06output\x03\x00\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\x00\x05retry\x03\x00\x15\x01p\x14\x01q\x04\x04done\x01\x17\x00\x05retry\x01\x16\x00\x0bdead-letter\x01s\x00\x04drop\x01s\x00\x04\x00\x07verdict\x03\x00\x18\x03\x00\x1alogmill:module/types@1.0.0\x05\x00\x02\x03\x00\x00\x09timestamp\x01B\x1d\x02\x03\x02\x01\x01\x04\x00\x09timestamp\x03\x00\x00\x01q\x02\x0fprocessing-time\x01\x01\x00\x0aevent-time\x01\x01\x00\x04\x00\x03due\x03\x00\x02\x01q\x03\x09permanent\x00\x00\x07expires\x01\x03\x00\x05timer\x01\x03\x00\x04\x00\x08lifetime\x03\x00\x04\x01p}\x01r\x02\x04names\x05value\x06\x04\x00\x05entry\x03\x00\x07\x01r\x03\x0aevent-time\x01\x09watermark\x01\x0fprocessing-time\x01\x04\x00\x06clocks\x03\x00\x09\x01k\x06\x01@\x01\x04names\x00\x0b\x04\x00\x03get\x01\x0c\x01@\x03\x04names\x05value\x06\x08lifetime\x05\x01\x00\x04\x00\x03set\x01\x0d\x01@\x01\x04names\x01\x00\x04\x00\x06delete\x01\x0e\x01ks\x01p\x08\x01@\x03\x06prefixs\x05after\x0f\x03maxy\x00\x10\x04\x00\x04scan\x01\x11\x01@\x02\x05tables\x03key\x06\x00\x0b\x04\x00\x06lookup\x01\x12\x01@\x00\x00\x0a\x04\x00\x0aget-clocks\x01\x13\x01j\x01\x7f\x01s\x01@\x02\x04names\x06layouts\x00\x14\x04\x00\x07declare\x01\x15\x03\x00\x20logmill:module/keyed-state@1.0.0\x05\x02\x02\x03\x00\x00\x07attempt\x02\x03\x00\x00\x07verdict\x02\x03\x00\x01\x03due\x02\x03\x00\x01\x05entry\x01B\x0e\x02\x03\x02\x01\x03\x04\x00\x07attempt\x03\x00\x00\x02\x03\x02\x01\x04\x04\x00\x07verdict\x03\x00\x02\x02\x03\x02\x01\x05\x04\x00\x03due\x03\x00\x04\x02\x03\x02\x01\x06\x04\x00\x05entry\x03\x00\x06\x01p}\x01r\x03\x03key\x08\x05entry\x07\x03due\x05\x04\x00\x05timer\x03\x00\x09\x01j\x01\x03\x01s\x01@\x02\x05timer\x0a\x07attempt\x01\x00\x0b\x04\x00\x08on-timer\x01\x0c\x04\x00\x1blogmill:module/timers@1.0.0\x05\x07\x04\x00\x12logmill:sdk/timers\x04\x00\x0b\x0c\x01\x00\x06timers\x03\x00\x00\x00G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
+        b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xa5\x09\x01A\x02\x01\
+A\x0b\x01B\x1a\x01w\x04\0\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06conf\
+ig\x03\0\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\
+\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01\
+kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05\
+value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\
+\0\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07atte\
+mpt\x03\0\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\
+\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\
+\x06output\x03\0\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\
+\x01p\x14\x01q\x04\x04done\x01\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04\
+drop\x01s\0\x04\0\x07verdict\x03\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\0\
+\x02\x03\0\0\x09timestamp\x01B\x1d\x02\x03\x02\x01\x01\x04\0\x09timestamp\x03\0\0\
+\x01q\x02\x0fprocessing-time\x01\x01\0\x0aevent-time\x01\x01\0\x04\0\x03due\x03\0\
+\x02\x01q\x03\x09permanent\0\0\x07expires\x01\x03\0\x05timer\x01\x03\0\x04\0\x08\
+lifetime\x03\0\x04\x01p}\x01r\x02\x04names\x05value\x06\x04\0\x05entry\x03\0\x07\
+\x01r\x03\x0aevent-time\x01\x09watermark\x01\x0fprocessing-time\x01\x04\0\x06clo\
+cks\x03\0\x09\x01k\x06\x01@\x01\x04names\0\x0b\x04\0\x03get\x01\x0c\x01@\x03\x04\
+names\x05value\x06\x08lifetime\x05\x01\0\x04\0\x03set\x01\x0d\x01@\x01\x04names\x01\
+\0\x04\0\x06delete\x01\x0e\x01ks\x01p\x08\x01@\x03\x06prefixs\x05after\x0f\x03ma\
+xy\0\x10\x04\0\x04scan\x01\x11\x01@\x02\x05tables\x03key\x06\0\x0b\x04\0\x06look\
+up\x01\x12\x01@\0\0\x0a\x04\0\x0aget-clocks\x01\x13\x01j\x01\x7f\x01s\x01@\x02\x04\
+names\x06layouts\0\x14\x04\0\x07declare\x01\x15\x03\0\x20logmill:module/keyed-st\
+ate@1.0.0\x05\x02\x02\x03\0\0\x07attempt\x02\x03\0\0\x07verdict\x02\x03\0\x01\x03\
+due\x02\x03\0\x01\x05entry\x01B\x0e\x02\x03\x02\x01\x03\x04\0\x07attempt\x03\0\0\
+\x02\x03\x02\x01\x04\x04\0\x07verdict\x03\0\x02\x02\x03\x02\x01\x05\x04\0\x03due\
+\x03\0\x04\x02\x03\x02\x01\x06\x04\0\x05entry\x03\0\x06\x01p}\x01r\x03\x03key\x08\
+\x05entry\x07\x03due\x05\x04\0\x05timer\x03\0\x09\x01j\x01\x03\x01s\x01@\x02\x05\
+timer\x0a\x07attempt\x01\0\x0b\x04\0\x08on-timer\x01\x0c\x04\0\x1blogmill:module\
+/timers@1.0.0\x05\x07\x04\0\x12logmill:sdk/timers\x04\0\x0b\x0c\x01\0\x06timers\x03\
+\0\0\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-\
+bindgen-rust\x060.60.0";
         };
     };
 }
@@ -2632,7 +2734,33 @@ mod _rt {
 )]
 #[doc(hidden)]
 #[allow(clippy::octal_escapes)]
-pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 1161] = *b"\x00asm\x0d\x00\x01\x00\x00\x19\x16wit-component-encoding\x04\x00\x07\xec\x07\x01A\x02\x01A\x05\x01B\x1a\x01w\x04\x00\x09timestamp\x03\x00\x00\x01o\x02ss\x01p\x02\x04\x00\x06config\x03\x00\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\x00\x06header\x03\x00\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\x00\x08position\x03\x00\x09\x01kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\x00\x07message\x03\x00\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\x00\x07attempt\x03\x00\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\x00\x06output\x03\x00\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\x00\x05retry\x03\x00\x15\x01p\x14\x01q\x04\x04done\x01\x17\x00\x05retry\x01\x16\x00\x0bdead-letter\x01s\x00\x04drop\x01s\x00\x04\x00\x07verdict\x03\x00\x18\x03\x00\x1alogmill:module/types@1.0.0\x05\x00\x02\x03\x00\x00\x09timestamp\x01B\x1d\x02\x03\x02\x01\x01\x04\x00\x09timestamp\x03\x00\x00\x01q\x02\x0fprocessing-time\x01\x01\x00\x0aevent-time\x01\x01\x00\x04\x00\x03due\x03\x00\x02\x01q\x03\x09permanent\x00\x00\x07expires\x01\x03\x00\x05timer\x01\x03\x00\x04\x00\x08lifetime\x03\x00\x04\x01p}\x01r\x02\x04names\x05value\x06\x04\x00\x05entry\x03\x00\x07\x01r\x03\x0aevent-time\x01\x09watermark\x01\x0fprocessing-time\x01\x04\x00\x06clocks\x03\x00\x09\x01k\x06\x01@\x01\x04names\x00\x0b\x04\x00\x03get\x01\x0c\x01@\x03\x04names\x05value\x06\x08lifetime\x05\x01\x00\x04\x00\x03set\x01\x0d\x01@\x01\x04names\x01\x00\x04\x00\x06delete\x01\x0e\x01ks\x01p\x08\x01@\x03\x06prefixs\x05after\x0f\x03maxy\x00\x10\x04\x00\x04scan\x01\x11\x01@\x02\x05tables\x03key\x06\x00\x0b\x04\x00\x06lookup\x01\x12\x01@\x00\x00\x0a\x04\x00\x0aget-clocks\x01\x13\x01j\x01\x7f\x01s\x01@\x02\x04names\x06layouts\x00\x14\x04\x00\x07declare\x01\x15\x03\x00\x20logmill:module/keyed-state@1.0.0\x05\x02\x04\x002logmill:sdk/timers-with-all-of-its-exports-removed\x04\x00\x0b,\x01\x00&timers-with-all-of-its-exports-removed\x03\x00\x00\x00G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
+pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 1161] = *b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xec\x07\x01A\x02\x01\
+A\x05\x01B\x1a\x01w\x04\0\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06conf\
+ig\x03\0\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\
+\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01\
+kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05\
+value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\
+\0\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07atte\
+mpt\x03\0\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\
+\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\
+\x06output\x03\0\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\
+\x01p\x14\x01q\x04\x04done\x01\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04\
+drop\x01s\0\x04\0\x07verdict\x03\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\0\
+\x02\x03\0\0\x09timestamp\x01B\x1d\x02\x03\x02\x01\x01\x04\0\x09timestamp\x03\0\0\
+\x01q\x02\x0fprocessing-time\x01\x01\0\x0aevent-time\x01\x01\0\x04\0\x03due\x03\0\
+\x02\x01q\x03\x09permanent\0\0\x07expires\x01\x03\0\x05timer\x01\x03\0\x04\0\x08\
+lifetime\x03\0\x04\x01p}\x01r\x02\x04names\x05value\x06\x04\0\x05entry\x03\0\x07\
+\x01r\x03\x0aevent-time\x01\x09watermark\x01\x0fprocessing-time\x01\x04\0\x06clo\
+cks\x03\0\x09\x01k\x06\x01@\x01\x04names\0\x0b\x04\0\x03get\x01\x0c\x01@\x03\x04\
+names\x05value\x06\x08lifetime\x05\x01\0\x04\0\x03set\x01\x0d\x01@\x01\x04names\x01\
+\0\x04\0\x06delete\x01\x0e\x01ks\x01p\x08\x01@\x03\x06prefixs\x05after\x0f\x03ma\
+xy\0\x10\x04\0\x04scan\x01\x11\x01@\x02\x05tables\x03key\x06\0\x0b\x04\0\x06look\
+up\x01\x12\x01@\0\0\x0a\x04\0\x0aget-clocks\x01\x13\x01j\x01\x7f\x01s\x01@\x02\x04\
+names\x06layouts\0\x14\x04\0\x07declare\x01\x15\x03\0\x20logmill:module/keyed-st\
+ate@1.0.0\x05\x02\x04\02logmill:sdk/timers-with-all-of-its-exports-removed\x04\0\
+\x0b,\x01\0&timers-with-all-of-its-exports-removed\x03\0\0\0G\x09producers\x01\x0c\
+processed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
     #[inline(never)]
     #[doc(hidden)]
     pub fn __link_custom_section_describing_imports() {
