@@ -53,6 +53,7 @@ class Runner:
         allow_http: object = None,
         http_max_attempts: object = None,
         memory: object = None,
+        idempotency_keys: object = None,
     ) -> None:
         self.driver = TestDriver(
             Conformance,
