@@ -75,14 +75,14 @@ async fn a_job_that_exhausts_its_attempts_in_a_retry_loop_is_kept() {
     let found = broker
         .described("wait", |found| {
             let reason = found.lanes[0].waiting.as_deref().unwrap_or_default();
-            reason.contains("--remove-route") || found.counts.dropped > 0
+            reason.contains("--route-to") || found.counts.dropped > 0
         })
         .await;
     assert_eq!(found.counts.dropped, 0);
 
-    broker.run("queue create wait --remove-route --ttl unlimited --yes").await.ok();
-    let leased: Value = broker.json("queue receive wait --wait 20s").await;
-    assert_eq!(leased["value"], "job");
+    broker.run("queue create wait --route-to exhausted --yes").await.ok();
+    broker.described("wait", |found| found.counts.dead_lettered == 1).await;
+    assert_eq!(broker.values("exhausted").await, ["job"]);
 }
 
 #[tokio::test]

@@ -93,7 +93,7 @@ impl Route {
         let record = match routed {
             _ if !self.exists(&db.views, &topic) => return Ok(Routing::Drop),
             Err(RouteEnd::Cycle) if matches!(self.definition.target, RouteTarget::Topic(_)) => {
-                let obstacle = "cannot take back a record that has failed there, and that no worker has rejected since; make it a dead letter with `logmill queue create --remove-route`";
+                let obstacle = "cannot take back a record that has failed there, and that no worker has rejected since; route it to another topic with `logmill queue create --route-to`";
                 return Ok(Routing::keep(&topic, obstacle));
             }
             Err(RouteEnd::Cycle) => return Ok(Routing::Drop),
