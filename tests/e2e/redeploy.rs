@@ -97,7 +97,7 @@ async fn an_identical_deploy_creates_no_version_and_does_not_resume() {
     let flags = "--on in --out out --config tag=eu";
     let first = deploy(flags).await;
     broker.running("c").await;
-    for same in [flags, "", "--config tag=eu", "--max-attempts 5"] {
+    for same in [flags, "", "--config tag=eu", "--max-attempts 5 --retry-for 1h"] {
         let again = deploy(same).await;
         assert_eq!((again.version, again.previous_version), (1, Some(1)), "{same}");
         assert_eq!((again.changed, &again.start), (vec![], &first.start), "{same}");
