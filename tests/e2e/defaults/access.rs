@@ -112,7 +112,7 @@ async fn the_token_of_the_environment_is_never_replaced_by_that_of_a_connection_
     std::fs::create_dir(project.path().join(".logmill")).unwrap();
     std::fs::copy(Path::new(file), project.path().join(".logmill/connection.json")).unwrap();
     let run = async |line: &str, variables: &[(&str, &str)]| {
-        let mut command = PROGRAM.command_line(project.path(), line);
+        let mut command = PROGRAM.command_line(project.path(), &format!("logmill {line}"));
         command.env("LOGMILL_TOKEN", reader.token()).envs(variables.iter().copied());
         CommandResult::run(&mut command, b"").await
     };
