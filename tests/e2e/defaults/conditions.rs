@@ -242,7 +242,7 @@ async fn a_cluster_redrives_the_dead_letters_of_a_binding_from_every_shard() {
     let lines = [
         "topic create orders --partitions 2 --shard-offset 1",
         BIND,
-        "topic create lone --partitions 1",
+        "topic create lone --partitions 1 --dedupe-window 1h",
         "topic create far --partitions 1 --shard-offset 1",
         "binding create away --on lone --out copied --where value.amount>1000 --dlq far",
     ];
@@ -254,6 +254,11 @@ async fn a_cluster_redrives_the_dead_letters_of_a_binding_from_every_shard() {
     has(broker, "far", &[TEXT]).await;
     for (name, open) in [("large", 2), ("away", 1)] {
         assert_eq!(broker.describe(name).await.open_dead_letters, open, "{name}");
+    }
+
+    for (traced, linked) in [("lone/0@0", "far/0@0"), ("far/0@0", "lone/0@0")] {
+        let trace = broker.run(&format!("trace {traced}")).await.ok();
+        assert!(trace.stdout.contains(linked), "{trace}");
     }
 
     let edit = ["dlq", "edit", "away", "--yes", "--", "printf", LARGE];

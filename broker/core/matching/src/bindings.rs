@@ -135,6 +135,12 @@ pub trait Routes {
     /// Returns the bindings that apply to the records of `topic`, or `None` if it has none.
     fn bindings(&self, topic: &TopicName) -> Option<&TopicBindings>;
 
+    /// Returns the bindings of `topic` for a redrive. Unlike [`bindings`](Self::bindings), it includes
+    /// those that only another shard applies to new records.
+    fn bindings_for_redrive(&self, topic: &TopicName) -> Option<&TopicBindings> {
+        self.bindings(topic)
+    }
+
     /// Whether `topic` stores no records. A binding that leads to such a topic makes no copy, so it
     /// does not count as a hop.
     fn is_route_only(&self, topic: &TopicName) -> bool;
@@ -550,21 +556,24 @@ fn search<'a>(
     // This is a breadth-first search, in which `found` is also the queue.
     let mut next = 0_usize;
     while let Some(&Destination { topic, depth, hops, dead_letter, .. }) = found.get(next) {
-        if next > 0 && routes.bindings(topic).is_some() && is_last(topic) {
+        let bindings = match redriven {
+            Some(_) if next == 0 => routes.bindings_for_redrive(topic),
+            _ => routes.bindings(topic),
+        };
+        let Some(bindings) = bindings.filter(|_| next == 0 || !is_last(topic)) else {
             next += 1;
             continue;
-        }
+        };
 
         // The next bindings must see the headers that the earlier ones have set.
         let before = &found[next].headers;
-        let is_changed = !before.is_empty() && routes.bindings(topic).is_some();
-        let copy = if is_changed { before.encode_copy(input.record) } else { None };
+        let copy = if before.is_empty() { None } else { before.encode_copy(input.record) };
         let steps = match copy.as_ref().and_then(|batch| batch.iter().next()) {
             Some(copy) => {
                 let input = MatchInput::from_copy(copy, input);
-                next_topics(routes, topic, &input, &mut failures)
+                next_topics(routes, topic, bindings, &input, &mut failures)
             }
-            None => next_topics(routes, topic, input, &mut failures),
+            None => next_topics(routes, topic, bindings, input, &mut failures),
         };
 
         for step in steps {
@@ -643,11 +652,11 @@ fn exceeded_limit(copy: &Destination<'_>, record: RecordRef<'_>) -> Option<(&'st
 fn next_topics<'a>(
     routes: &'a dyn Routes,
     topic: &TopicName,
+    bindings: &'a TopicBindings,
     input: &MatchInput<'_>,
     failures: &mut RouteFailures,
 ) -> Vec<Step<'a>> {
     let mut next: Vec<Step<'a>> = Vec::new();
-    let Some(bindings) = routes.bindings(topic) else { return next };
     for (name, binding) in bindings.candidates(input) {
         let binding: &'a Binding = binding;
         let matched = match (binding.matcher.matches(topic.as_str(), input), &binding.dlq) {

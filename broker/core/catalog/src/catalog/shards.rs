@@ -153,16 +153,19 @@ impl Catalog {
     }
 
     /// Returns whether `shard` needs `topic` because of another resource: a deployment that handles
-    /// records in the shard uses it other than as a source, or it is the alternate exchange or
-    /// holds the corrections of a topic that the shard has. `has_topic` tells whether the shard has
-    /// a topic.
+    /// records in the shard uses it other than as a source, it is the source of a binding whose dead
+    /// letters the shard redrives, or it is the alternate exchange or holds the corrections of a
+    /// topic that the shard has. `has_topic` tells whether the shard has a topic.
     fn is_target_in(
         &self,
         shard: ShardId,
         topic: &TopicName,
         has_topic: impl Fn(&TopicName) -> bool + Copy,
     ) -> bool {
+        let mut dlqs =
+            self.users(topic, Role::Binding).filter_map(|(_, binding)| self.topic(binding.dlq()?));
         self.targeting(topic).any(|(user, _)| self.acts_in(shard, user, has_topic))
+            || dlqs.any(|dlq| dlq.shards().contains(&shard))
             || self.alternating_to(topic).any(has_topic)
             || self.topic_corrected_in(topic).is_some_and(|corrected| has_topic(&corrected))
     }

@@ -29,7 +29,7 @@ use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_wire::TracedForwarding;
 use parking_lot::Mutex;
 
-use super::links::{LinkSearch, is_copied_to};
+use super::links::{LinkSearch, is_copied_to, is_equal};
 use super::{
     CommitId, Traces, envelope_at, find_in_commit, read_record, search_bytes_max, source_at,
 };
@@ -433,7 +433,8 @@ impl Traces {
                         quota.charge(batch_bytes(stored));
                         let records = stored.batch.decompressed()?;
                         let room = query.max.saturating_sub(received.count());
-                        let equal = records.to_records().filter(|(_, record)| record == wanted);
+                        let equal =
+                            records.to_records().filter(|(_, record)| is_equal(record, wanted));
                         for (delta, _) in equal.take(usize::try_from(room).unwrap_or(usize::MAX)) {
                             let offset = RecordBatch::offset_at(base, delta);
                             received.offsets.push((partition.index, offset..offset.next()));

@@ -599,7 +599,7 @@ fn alternate_of(
 /// for a FIFO queue: it adds or removes the message group, which is the record's key, adds a
 /// [suffix](Idempotency::AFTER) for a recreated queue, and moves that header to the end. Of the
 /// provenance of a dead letter, only the deployment counts, since the routes do not tell the rest.
-fn is_equal(one: &Record, other: &Record) -> bool {
+pub(super) fn is_equal(one: &Record, other: &Record) -> bool {
     let is_other = |header: &&Header| {
         !header.is_control(Idempotency::HEADER) && !DeadLetter::is_provenance(header)
     };

@@ -280,6 +280,10 @@ impl Routes for RoutingTable {
         (!self.catalog.topic(topic)?.is_routed_elsewhere()).then_some(bindings)
     }
 
+    fn bindings_for_redrive(&self, topic: &TopicName) -> Option<&TopicBindings> {
+        self.by_source.get(topic)
+    }
+
     fn is_route_only(&self, topic: &TopicName) -> bool {
         self.catalog.is_route_only(topic)
     }
