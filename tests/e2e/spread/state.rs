@@ -65,7 +65,8 @@ async fn check_module(broker: &Broker) {
     let halted = broker.describe("count").await;
     assert_eq!((halted.lag(), halted.open_dead_letters), (1, 0));
     let claiming = guest("claiming").await;
-    let deployed = broker.try_deploy("claiming", World::Consumer, &claiming, "--on t").await;
+    let flags = "--on t --from latest";
+    let deployed = broker.try_deploy("claiming", World::Consumer, &claiming, flags).await;
     deployed.rejected(1, "claims idempotency keys");
 }
 
