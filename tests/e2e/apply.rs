@@ -922,7 +922,7 @@ async fn dev_applies_an_edit_without_a_prompt_and_shows_new_secrets() {
     let mut dev = Terminal::start(PROGRAM, dir, "logmill dev .");
     dev.wait_for_line(&["fed 1 record to"]).await;
     project.declare(&format!(
-        "{input}retention_time = '1d'\non_unprocessed = 'wait'\n[[webhook]]\nname = 'w'\non = ['t']\n\
+        "{input}retention_time = '1d'\non_unprocessed = 'wait'\n[[webhook]]\nname = 'w'\non = ['t']\nfrom = 'latest'\n\
          url = 'http://127.0.0.1:9/'\nallow_private = true"
     ));
     dev.wait_for_line(&["changed topic t"]).await;

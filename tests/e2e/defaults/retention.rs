@@ -167,14 +167,13 @@ async fn a_waiting_topic_keeps_leased_and_parked_records() {
 #[tokio::test]
 async fn a_waiting_topic_rejects_producers_only_while_it_is_full_of_unprocessed_records() {
     let broker = Timed::start().await;
-    broker.run("topic create t --retention-bytes 4KiB --on-unprocessed wait").await.ok();
+    broker.run("topic create t --retention-bytes 256KiB --on-unprocessed wait").await.ok();
     broker
         .deploy("m", World::Consumer, &guest("scripted").await, "--on t --out out --paused")
         .await;
-    let key = "k".repeat(1500);
-    let produce = async |number: u32| {
-        broker.logmill(&["produce", "t", &format!("{number} done"), "--key", &key]).await
-    };
+    // Retention by size does not remove small batches one by one.
+    let job = |number: u32| format!("{number} done 1 {}", "x".repeat(100_000));
+    let produce = async |number| broker.logmill(&["produce", "t", &job(number)]).await;
     for number in 0..3 {
         produce(number).await.ok();
     }
@@ -188,9 +187,17 @@ async fn a_waiting_topic_rejects_producers_only_while_it_is_full_of_unprocessed_
         produce(number).await.ok();
     }
     broker.settled("m").await;
-    assert_eq!(broker.values("out").await, jobs(0..9));
+    assert!(broker.values("out").await == Vec::from_iter((0..9).map(job)));
     broker.starts_at("t", 6).await;
     gauge_is(&broker, "full_partitions", "m", 0).await;
+
+    // The processed records make room for three more, and no further.
+    broker.run("module pause m").await.ok();
+    for number in 9..12 {
+        produce(number).await.ok();
+    }
+    broker.starts_at("t", 9).await;
+    produce(12).await.rejected(1, "topic full");
 }
 
 #[tokio::test]
