@@ -33,6 +33,7 @@ pub(crate) mod split;
 pub(crate) mod subscribed;
 pub(crate) mod transactions;
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::mem::replace;
@@ -603,9 +604,19 @@ fn check_replicas(first: &Engine, engine: &Engine) -> Checked {
 
 /// The end and the records of a partition.
 async fn read_records(engine: &Engine, name: &str, partition: u32) -> Checked<(u64, Vec<Record>)> {
+    let (end, records) = read_by_offset(engine, name, partition).await?;
+    Ok((end, records.into_values().collect()))
+}
+
+/// Like [`read_records`], for a partition that may have gaps.
+async fn read_by_offset(
+    engine: &Engine,
+    name: &str,
+    partition: u32,
+) -> Checked<(u64, BTreeMap<u64, Record>)> {
     let (topics, name) = (engine.topics(), topic(name));
     let mut next = Box::pin(topics.offset_of(&name, partition, StartPosition::Earliest)).await?;
-    let mut records = Vec::new();
+    let mut records = BTreeMap::new();
     loop {
         let chunk = Box::pin(topics.read_partition(
             &name,
@@ -621,7 +632,10 @@ async fn read_records(engine: &Engine, name: &str, partition: u32) -> Checked<(u
         next = last.envelope.end_offset();
         for stored in &chunk.batches {
             let batch = stored.batch.decompressed().unwrap();
-            records.extend(batch.to_records().map(|(_, record)| record));
+            let base = stored.envelope.base_offset.0;
+            records.extend(
+                batch.to_records().map(|(delta, record)| (base + u64::from(delta), record)),
+            );
         }
     }
 }

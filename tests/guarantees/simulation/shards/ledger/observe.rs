@@ -6,8 +6,9 @@ use logmill_model::{FailureReason, HttpOutput, Offset};
 use logmill_wire::{DeadLetterStatus, StateRequest, ops};
 
 use super::model::Ledger;
-use super::{BALANCES, CORRECTIONS, DEAD_LETTERS, ENTRIES, NAME};
-use crate::shards::{Driver, deployment};
+use super::{BALANCES, CORRECTIONS, DEAD_LETTERS, ENTRIES, LANES, NAME};
+use crate::operation::Place::Spread;
+use crate::shards::{Driver, deployment, read_by_offset};
 use crate::violation::{Checked, ensure};
 
 /// An open dead letter.
@@ -35,12 +36,16 @@ fn text(bytes: Option<&[u8]>) -> String {
 
 pub(super) async fn open_letters(driver: &Driver) -> Checked<Vec<Letter>> {
     let mut letters = Vec::new();
-    for (partition, stored) in (0..).zip(driver.read_topic(DEAD_LETTERS).await?) {
+    for partition in 0..LANES {
+        let shard = Spread(0).shard_of(partition, driver.machines.len() as u16);
+        let engine = driver.engine(shard).unwrap();
+        // The closed dead letters of old requests are removed.
+        let (end, records) = read_by_offset(&engine, DEAD_LETTERS, partition).await?;
         let list = ops::DlqLs {
             name: deployment(NAME),
             partition,
             from: Offset::ZERO,
-            to: Some(Offset(stored.end)),
+            to: Some(Offset(end)),
             max: 1000,
         };
         for listed in driver.call(list).await?.dead_letters {
@@ -50,7 +55,7 @@ pub(super) async fn open_letters(driver: &Driver) -> Checked<Vec<Letter>> {
                     offset: listed.offset,
                     reason: listed.latest_reason.unwrap_or(listed.reason).parse().unwrap(),
                     is_request: listed.source.topic == HttpOutput::TOPIC,
-                    value: stored.records[listed.offset.0 as usize].value.clone(),
+                    value: text(records[&listed.offset.0].value.as_deref()),
                 });
             }
         }
