@@ -234,11 +234,12 @@ impl Generator {
             ttl: self.uses(Feature::Ttl, 2),
             dead_letter_expired: self.uses(Feature::Ttl, 2),
             retention: self.uses(Feature::Retention, 2),
-            waits: topic % 2 == 1,
+            waits: false,
             compact,
             full: false,
             processed,
         };
+        self.policies[topic].waits = self.policies[topic].retention && topic % 2 == 1;
         Operation::Alter { topic, policy: self.policies[topic] }
     }
 

@@ -55,7 +55,7 @@ fn simplifications(operation: &Operation) -> Vec<Operation> {
             Policy { dedupe: false, ..policy },
             Policy { ttl: false, ..policy },
             Policy { dead_letter_expired: false, ..policy },
-            Policy { retention: false, ..policy },
+            Policy { retention: false, waits: false, ..policy },
             Policy { compact: false, ..policy },
             Policy { processed: false, ..policy },
         ]
