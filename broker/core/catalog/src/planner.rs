@@ -289,6 +289,8 @@ impl Planner<'_> {
             return Err(error);
         }
 
+        self.assess_key_scopes(&saved.0);
+
         // A dry run reports every impact. Otherwise, the request must accept those that the command has not.
         if *self.mode != Mode::DryRun
             && let Some(own_mode) = own_mode

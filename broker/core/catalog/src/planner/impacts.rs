@@ -5,10 +5,11 @@
 //! impacts to that command's report. A setting that discards data sooner is an impact even while
 //! there is no such data, since records keep arriving.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use itertools::Itertools as _;
-use logmill_model::internal::TopicRecord;
+use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::{
     DeploymentName, DeploymentSpec, Idempotency, ModuleLimits, OnExpired, StartPosition, TopicName,
     TopicPolicy, Unrouted, WebhookSettings, World, counted,
@@ -21,7 +22,7 @@ use logmill_wire::ImpactKind::{
 
 use crate::planner::Planner;
 use crate::planner::webhooks::secret_header_names;
-use crate::{DeploymentMeasure, TopicMeasure};
+use crate::{Catalog, DeploymentMeasure, TopicMeasure};
 
 /// Returns whether the limit `after` is lower than the limit `before`. `None` means no limit.
 fn is_lower(after: Option<u64>, before: Option<u64>) -> bool {
@@ -108,22 +109,51 @@ impl Planner<'_> {
         }
     }
 
-    /// Reports the changes of a topic after which a new record would no longer be recognized as the
+    /// Reports each topic that remembers idempotency keys, and whose [scope](Catalog::key_scope) the
+    /// command has changed since the catalog `earlier`: in the topic, or through a module that reads it.
+    pub(super) fn assess_key_scopes(&mut self, earlier: &Catalog) {
+        if !self.assesses {
+            return;
+        }
+        let mut topics = BTreeSet::new();
+        for resource in &self.step.changed {
+            match resource {
+                ResourceName::Topic(topic) => topics.extend([topic.clone()]),
+                ResourceName::Deployment(name) => {
+                    let versions = earlier.settings(name).into_iter();
+                    let versions = versions.chain(self.catalog.settings(name));
+                    topics.extend(versions.flat_map(|settings| settings.on.iter().cloned()));
+                }
+            }
+        }
+
+        for name in topics {
+            let Some((before, after)) = earlier.topic(&name).zip(self.catalog.topic(&name)) else {
+                continue;
+            };
+            let scope = self.catalog.key_scope(after);
+            let has_window =
+                before.policy.dedupe_window_ms.and(after.policy.dedupe_window_ms).is_some();
+            if scope != earlier.key_scope(before)
+                && (has_window || self.measure_topic(&name, TopicMeasure::WithExplicitKeys) > 0)
+            {
+                let text = format!(
+                    "change the dedupe scope of topic {name} to {scope}, and miss duplicates of its earlier records"
+                );
+                self.impact(DisablesIdempotency, &name, text);
+            }
+        }
+    }
+
+    /// Reports the other changes of a topic after which a new record would no longer be recognized as the
     /// duplicate of an earlier one.
     fn assess_duplicates(&mut self, name: &TopicName, before: &TopicRecord, after: &TopicRecord) {
         let was_per_key = before.policy.dedupes_per_key();
-        let has_window =
-            before.policy.dedupe_window_ms.and(after.policy.dedupe_window_ms).is_some();
         let moves_keys = !before.keeps_shards_with(after.partitions)
             && (was_per_key
                 || self.measure_topic(name, TopicMeasure::WithExplicitKeys) > 0
                 || self.catalog.readers_of(name).any(|(_, reader)| reader.claims_per_key()));
         for (applies, change) in [
-            (
-                before.policy.dedupe_scope != after.policy.dedupe_scope
-                    && (has_window || self.measure_topic(name, TopicMeasure::WithExplicitKeys) > 0),
-                "change the dedupe scope",
-            ),
             (
                 was_per_key && before.webhook.is_some() && before.webhook_key != after.webhook_key,
                 "change the webhook key",

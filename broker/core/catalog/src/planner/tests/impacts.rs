@@ -95,6 +95,29 @@ fn detecting_fewer_duplicates_needs_confirmation() {
 }
 
 #[test]
+fn a_module_that_changes_the_scope_of_a_topic_with_keys_needs_confirmation() {
+    let per_key = |name, source| {
+        let module = consumer(name).on(source).with("idempotency", "header:idempotency-key");
+        module.with("idempotency_scope", "key")
+    };
+    let mut fixture = Fixture::new(&[topic("plain"), topic("unused"), per_key("m", "scoped")]);
+    for name in ["plain", "scoped"] {
+        fixture.set_topic_measure(name, TopicMeasure::WithExplicitKeys, 1);
+    }
+    fixture.assert_impact(
+        DisablesIdempotency,
+        &[
+            (per_key("new", "plain"), "scope of topic plain to key"),
+            (consumer("m").on("unused"), "scope of topic scoped to topic"),
+            (alter_topic("scoped").with("change.dedupe_window_ms", 1 << 30), "scoped to topic"),
+        ],
+    );
+    for request in [per_key("new", "unused"), per_key("new", "scoped")] {
+        fixture.assert_impacts(&request, &[]);
+    }
+}
+
+#[test]
 fn adding_partitions_needs_confirmation_if_keys_matter() {
     let mut fixture = Fixture::new(&[
         topic("empty"),
