@@ -144,6 +144,30 @@ async fn a_duplicate_makes_no_dead_letter_and_a_redrive_makes_no_second_copy() {
 }
 
 #[tokio::test]
+async fn two_dead_letters_of_one_record_give_no_topic_a_second_copy_unasked() {
+    let broker = Broker::start(PROGRAM).await;
+    let bind = async |amount: &str| {
+        for (name, test) in [("high", ">1000"), ("low", "<10")] {
+            let flags = format!("--out {name} --alternate rest --where {amount}{test} --yes");
+            broker.run(&format!("binding create {name} --on orders {flags}")).await.ok();
+        }
+    };
+    let middle = r#"{"amount":"50"}"#;
+    bind("value.amount").await;
+    broker.produce("orders", &[TEXT, middle]).await;
+    bind("int(value.amount)").await;
+
+    for name in ["high", "low"] {
+        let result = broker.run(&format!("dlq redrive {name}")).await;
+        assert!(result.to_string().contains("topic rest may also get the record"), "{result}");
+    }
+    broker.run("dlq redrive low --accept probable-duplicates").await.ok();
+    assert_eq!(broker.values("high").await, [TEXT]);
+    assert_eq!(broker.values("rest").await, [middle]);
+    assert_eq!(broker.describe("high").await.open_dead_letters, 1);
+}
+
+#[tokio::test]
 async fn the_dead_letters_of_a_batch_may_exceed_a_commit() {
     let broker = Broker::start(PROGRAM).await;
     for number in 0..10 {
@@ -153,7 +177,7 @@ async fn the_dead_letters_of_a_batch_may_exceed_a_commit() {
     broker.produce("t", &["x".repeat(900_000)]).await;
     assert_eq!(broker.describe("b9").await.settings.dlq().unwrap().as_str(), "failed");
     broker.run("binding create b9 --on t --out u --where value!=null --yes").await.ok();
-    broker.run("dlq redrive b9").await.ok();
+    broker.run("dlq redrive b9 --accept probable-duplicates").await.ok();
     assert_eq!(broker.values("failed").await.len(), 10);
     assert_eq!(broker.values("u").await.len(), 1);
 }

@@ -12,7 +12,7 @@ use logmill_runtime::rules::{RedriveLetter, RedriveResult};
 use logmill_state::Commit;
 use logmill_state::corrupt::without_location;
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
-use logmill_wire::{DeadLetterStatus, DeadLettersMarked, SkippedDeadLetters};
+use logmill_wire::{DeadLetterStatus, DeadLettersMarked, RepairImpact, SkippedDeadLetters};
 
 use super::find::{DeadLetterEntry, Dlq, Lookup};
 use super::purge::NOT_A_DEAD_LETTER;
@@ -60,7 +60,7 @@ impl DeadLetters {
                 part.push(offset);
                 part_bytes += bytes;
             }
-            match self.redrive_part(dlq, &part, options.dry_run).await {
+            match self.redrive_part(dlq, &part, options).await {
                 Ok(results) => add_results(&mut report, part.len(), results),
                 // A rejection would claim that nothing has changed. The client retries these, and
                 // then gets the error if it persists.
@@ -85,7 +85,7 @@ impl DeadLetters {
         &self,
         dlq: &Dlq,
         offsets: &[Offset],
-        is_dry_run: bool,
+        options: &RedriveOptions,
     ) -> Result<Vec<(Offset, RedriveResult)>, Error> {
         // This is only a placeholder: each try either returns or replaces it.
         let mut conflict = Error::State(StateError::ShuttingDown);
@@ -94,15 +94,15 @@ impl DeadLetters {
             let statuses = Arc::clone(&self.db.views.dead_letters());
             let is_open =
                 |offset: &Offset| statuses.status(dlq.position(*offset)) == DeadLetterStatus::Open;
-            let (open, letters) =
-                self.read_letters(dlq, offsets.iter().copied().filter(is_open).collect()).await?;
+            let open = offsets.iter().copied().filter(is_open).collect();
+            let (open, letters) = self.read_letters(dlq, open, options).await?;
             let (mut appends, results) =
                 self.supervisor.rules.redrive(&dlq.name, letters.into()).await?;
             let results = Vec::from_iter(open.into_iter().zip(results));
 
             let decided = results.iter().filter(|(_, result)| *result == RedriveResult::Decided);
             let decided = Vec::from_iter(decided.map(|(offset, _)| dlq.position(*offset)));
-            if is_dry_run || decided.is_empty() {
+            if options.dry_run || decided.is_empty() {
                 return Ok(results);
             }
             let change = statuses.change_status(decided, DeadLetterStatus::Redriven)?;
@@ -124,7 +124,9 @@ impl DeadLetters {
         &self,
         dlq: &Dlq,
         offsets: Vec<Offset>,
+        options: &RedriveOptions,
     ) -> Result<(Vec<Offset>, Vec<RedriveLetter>), Error> {
+        let accepts_duplicates = options.accepted.contains(&RepairImpact::ProbableDuplicates);
         let wanted = offsets.iter().copied().collect();
         let mut found = dlq.find(&self.db.reader, wanted, |entry| entry).await?;
         let letters = offsets.into_iter().filter_map(|offset| {
@@ -133,10 +135,8 @@ impl DeadLetters {
             else {
                 return None;
             };
-            Some((
-                offset,
-                RedriveLetter { source: provenance.source.topic.parse().ok()?, record, hops },
-            ))
+            let source = provenance.source.topic.parse().ok()?;
+            Some((offset, RedriveLetter { source, record, hops, accepts_duplicates }))
         });
         Ok(letters.unzip())
     }

@@ -4,8 +4,10 @@
 //! Such a dead letter is a copy whose headers include a provenance. So it is in the commit of its
 //! record, and is omitted if that is a duplicate.
 
+use std::collections::BTreeSet;
+
 use logmill_matching::MatchInput;
-use logmill_matching::bindings::{Destinations, Redriven, RouteFailures, redrive_destinations};
+use logmill_matching::bindings::{Destination, Destinations, Redriven, RouteFailures, redrive_destinations};
 use logmill_model::{
     DeadLetter, DeathHistory, DeploymentName, PartitionId, Record, RecordBatch, RecordIndex,
     RecordRef, Timestamp, TopicName,
@@ -50,6 +52,8 @@ pub struct RedriveLetter {
     pub record: Record,
     /// The hops of the dead letter, which are one more than those of its record.
     pub hops: u8,
+    /// Whether to copy it even to a topic that may get its record on another path.
+    pub accepts_duplicates: bool,
 }
 
 /// What a redrive does with a dead letter of a binding.
@@ -101,18 +105,30 @@ impl Copier<'_> {
         let failed = failed_in.headers.set_on(record.to_record(source.records.bytes()));
         let mut dead_letter = provenance.replace_in(&failed);
 
-        let outputs = catalog.settings(undecided.binding).into_iter().flat_map(|found| &found.out);
-        let is_behind_binding = |topic: &&TopicName| {
-            outputs.clone().any(|to| to.topic == **topic || self.table.leads_to(&to.topic, topic))
-        };
-        let siblings =
-            destinations.found.iter().filter(|other| other.dead_letter == failed_in.dead_letter);
-        let reached = siblings.map(|other| other.topic);
-        DeadLetter::set_copied_to(&mut dead_letter, reached.filter(is_behind_binding));
+        let behind = self.behind(undecided.binding, failed_in.topic);
+        let is_sibling = |other: &&Destination<'_>| other.dead_letter == failed_in.dead_letter;
+        let reached = destinations.found.iter().filter(is_sibling).map(|other| other.topic);
+        let mut shared = BTreeSet::new();
+        for (at, other) in destinations.undecided.iter().enumerate() {
+            let other_in = &destinations.found[other.source];
+            if at != letter && is_sibling(&other_in) && shared.len() < behind.len() {
+                shared.extend(self.behind(other.binding, other_in.topic).intersection(&behind));
+            }
+        }
+        let reached = reached.filter(|topic| behind.contains(topic));
+        DeadLetter::set_copied_to(&mut dead_letter, reached, shared);
 
         // The offsets of a forwarding queue are not those of its partition.
         let local = position.filter(|(partition, _)| catalog.forwarded_to(*partition).is_none());
         (dead_letter, local.map(|(_, record)| record))
+    }
+
+    /// Returns the topics that can get a record which has failed in `source`, when the dead letter of
+    /// `binding` is redriven.
+    fn behind(&self, binding: &DeploymentName, source: &TopicName) -> BTreeSet<&TopicName> {
+        let outputs = self.table.catalog.settings(binding).into_iter().flat_map(|found| &found.out);
+        let first = outputs.map(|to| &to.topic).chain(self.table.alternates(source));
+        first.flat_map(|topic| self.table.reachable(topic).into_iter().chain([topic])).collect()
     }
 
     /// Evaluates the current conditions of `binding` for its dead letters. Returns the appends of
@@ -167,7 +183,7 @@ impl Copier<'_> {
         let input = MatchInput::new(record);
         let destinations = redrive_destinations(table, topic, &input, &is_last, redriven);
         self.require_dlqs(&destinations)?;
-        if let Some(why) = obstacle(binding, &destinations) {
+        if let Some(why) = obstacle(binding, letter, &destinations) {
             return Ok(RedriveResult::Refused(why));
         }
 
@@ -179,11 +195,21 @@ impl Copier<'_> {
 }
 
 /// Returns why a dead letter of `binding` that has these `destinations` must stay open, if it must.
-fn obstacle(binding: &DeploymentName, destinations: &Destinations<'_>) -> Option<String> {
+fn obstacle(binding: &DeploymentName, letter: &RedriveLetter, destinations: &Destinations<'_>) -> Option<String> {
     if let Some(again) = destinations.undecided.iter().find(|found| found.binding == binding) {
         return Some(format!(
             "the condition still cannot be decided: {}; change the binding, or edit the dead letter",
             again.cause
+        ));
+    }
+    let mut copies = destinations.found[1..].iter().filter(|copy| copy.dead_letter.is_none());
+    if !letter.accepts_duplicates
+        && let Some(copy) =
+            copies.find(|copy| DeadLetter::may_be_copied_to(&letter.record, copy.topic))
+    {
+        return Some(format!(
+            "topic {} may also get the record from another binding or its dead letter; to have it once, redrive only one of them with --accept probable-duplicates, and purge the other",
+            copy.topic
         ));
     }
     let RouteFailures { missing_copy, rejection, .. } = &destinations.failures;

@@ -49,7 +49,7 @@ fn cached<T: Clone>(cache: &ByTopic<T>, topic: &TopicName, compute: impl FnOnce(
 impl RoutingTable {
     /// Returns the topics that currently get those records of a topic which none of its bindings
     /// matches.
-    fn alternates(&self, topic: &TopicName) -> BTreeSet<&TopicName> {
+    pub(in crate::rules) fn alternates(&self, topic: &TopicName) -> BTreeSet<&TopicName> {
         let all = self.bindings(topic).into_iter().flat_map(|bindings| bindings.alternates());
         all.chain(self.alternate_exchange(topic).and_then(|(_, to)| to.ok())).collect()
     }
