@@ -2,8 +2,8 @@
 //! worker asks for a retry. Such attempts do not count toward `max_attempts`.
 //!
 //! The two settings depend on each other. Whoever sets `max_attempts` alone gets at most that many
-//! attempts of any kind, so such a patch also sets the period to 0. A deployment from before format
-//! 32 has no period at all, and keeps its retries until a patch gives it one.
+//! attempts of any kind, so such a patch also sets a default period to 0. A deployment from before
+//! format 32 has no period at all, and keeps its retries until a patch gives it one.
 
 use crate::{Backoff, DeliverySpec, DeploymentPatch, DeploymentSpec, World};
 
@@ -52,11 +52,12 @@ impl DeploymentPatch {
         }
     }
 
-    /// Sets the retry period of `spec` to 0 if this patch limits the attempts, and has no period.
+    /// Sets the retry period of `spec` to 0 if this patch limits the attempts, and nobody has chosen
+    /// another period than the default.
     pub(super) fn limit_all_attempts(&self, spec: &mut DeploymentSpec) {
         if self.max_attempts.is_some()
             && self.retry_for_ms.is_none()
-            && let Some(Some(period_ms)) = spec.retry_for_mut()
+            && let Some(Some(period_ms @ DeliverySpec::RETRY_FOR_MS_DEFAULT)) = spec.retry_for_mut()
         {
             *period_ms = 0;
         }
@@ -149,6 +150,14 @@ mod tests {
         assert_eq!(declared(&exported), stored);
         assert_eq!(retries(&applied(&exported, defaults.clone())), retries(&stored));
         assert_eq!(declared(&patch(None, Some(HOUR_MS))), defaults);
+    }
+
+    #[test]
+    fn a_later_limit_of_attempts_keeps_a_chosen_period() {
+        let defaults = DeploymentSpec::new(&name(), World::Consumer);
+        let chosen = applied(&patch(None, Some(6 * HOUR_MS)), defaults);
+        let limited = applied(&patch(Some(10), None), chosen);
+        assert_eq!(retries(&limited), (10, 6 * HOUR_MS, Backoff::default()));
     }
 
     #[test]

@@ -130,7 +130,7 @@ impl DeliveryPolicy {
         let at = failed.last_failed_ts;
         let requested = failed.requested.get_or_insert_with(|| RequestedRetries {
             count: 0,
-            since: at.minus_ms(self.spent_ms(outage, at)),
+            since: at.minus_ms(self.inherited_ms(outage, at)),
             is_overdue: false,
         });
         requested.count = requested.count.saturating_add(1);
@@ -142,7 +142,7 @@ impl DeliveryPolicy {
 
     /// Returns how much of the retry period earlier records have used, for a record that first asks
     /// for a retry at the time `at`. After a whole period without a failure, that is a new outage.
-    fn spent_ms(&self, outage: Option<&Outage>, at: Timestamp) -> u64 {
+    fn inherited_ms(&self, outage: Option<&Outage>, at: Timestamp) -> u64 {
         let continues = |outage: &&Outage| {
             self.order == Order::Partition && outage.last_failed_ts.ms_until(at) < self.retry_for_ms
         };
