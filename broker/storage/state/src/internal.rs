@@ -56,6 +56,7 @@
 //! | 62 | [`ErasureRecord`] | `_erasures` | `erasure/ID` |
 //! | 63 | [`ErasuresRecord::Cutoff`] | `_erasures` | `cutoff/ID` |
 //! | 64 | [`ErasuresRecord::ErasedUntil`] | `_erasures` | `history/DEPLOYMENT ID` |
+//! | 65 | A [`TopicRecord`] whose limit [lacks a choice](logmill_model::TopicPolicy::lacks_choice) | `_catalog` | `topic/NAME` |
 //!
 //! Records of `_requests` are those of [`HttpOutput`](logmill_model::HttpOutput), which have no type.
 //!

@@ -22,7 +22,7 @@ use crate::{
 const TOPIC: Kind = Kind(1, "topic");
 /// A topic whose policy [lacks a choice](TopicPolicy::lacks_choice). In a record of the kind
 /// [`TOPIC`], such a policy was stored before there was a choice, and drops.
-const UNCHOSEN_TOPIC: Kind = Kind(4, "topic");
+const UNCHOSEN_TOPIC: Kind = Kind(65, "topic");
 const DEPLOYMENT: Kind = Kind(2, "deployment");
 const VERSION: Kind = Kind(3, "version");
 
