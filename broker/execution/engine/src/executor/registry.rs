@@ -19,7 +19,7 @@ use crate::schedules::cron::report_skipped;
 /// Returns the runs that a cron entry has missed by `now` besides its next one, if there are any.
 fn missed_after_next(cron: &CronRecord, now: Timestamp) -> Option<SkippedRuns> {
     let expression = Expression::new(&cron.entry).ok()?;
-    let since = cron.rescheduled_ts.map_or(cron.next_ts, |time| time.max(cron.next_ts));
+    let since = cron.covered_until(cron.next_ts);
     let first_ts = expression.after(since).filter(|first| *first <= now)?;
     Some(SkippedRuns { first_ts, last_ts: expression.last(now)? })
 }

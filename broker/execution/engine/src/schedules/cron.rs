@@ -86,13 +86,12 @@ impl DueEntry {
 
     /// Commits the record for the entry's next run together with the entry's progress.
     async fn send(&self, topics: &Topics, now: Timestamp) -> Result<(), Error> {
-        let CronRecord { entry, next_ts: due, rescheduled_ts, .. } = &*self.cron;
+        let CronRecord { entry, next_ts: due, .. } = &*self.cron;
         // The topic may have been created again.
         logmill_catalog::planner::crons::check_cron_topic(&topics.db.views.catalog(), entry)?;
 
         let expression = Expression::new(entry)?;
-        // The run that was due when the schedule changed stands for all times up to that change.
-        let after = |time: Timestamp| expression.after(time.max(rescheduled_ts.unwrap_or(time)));
+        let after = |time: Timestamp| expression.after(self.cron.covered_until(time));
         let is_behind = after(*due).is_some_and(|second| second <= now);
         let mut time = *due;
         let mut skipped = None;

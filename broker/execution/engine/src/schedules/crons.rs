@@ -39,11 +39,10 @@ impl Schedules {
 
 /// Describes a stored cron entry, with up to [`NEXT_TIMES`] upcoming run times.
 fn describe(cron: &CronRecord) -> CronDescription {
-    let CronRecord { mut entry, last_ts, next_ts, rescheduled_ts, skipped } = cron.clone();
+    let CronRecord { mut entry, last_ts, next_ts, skipped, .. } = cron.clone();
     entry.missed = Some(entry.missed_runs());
     let expression = Expression::new(&entry).ok();
-    let after =
-        |time: &Timestamp| expression.as_ref()?.after(rescheduled_ts.unwrap_or(*time).max(*time));
+    let after = |time: &Timestamp| expression.as_ref()?.after(cron.covered_until(*time));
     let next = std::iter::successors(Some(next_ts), after).take(NEXT_TIMES);
     // The highest timestamp stands for no further occurrence.
     let next = next.filter(|time| *time < Timestamp(u64::MAX)).collect();

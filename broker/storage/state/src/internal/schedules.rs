@@ -92,6 +92,14 @@ pub struct CronRecord {
     pub skipped: Option<SkippedRuns>,
 }
 
+impl CronRecord {
+    /// Returns the time after which the run that follows the one at `run_ts` is scheduled. The run
+    /// that was due when the schedule changed stands for all times up to that change.
+    pub fn covered_until(&self, run_ts: Timestamp) -> Timestamp {
+        self.rescheduled_ts.map_or(run_ts, |changed| changed.max(run_ts))
+    }
+}
+
 /// A record of `_schedules`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SchedulesRecord {
