@@ -9,16 +9,18 @@
 //! omits it, and the next full pass deletes its bytes, as it does those of erased records.
 //!
 //! **A dead letter stays while the broker still needs it:** until its redrive has an outcome, the
-//! deployments that read its topic have passed it, and a repair that reads it is committed.
+//! deployments that read its topic have passed it, and a repair that reads it is committed. A
+//! redrive also makes it an input in its module's history, without which replays would compute a
+//! wrong state. So the retention of its source then counts from the redrive.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_catalog::{Catalog, Role};
+use logmill_catalog::Catalog;
 use logmill_model::{
-    CommitClass, DeadLetter, HttpOutput, LaneId, Offset, PartitionId, Record, RecordBatch,
-    RecordOrigin, Timestamp,
+    CommitClass, DeadLetter, HttpOutput, Offset, PartitionId, Record, RecordBatch, RecordOrigin,
+    Timestamp, World,
 };
 use logmill_wire::DeadLetterStatus;
 use tokio_util::sync::CancellationToken;
@@ -55,7 +57,7 @@ pub async fn apply_now(db: &Database) -> Result<(), Error> {
 }
 
 /// What earlier passes have read, by partition and block. It only saves reading the dead letters
-/// again, and has at most one offset for each closed one.
+/// again, and has at most two small entries for each closed one.
 #[derive(Default)]
 struct Sweep(BTreeMap<(PartitionId, u64), BlockFindings>);
 
@@ -68,6 +70,11 @@ struct BlockFindings {
     retained: Vec<Original>,
     /// The dead letters whose originals are gone, and that are not removed yet.
     due: BTreeSet<Offset>,
+    /// For each dead letter that was redriven to a module, a time that is not before its redrive,
+    /// and how long replays may need it from then on, in milliseconds.
+    replayable: BTreeMap<Offset, (Timestamp, u64)>,
+    /// No dead letter of the block was redriven after this time.
+    redriven_ts: Timestamp,
 }
 
 /// The record that a dead letter is a copy of.
@@ -88,16 +95,17 @@ impl Sweep {
         let mut known = std::mem::take(&mut self.0);
 
         let mut result = Ok(());
-        for (key @ (partition, _), block) in statuses.blocks() {
+        for (key @ (partition, _), block, redriven_ts) in statuses.blocks() {
             if catalog.topic_name(partition.topic).is_none()
                 || catalog.forwarded_to(partition).is_some()
             {
                 continue;
             }
             let mut findings = known.remove(&key).unwrap_or_default();
+            findings.redriven_ts = redriven_ts;
             match findings.update(db, key, block).await {
                 Ok(()) => {
-                    result = result.and(remove(db, partition, &mut findings.due).await);
+                    result = result.and(remove(db, partition, &mut findings).await);
                     self.0.insert(key, findings);
                 }
                 Err(error) => result = Err(error),
@@ -117,7 +125,8 @@ impl BlockFindings {
         statuses: &StatusBlock,
     ) -> Result<(), Error> {
         if self.retained.iter().any(|original| original.is_gone(db)) {
-            *self = Self::default();
+            self.statuses = StatusBlock::default();
+            self.retained.clear();
         }
         if self.statuses == *statuses {
             return Ok(());
@@ -128,6 +137,7 @@ impl BlockFindings {
         let is_closed =
             |offset: &Offset| !is_open(statuses, *offset) && !statuses.is_removed(*offset);
         self.due.retain(is_closed);
+        self.replayable.retain(|offset, _| is_closed(offset));
         let closed = StatusBlock::offsets(block).filter(is_closed);
         let mut unread: BTreeSet<Offset> =
             closed.filter(|offset| is_open(&self.statuses, *offset)).collect();
@@ -162,6 +172,13 @@ impl BlockFindings {
                     && let Some(original) = Original::of(&record)
                 {
                     self.note(db, offset, original);
+                    let status =
+                        db.views.dead_letters().status(RecordPosition { partition, offset });
+                    if status == DeadLetterStatus::Redriven
+                        && let Some(ms) = replayable_ms(db, &record)
+                    {
+                        self.replayable.entry(offset).or_insert((self.redriven_ts, ms)).1 = ms;
+                    }
                 }
             }
         }
@@ -233,13 +250,32 @@ impl Original {
     }
 }
 
-/// Marks those of the `due` dead letters of a partition as removed that are no longer needed, and
-/// takes them out of the set. Retries after a conflict with another change of a status.
+/// Returns how long after its redrive a replay may need a dead letter, in milliseconds: no replay
+/// starts before the state history or the retention of the source. Returns `None` if none reads it.
+fn replayable_ms(db: &Database, record: &Record) -> Option<u64> {
+    let letter = DeadLetter::from_record(record)?;
+    let catalog = db.views.catalog();
+    let deployment = catalog.deployment(&letter.deployment.parse().ok()?)?;
+    if deployment.world != World::Consumer || letter.source.topic == HttpOutput::TOPIC {
+        return None;
+    }
+    let retention_ms = catalog.topic(&letter.source.topic.parse().ok()?)?.policy.removed_after_ms();
+    Some(db.state_history.retained_ms(deployment.id).min(retention_ms.unwrap_or(u64::MAX)))
+}
+
+/// Marks those of a block's due dead letters as removed that are no longer needed, and takes them
+/// out of the `findings`. Retries after a conflict with another change of a status.
 async fn remove(
     db: &Database,
     partition: PartitionId,
-    due: &mut BTreeSet<Offset>,
+    findings: &mut BlockFindings,
 ) -> Result<(), Error> {
+    let BlockFindings { due, replayable, .. } = findings;
+    let now = db.clock.confirmed_now();
+    let is_replayable = |offset: &Offset| {
+        replayable.get(offset).is_some_and(|(since, ms)| since.plus_ms(*ms) > now)
+    };
+
     let mut result = Ok(());
     for _ in 0..DEAD_LETTERS_TRIES_MAX {
         if due.is_empty() {
@@ -248,8 +284,9 @@ async fn remove(
         // The statuses are read before the cursors, which then have each redrive that they show.
         let statuses = Arc::clone(&db.views.dead_letters());
         let needed_from = first_needed(db, &db.views.catalog(), partition);
-        let passed = due.range(..needed_from).map(|&offset| RecordPosition { partition, offset });
-        let mut removable = Vec::from_iter(passed);
+        let passed = due.range(..needed_from).filter(|offset| !is_replayable(offset));
+        let mut removable =
+            Vec::from_iter(passed.map(|&offset| RecordPosition { partition, offset }));
         if !removable.is_empty() {
             let redriven: HashSet<RecordPosition> = db.views.cursors().dead_letters().collect();
             removable.retain(|position| {
@@ -283,13 +320,9 @@ async fn remove(
 /// Returns the first offset of a dead-letter partition that a repair, or a deployment that reads
 /// the topic, still needs.
 fn first_needed(db: &Database, catalog: &Catalog, partition: PartitionId) -> Offset {
-    let Some(topic) = catalog.topic_name(partition.topic) else { return Offset::ZERO };
-    if history_holds(&db.views).iter().any(|hold| hold.includes(partition)) {
+    let is_held = history_holds(&db.views).iter().any(|hold| hold.includes(partition));
+    if is_held || catalog.topic_name(partition.topic).is_none() {
         return Offset::ZERO;
     }
-    let readers = catalog.users(topic, Role::Reader).filter_map(|(name, _)| {
-        let lane = LaneId { deployment: catalog.deployment(name)?.id, source: partition };
-        Some(db.views.cursor(lane)?.low_watermark())
-    });
-    readers.min().unwrap_or(Offset(u64::MAX))
+    db.readers.first_unprocessed(catalog, partition).unwrap_or(Offset(u64::MAX))
 }
