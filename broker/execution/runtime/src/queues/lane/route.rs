@@ -99,7 +99,7 @@ impl Route {
             Err(RouteEnd::Cycle) => return Ok(Routing::Drop),
             Err(RouteEnd::HistoryFull) => {
                 let obstacle = format!(
-                    "cannot take a record that has failed in more than {} queues in a row without a rejection; remove the route with `logmill queue create --remove-route`",
+                    "cannot take a record that has failed in more than {} queues in a row without a rejection; hand it to a worker with `logmill queue create --remove-route --ttl unlimited`",
                     DeathHistory::DEATHS_MAX
                 );
                 return Ok(Routing::keep(&topic, &obstacle));
