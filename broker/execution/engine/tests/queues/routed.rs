@@ -44,9 +44,17 @@ async fn deploy(bench: &Bench, request: DeployRequest) -> Result<(), Error> {
     bench.engine.deploy(request).await.map(drop)
 }
 
+/// Creates a topic, in place of the empty one that a route to it may have created.
+async fn add_topic(bench: &Bench, text: &str, policy: TopicPolicy) {
+    if bench.engine.topics().list().iter().any(|found| found.name.as_str() == text) {
+        bench.engine.delete_topic(&name(text)).await.unwrap();
+    }
+    bench.engine.topics().create(&name(text), 1, policy).await.unwrap();
+}
+
 /// Creates a topic, and a queue of the same name.
 async fn add_queue(bench: &Bench, text: &str, patch: Option<DeploymentPatch>) {
-    bench.engine.topics().create(&name(text), 1, TopicPolicy::default()).await.unwrap();
+    add_topic(bench, text, TopicPolicy::default()).await;
     let patch = DeploymentPatch { on: Some(vec![name(text)]), ..patch.unwrap_or_default() };
     deploy(bench, DeployRequest::queue(text.parse().unwrap(), None, patch)).await.unwrap();
 }
@@ -63,7 +71,7 @@ fn large_header() -> Vec<(String, String)> {
 /// Like [`add_exchange`], with a binding that sets these headers.
 async fn add_exchange_with(bench: &Bench, topics: &[&str], set_headers: Vec<(String, String)>) {
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
-    bench.engine.topics().create(&name("x"), 1, policy).await.unwrap();
+    add_topic(bench, "x", policy).await;
     let out = topics.iter().map(|to| OutputGrant { alias: None, topic: name(to) }).collect();
     let patch = DeploymentPatch { on: Some(vec![name("x")]), out: Some(out), ..Default::default() };
     let conditions =
@@ -194,8 +202,9 @@ async fn a_record_stays_where_a_chain_of_expiries_outgrows_its_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_destination_drops_the_record_until_it_exists() {
+async fn a_deleted_destination_drops_the_record_until_it_exists() {
     let bench = Bench::new(routing(&to_topic("later"), Some(FIVE_YEARS_MS))).await;
+    bench.engine.delete_topic(&name("later")).await.unwrap();
     bench.produce(&["dropped", "exhausted"]).await;
     let (id, _) = next(&bench, "q").await;
     assert_eq!(bench.answer(id, reject()).await, SettleOutcome::Done);
@@ -216,7 +225,7 @@ async fn a_missing_destination_drops_the_record_until_it_exists() {
 async fn add_full_topic(bench: &Bench) {
     let topics = bench.engine.topics();
     let full = name("full");
-    topics.create(&full, 1, TopicPolicy::default()).await.unwrap();
+    add_topic(bench, "full", TopicPolicy::default()).await;
     let other = RecordBatch::from_records(&[Record::default()]).unwrap();
     topics.produce(&full, 0, other).await.unwrap().await.unwrap();
     set_on_full(bench, OnFull::Reject).await;
@@ -488,7 +497,7 @@ async fn the_headers_of_a_binding_count_toward_the_size_of_a_commit() {
 async fn a_dedupe_window_does_not_drop_a_routed_record() {
     let bench = Bench::new(routing(&to_topic("once"), None)).await;
     let policy = TopicPolicy { dedupe_window_ms: Some(60_000), ..TopicPolicy::default() };
-    bench.engine.topics().create(&name("once"), 1, policy).await.unwrap();
+    add_topic(&bench, "once", policy).await;
     let records = [Record { headers: vec![Header::new(Idempotency::HEADER, "a")], ..keyed("v") }];
     for topic in ["once", "t"] {
         produce(&bench, topic, &records).await;
