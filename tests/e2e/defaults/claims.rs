@@ -348,6 +348,10 @@ async fn a_closed_dead_letter_does_not_outlive_the_retention_of_its_source() {
     assert_eq!(Vec::from_iter(secrets.remaining_in(&stored).into_keys()), ["open"]);
     assert_eq!(broker.describe("m").await.open_dead_letters, 1);
     broker.run("dlq redrive m").await.ok();
-    remain(&[]).await;
+    broker.described("m", |found| found.counts.done == 3).await;
+
+    // Replays need the record of this redrive for another retention time.
+    broker.run("clean").await.ok();
+    assert_eq!(broker.values("m.dlq").await, [open]);
     assert_eq!(broker.values("out").await, ["k redriven", "k pending", "k open"]);
 }

@@ -84,6 +84,13 @@ impl StatusBlock {
         self.packed.iter().any(|byte| byte & (byte >> 1) & LOWER != 0)
     }
 
+    /// Whether any dead letter is redriven that was not in the `earlier` statuses of the block.
+    pub fn has_redriven_since(&self, earlier: &Self) -> bool {
+        let redriven = |byte: u8| byte & !(byte >> 1) & LOWER;
+        let earlier = earlier.packed.iter().copied().chain(std::iter::repeat(0));
+        self.packed.iter().zip(earlier).any(|(now, then)| redriven(*now) & !redriven(then) != 0)
+    }
+
     /// Sets the status of the dead letter at `offset`, which must be in this block.
     pub fn set(&mut self, offset: Offset, status: DeadLetterStatus) {
         self.set_code(offset, status as u8);

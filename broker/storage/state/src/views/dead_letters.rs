@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use logmill_log::StoredBatch;
-use logmill_model::{Offset, PartitionId, Record, RecordBatch, RecordRef};
+use logmill_model::{Offset, PartitionId, Record, RecordBatch, RecordRef, Timestamp};
 use logmill_wire::DeadLetterStatus;
 
 use super::view::{AppendPoint, LogChange, View, ViewCopy};
@@ -29,6 +29,8 @@ struct Block {
     /// The number of the block's dead letters that are redriven or purged.
     not_open: u64,
     has_removed: bool,
+    /// No dead letter of the block was redriven after this time.
+    redriven_ts: Timestamp,
 }
 
 /// The part of a commit that changes the statuses of some dead letters.
@@ -41,14 +43,20 @@ pub struct StatusChange {
 }
 
 impl DeadLetterIndex {
-    /// Applies one record of `_letters`, which replaces or deletes a block.
-    pub fn apply(&mut self, record: &DeadLettersRecord) {
+    /// Applies one record of `_letters`, which was appended at `time`, and replaces or deletes a block.
+    pub fn apply(&mut self, record: &DeadLettersRecord, time: Timestamp) {
         let key = (record.partition, record.block);
         match &record.statuses {
             Some(statuses) => {
-                let not_open = statuses.count_not_open(0..StatusBlock::BLOCK_OFFSETS);
-                let has_removed = statuses.has_removed();
-                self.blocks.insert(key, Block { statuses: statuses.clone(), not_open, has_removed })
+                let earlier = self.blocks.get(&key);
+                let earlier = earlier.filter(|block| !statuses.has_redriven_since(&block.statuses));
+                let block = Block {
+                    statuses: statuses.clone(),
+                    not_open: statuses.count_not_open(0..StatusBlock::BLOCK_OFFSETS),
+                    has_removed: statuses.has_removed(),
+                    redriven_ts: earlier.map_or(time, |block| block.redriven_ts),
+                };
+                self.blocks.insert(key, block)
             }
             None => self.blocks.remove(&key),
         };
@@ -89,9 +97,12 @@ impl DeadLetterIndex {
         Self { blocks: kept.map(|(key, block)| (*key, block.clone())).collect() }
     }
 
-    /// Iterates over the blocks in which a status has changed, each with its partition and number.
-    pub(crate) fn blocks(&self) -> impl Iterator<Item = ((PartitionId, u64), &StatusBlock)> {
-        self.blocks.iter().map(|(key, block)| (*key, &block.statuses))
+    /// Iterates over the blocks in which a status has changed, each with its partition and number,
+    /// and a time after which none of its dead letters was redriven.
+    pub(crate) fn blocks(
+        &self,
+    ) -> impl Iterator<Item = ((PartitionId, u64), &StatusBlock, Timestamp)> {
+        self.blocks.iter().map(|(key, block)| (*key, &block.statuses, block.redriven_ts))
     }
 
     /// Whether a partition may have removed dead letters between two offsets, inclusively.
@@ -226,8 +237,8 @@ impl View for DeadLetterIndex {
         DeadLettersRecord::decode(record.key, record.value)
     }
 
-    fn fold(&mut self, _: AppendPoint, record: DeadLettersRecord) -> Option<LogChange> {
-        self.apply(&record);
+    fn fold(&mut self, at: AppendPoint, record: DeadLettersRecord) -> Option<LogChange> {
+        self.apply(&record, at.time);
         None
     }
 
@@ -267,9 +278,10 @@ mod tests {
     fn apply_change(dead_letters: &mut ViewCopy<DeadLetterIndex>, change: StatusChange) {
         for append in change.appends {
             for record in &append.batch.plain().unwrap() {
-                dead_letters
-                    .view_mut()
-                    .apply(&DeadLettersRecord::decode(record.key, record.value).unwrap());
+                dead_letters.view_mut().apply(
+                    &DeadLettersRecord::decode(record.key, record.value).unwrap(),
+                    Timestamp::ZERO,
+                );
             }
         }
     }
@@ -347,12 +359,12 @@ mod tests {
         }
         let deleted = dead_letters.stale(|_| None, 2);
         assert_eq!(deleted.len(), 2);
-        deleted.iter().for_each(|record| dead_letters.view_mut().apply(record));
+        deleted.iter().for_each(|record| dead_letters.view_mut().apply(record, Timestamp::ZERO));
         assert_eq!(blocks(dead_letters.stale(|_| None, 10)), [2]);
         dead_letters
             .stale(|_| None, 10)
             .iter()
-            .for_each(|record| dead_letters.view_mut().apply(record));
+            .for_each(|record| dead_letters.view_mut().apply(record, Timestamp::ZERO));
         assert_eq!(dead_letters.blocks.len(), 0);
     }
 }
