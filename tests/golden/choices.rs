@@ -15,6 +15,7 @@ pub(crate) async fn write(program: Program, to: &Path) {
     let log = DataDir::new();
     let broker = Broker::start_with(program, Store::Directory.new_setup(&log)).await;
     for line in [
+        "topic create paid",
         "produce paid once --idempotency-key p1",
         "consume paid --group readers",
         "topic create unchosen --retention-time 30d",
