@@ -10,8 +10,10 @@ use crate::PROGRAM;
 async fn a_new_module_or_source_skips_no_existing_record_unasked() {
     let broker = Broker::start(PROGRAM).await;
     let module = guest("scripted").await;
-    broker.produce("a", &["1 done"]).await;
-    broker.produce("b", &["2 done"]).await;
+    for (topic, value) in [("a", "1 done"), ("b", "2 done")] {
+        broker.create_topic(topic, 1).await;
+        broker.produce(topic, &[value]).await;
+    }
     let deploy = async |flags| broker.try_deploy("m", World::Consumer, &module, flags).await;
 
     deploy("--on a --out out").await.rejected(1, "topic a already has 1 record");
@@ -26,6 +28,7 @@ async fn a_new_module_or_source_skips_no_existing_record_unasked() {
 async fn a_new_webhook_skips_no_existing_record_unasked() {
     let broker = Broker::start(PROGRAM).await;
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    broker.create_topic("orders", 1).await;
     broker.produce("orders", &["early"]).await;
     let create =
         format!("webhook create w --on orders --allow-private --url {}", receiver.url("/"));

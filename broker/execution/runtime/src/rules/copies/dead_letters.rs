@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 
 use logmill_matching::MatchInput;
-use logmill_matching::bindings::{Destination, Destinations, Redriven, RouteFailures, redrive_destinations};
+use logmill_matching::bindings::{
+    Destination, Destinations, Redriven, RouteFailures, redrive_destinations,
+};
 use logmill_model::{
     DeadLetter, DeathHistory, DeploymentName, PartitionId, Record, RecordBatch, RecordIndex,
     RecordRef, Timestamp, TopicName,
@@ -195,7 +197,11 @@ impl Copier<'_> {
 }
 
 /// Returns why a dead letter of `binding` that has these `destinations` must stay open, if it must.
-fn obstacle(binding: &DeploymentName, letter: &RedriveLetter, destinations: &Destinations<'_>) -> Option<String> {
+fn obstacle(
+    binding: &DeploymentName,
+    letter: &RedriveLetter,
+    destinations: &Destinations<'_>,
+) -> Option<String> {
     if let Some(again) = destinations.undecided.iter().find(|found| found.binding == binding) {
         return Some(format!(
             "the condition still cannot be decided: {}; change the binding, or edit the dead letter",
