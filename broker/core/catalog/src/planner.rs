@@ -7,7 +7,7 @@
 //! definition passes here**, so the CLI, a project, a gateway and a dry run follow the same rules.
 
 mod binding_dlq;
-pub(crate) mod choices;
+mod choices;
 mod command;
 pub mod corrections;
 pub mod crons;

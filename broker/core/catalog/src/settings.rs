@@ -5,6 +5,7 @@
 //! A *complete* request is a whole specification, as from a project file, so a setting that it
 //! omits gets its default. An *owner* is the project and environment that a resource belongs to.
 
+pub(crate) mod choices;
 pub mod placement;
 pub(crate) mod previous;
 pub(crate) mod route_only;
@@ -27,8 +28,8 @@ use logmill_wire::DeployRequest;
 use crate::egress::access::HttpAccess;
 use crate::egress::{url, webhook_headers};
 use crate::limits::LEASE_MS_RANGE;
-use crate::planner::choices::{require_grace, require_unrouted, resolve_idempotency_keys};
 use crate::{Catalog, Error, Principal, Role};
+use choices::{require_grace, require_unrouted, resolve_idempotency_keys};
 use previous::{Content, Previous};
 
 /// The pause reason of a deployment that was deployed paused, or paused by an operator.

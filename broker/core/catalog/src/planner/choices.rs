@@ -1,15 +1,6 @@
-//! The choices that a request must make itself, because no default is safe for everyone.
-//!
-//! Each submodule rejects a request that leaves one choice open, with a message that names the
-//! options. A choice is demanded only by the change that creates the need for it, so a stored
-//! resource stays valid.
+//! The choices without a safe default whose need depends on stored records, or on the other
+//! commands of a request. The others are checked with a deployment's [settings](crate::settings).
 
-mod grace;
 mod idempotency_keys;
 mod retention;
 mod start;
-mod unrouted;
-
-pub(crate) use grace::require_grace;
-pub(crate) use idempotency_keys::resolve_idempotency_keys;
-pub(crate) use unrouted::require_unrouted;

@@ -1,5 +1,5 @@
 //! Lets `startsWith`, `endsWith` and `contains` test a key or header that is not UTF-8, which an
-//! expression sees as bytes. The filters of Pub/Sub rely on that to have a result for any record.
+//! expression sees as bytes. The filters of gateways rely on that to have a result for any record.
 
 use cel::common::types::{self, CelBool, CelBytes, CelString};
 use cel::common::value::CowVal;

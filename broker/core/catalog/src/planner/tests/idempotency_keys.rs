@@ -7,7 +7,7 @@ use logmill_wire::ImpactKind::DisablesIdempotency;
 use super::fixture::Fixture;
 use super::requests::{Request, consumer};
 use crate::DeploymentMeasure;
-use crate::planner::choices::resolve_idempotency_keys;
+use crate::settings::choices::resolve_idempotency_keys;
 
 const CHOICES: &str = "--idempotency-keys per-topic";
 

@@ -108,10 +108,11 @@ fn a_module_that_changes_the_scope_of_a_topic_with_keys_needs_confirmation() {
         DisablesIdempotency,
         &[
             (per_key("new", "plain"), "scope of topic plain to key"),
-            (consumer("m").on("unused"), "scope of topic scoped to topic"),
             (alter_topic("scoped").with("change.dedupe_window_ms", 1 << 30), "scoped to topic"),
         ],
     );
+    let impacts = [(SkipsRecords, "remove the source"), (DisablesIdempotency, "scoped to topic")];
+    fixture.assert_impacts(&consumer("m").on("unused"), &impacts);
     for request in [per_key("new", "unused"), per_key("new", "scoped")] {
         fixture.assert_impacts(&request, &[]);
     }

@@ -96,11 +96,11 @@ fn what_loses_nothing_or_cannot_choose_needs_no_choice() {
 fn the_limits_of_other_systems_drop_and_a_file_keeps_a_choice_that_it_omits() {
     let fixture = Fixture::new(&[
         queue("sqs").with("queue_topic", json!({"retention_time_ms": HOUR_MS})),
-        limited("pubsub").with("gateway", json!({"name": "projects/p/topics/t"})),
-        queue("native").on("pubsub"),
+        limited("gateway").with("gateway", json!({"name": "projects/p/topics/t"})),
+        queue("native").on("gateway"),
         limited("sqs"),
     ]);
-    for name in ["sqs", "pubsub"] {
+    for name in ["sqs", "gateway"] {
         let policy = fixture.catalog.topic(&name.parse().unwrap()).unwrap().policy;
         assert_eq!(policy.on_unprocessed, Some(OnUnprocessed::Drop), "{name}");
     }
