@@ -165,6 +165,29 @@ async fn a_waiting_topic_keeps_leased_and_parked_records() {
 }
 
 #[tokio::test]
+async fn a_waiting_topic_keeps_the_corrections_of_the_records_that_it_holds() {
+    let mut broker = Timed::start().await;
+    broker.run("topic create out --retention-time 1m --on-unprocessed wait").await.ok();
+    broker.run("queue create q --on out").await.ok();
+    let module = guest("stream").await;
+    broker.deploy("m", World::Consumer, &module, "--on in --out out").await;
+    send(&broker, "in", record("k", "old say wrong; new say right")).await;
+    broker.settled("m").await;
+    broker.deploy("m", World::Consumer, &module, "--config fixed=1").await;
+    broker.run("replay m --from earliest --apply --yes").await;
+
+    broker.pass_minutes(5).await;
+    broker.run("clean").await.ok();
+    assert_eq!(broker.corrected("out").await, ["k right"]);
+
+    broker.run("queue delete q --yes").await.ok();
+    broker.pass_minutes(5).await;
+    broker.starts_at("out", 1).await;
+    broker.pass_minutes(5).await;
+    broker.starts_at("out.corrections", 1).await;
+}
+
+#[tokio::test]
 async fn a_waiting_topic_rejects_producers_only_while_it_is_full_of_unprocessed_records() {
     let broker = Timed::start().await;
     broker.run("topic create t --retention-bytes 256KiB --on-unprocessed wait").await.ok();

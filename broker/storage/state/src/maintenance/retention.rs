@@ -297,7 +297,8 @@ impl Retention {
     /// topic; none for any other topic.
     ///
     /// A correction is appended after the record that it corrects. So with the same retention time,
-    /// it is kept as long as that record. If the corrected topic has no retention time, a
+    /// it is kept as long as that record. If the corrected topic waits for its deployments, a
+    /// correction also stays while any older record does. If that topic has no retention time, a
     /// correction is removed once a later record of that topic is, but not before readers have had
     /// some time to see it.
     fn corrections_rules(
@@ -319,8 +320,15 @@ impl Retention {
                     .last_removed_ts(partition)
                     .map(|removed_ts| removed_ts.min(now.minus_ms(CORRECTIONS_KEPT_MS_MIN))),
             };
-            let corrections = catalog.corrections_partition(partition);
-            rules.extend(corrections.map(|corrections| RetentionRule::by_age(corrections, cutoff)));
+            let Some(corrections) = catalog.corrections_partition(partition) else { continue };
+            let mut rule = RetentionRule::by_age(corrections, cutoff);
+            if corrected.policy.waits_for_deployments()
+                && corrected.policy.removed_after_ms().is_some()
+            {
+                let since = rule.cutoff.take();
+                rule.sources = Some(HistorySources { partitions: vec![partition], since });
+            }
+            rules.push(rule);
         }
         rules
     }
@@ -438,7 +446,7 @@ struct RetentionRule {
     reader: Option<DeploymentId>,
 }
 
-/// The input partitions that a deployment's history is about.
+/// The partitions that a deployment's history, or a partition of corrections, is about.
 #[derive(Debug, Clone)]
 struct HistorySources {
     /// The history is kept from the time of the oldest record in any of these partitions.
