@@ -195,6 +195,21 @@ async fn a_redrive_after_the_idempotency_window_needs_consent() {
 }
 
 #[tokio::test]
+async fn a_redrive_to_a_module_that_was_created_again_needs_consent() {
+    let broker = Broker::start(PROGRAM).await;
+    let flags = "--on in --out out --idempotency key";
+    deploy(&broker, "scripted", flags).await;
+    for value in ["0 reject", "1 done"] {
+        handle(&broker, "in", value, "").await;
+    }
+    broker.run("module delete m --yes").await.ok();
+    deploy(&broker, "scripted", &format!("{flags} --from latest --config fixed=1")).await;
+
+    broker.run("dlq redrive m").await.rejected(1, "--accept probable-duplicates");
+    assert_eq!(broker.values("out").await, ["1 done"]);
+}
+
+#[tokio::test]
 async fn a_late_redrive_needs_consent_only_if_the_module_claims_keys() {
     let broker = Broker::start(PROGRAM).await;
     deploy(&broker, "stateful", "--on in --out out --idempotency-window 10m").await;

@@ -43,7 +43,7 @@ const SUPERSEDED_WITH_CALLS: &str = "a reset has passed its record again, but it
 const UNCERTAIN: &str = "its record or timer may have been processed again after a reset or a change of sources; if so, purge the dead letter, or else use `logmill dlq redrive --force`";
 
 /// The reason that is reported for skipping a dead letter that has outlasted the idempotency window.
-const PAST_WINDOW: &str = "it has failed longer ago than the idempotency window, so it would count twice if its event was sent again; to redrive it anyway, pass --accept probable-duplicates";
+const PAST_WINDOW: &str = "it has failed longer ago than the idempotency window reaches, so it would count twice if its event was sent again; to redrive it anyway, pass --accept probable-duplicates";
 
 /// The options of a request to redrive dead letters.
 #[derive(Debug, Default)]

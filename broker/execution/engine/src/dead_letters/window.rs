@@ -38,6 +38,10 @@ impl ClaimExpiry {
         let mut until = now.minus_ms(consumer.idempotency_window_ms);
         let mut versions = Vec::from_iter(catalog.stored_versions(name));
         versions.sort_by_key(|(number, _)| *number);
+        // The claims of a deleted deployment of this name are gone, but its dead letters are not.
+        if let Some((_, first)) = versions.first() {
+            until = until.max(first.created_ts.minus_ms(1));
+        }
         let ends = versions.iter().skip(1).map(|(_, next)| next.created_ts);
         for ((_, version), end) in versions.iter().zip(ends) {
             if let Some(earlier) = version.settings.consumer() {

@@ -214,7 +214,7 @@ fn obstacle(
             copies.find(|copy| DeadLetter::may_be_copied_to(&letter.record, copy.topic))
     {
         return Some(format!(
-            "topic {} may also get the record from another binding or its dead letter; to have it once, redrive only one of them with --accept probable-duplicates, and purge the other",
+            "topic {} may also get the record from another binding or its dead letter; to copy it anyway, pass --accept probable-duplicates",
             copy.topic
         ));
     }
