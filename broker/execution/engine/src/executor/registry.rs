@@ -5,7 +5,7 @@
 
 use logmill_catalog::planner::crons::first_occurrence;
 use logmill_model::{
-    CommitClass, CronName, PartitionId, Record, RecordBatch, Timestamp, TokenName,
+    CommitClass, CronName, MissedRuns, PartitionId, Record, RecordBatch, Timestamp, TokenName,
 };
 use logmill_state::internal::{CronRecord, SchedulesRecord, TokenRecord, TokensRecord};
 use logmill_state::{Append, Commit};
@@ -76,11 +76,11 @@ impl Executor {
         let old = self.db.views.schedules().crons().get(&name).cloned();
         let last_ts = old.as_ref().and_then(|old| old.last_ts);
         let mut skipped = None;
+        let has_same_schedule =
+            |old: &CronEntry| old.expression == entry.expression && old.timezone == entry.timezone;
+        let skips = entry.missed_runs() == MissedRuns::Latest;
         let cron = match old.as_deref() {
-            Some(old)
-                if old.entry.expression == entry.expression
-                    && old.entry.timezone == entry.timezone =>
-            {
+            Some(old) if has_same_schedule(&old.entry) || (skips && old.next_ts <= now) => {
                 CronRecord { entry, ..old.clone() }
             }
             Some(old) if old.next_ts <= now => {
