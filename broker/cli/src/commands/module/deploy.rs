@@ -385,6 +385,9 @@ pub(crate) fn summary_with_arrow(deployed: &Deployed, done: &str, arrow: &str) -
         text.push_str(&format!(
             "\n  skips {records} earlier {skipped} of {topic}; to handle them too: {reset}"
         ));
+        if previous_version.is_some() {
+            text.push_str(" (this repeats any that an earlier version has handled)");
+        }
     }
     text
 }

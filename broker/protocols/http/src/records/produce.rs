@@ -169,7 +169,7 @@ async fn reject_reused_key(
 
     let Published { partition, offset, .. } = published;
     let text = format!(
-        "this Idempotency-Key was used for a record with another key or value, at offset {offset} of partition {partition}; nothing was stored, so send this record with a new Idempotency-Key"
+        "this Idempotency-Key was used for a record with another key or value, at offset {offset} of partition {partition}; nothing was stored; if this is a retry, the original stands, and only another event needs a new Idempotency-Key"
     );
     Err(Fault::new(ErrorCode::IdempotencyKeyReused, text).into())
 }
