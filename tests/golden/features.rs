@@ -43,10 +43,11 @@ const QUERIES: [&str; 19] = [
 ];
 
 /// Fields of these outputs that describe the process or the disk instead of the log.
-const VOLATILE: [&str; 11] = [
+const VOLATILE: [&str; 12] = [
     "bytes",
     "elapsed_ms",
     "is_stalled",
+    "malformed",
     "next_event_timer",
     "next_processing_timer",
     "oldest",

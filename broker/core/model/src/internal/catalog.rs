@@ -486,7 +486,7 @@ mod tests {
         assert_eq!(
             record.value.as_deref(),
             Some(
-                &b"\x04\x01\xa4\x62id\x10\x6apartitions\x03\x6acreated_ts\x01\x66policy\xa4\
+                &b"\x41\x01\xa4\x62id\x10\x6apartitions\x03\x6acreated_ts\x01\x66policy\xa4\
                    \x71retention_time_ms\x19\x03\xe8\x6fretention_bytes\xf6\x67compact\xf5\
                    \x67on_full\x66reject"[..]
             )
