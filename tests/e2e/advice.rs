@@ -39,7 +39,7 @@ async fn a_stream_module_accepts_the_suggested_resets() {
         broker.produce(topic, &["nothing"]).await;
     }
     let deploy = format!("module deploy s {} --world consumer", component.display());
-    let deployed = broker.run(&format!("{deploy} --on a b")).await.ok().stdout;
+    let deployed = broker.run(&format!("{deploy} --on a b --from latest")).await.ok().stdout;
     run_suggestion(&broker, &deployed, "--yes").await;
     assert_eq!(broker.settled("s").await.counts.done, 2);
 
@@ -57,14 +57,15 @@ async fn records_that_a_new_deployment_skips_are_counted_and_can_be_handled() {
         broker.produce(topic, &vec!["0 done"; records]).await;
     }
     let deploy = format!("module deploy m {} --world consumer", component.display());
-    let deployed = broker.run(&format!("{deploy} --on a --out out")).await.ok().stdout;
+    let deployed =
+        broker.run(&format!("{deploy} --on a --out out --from latest")).await.ok().stdout;
     assert!(deployed.contains("created topic out"), "{deployed}");
     assert!(deployed.contains("skips 5 earlier records of a"), "{deployed}");
     run_suggestion(&broker, &deployed, "--yes").await;
     assert_eq!(broker.settled("m").await.counts.done, 5);
 
     // Another source is new; the first one continues.
-    let deployed = broker.run(&format!("{deploy} --on a b")).await.ok().stdout;
+    let deployed = broker.run(&format!("{deploy} --on a b --from latest")).await.ok().stdout;
     assert!(deployed.contains("skips 3 earlier records of b"), "{deployed}");
     run_suggestion(&broker, &deployed, "--yes").await;
     assert_eq!(broker.settled("m").await.counts.done, 8);

@@ -77,7 +77,8 @@ async fn a_slow_module_init_does_not_block_other_changes() {
     let slow = broker.try_deploy("slow", World::Consumer, &component, "--on in --config init=loop");
     let others = async {
         for number in 0..3 {
-            let flags = format!("--on in --max-attempts {}", number + 1);
+            let from = if number == 0 { "--from latest" } else { "" };
+            let flags = format!("--on in --max-attempts {} {from}", number + 1);
             broker.deploy("other", World::Consumer, &component, &flags).await;
             broker.run("module pause h").await.ok();
         }

@@ -244,7 +244,7 @@ async fn dev_survives_a_broken_project_and_summarizes_a_load() {
 
     // Deleting a module by hand does not end the command either.
     run(dir.path(), "logmill module delete m --yes").await;
-    write("logmill.toml", &format!("{project}# changed\n"));
+    write("logmill.toml", &project.replace("max_attempts", "from = 'latest', max_attempts"));
     dev.wait_for_line(&["deployed", "m"]).await;
     assert!(dev.interrupt().await.success());
 }

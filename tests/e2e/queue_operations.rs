@@ -362,7 +362,8 @@ async fn sqs_reports_the_retention_of_the_topic() {
 #[tokio::test]
 async fn receiving_from_a_webhook_over_http_says_what_it_is() {
     let broker = start(&["a"]).await;
-    let create = "webhook create hook --on jobs --url http://127.0.0.1:9/ --allow-private";
+    let create =
+        "webhook create hook --on jobs --from latest --url http://127.0.0.1:9/ --allow-private";
     broker.run(create).await.ok();
     post(&broker, "hook/receive", "").await.rejected(404, "hook is a webhook, not a queue");
 }
@@ -371,7 +372,10 @@ async fn receiving_from_a_webhook_over_http_says_what_it_is() {
 async fn every_kind_of_deployment_has_the_same_verbs() {
     let broker = start(&["a"]).await;
     broker.run("binding create copy --on jobs --out copies").await.ok();
-    broker.run("webhook create hook --on jobs --url http://127.0.0.1:1 --allow-private").await.ok();
+    broker
+        .run("webhook create hook --on jobs --from latest --url http://127.0.0.1:1 --allow-private")
+        .await
+        .ok();
     for (kind, name) in [("queue", "mails"), ("binding", "copy"), ("webhook", "hook")] {
         broker.run(&format!("{kind} pause {name}")).await.ok();
         assert_eq!(lines(&broker, &format!("{kind} describe {name}")).await[0]["state"], "paused");

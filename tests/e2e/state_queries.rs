@@ -184,7 +184,7 @@ async fn a_parked_record_is_not_processed_and_a_deletion_ends_the_wait() {
 #[tokio::test]
 async fn the_right_to_read_state_allows_nothing_else() {
     let broker = start(&["0 count a"]).await;
-    deploy(&broker, "other", "--on in --out out").await;
+    deploy(&broker, "other", "--on in --out out --from latest").await;
     broker.run("queue create jobs --on in").await.ok();
     let topics = "--topic in --topic out";
     let any = broker.with_token("any", &format!("--allow read-state {topics}")).await;

@@ -135,7 +135,7 @@ async fn a_group_with_foreign_members_or_offsets_is_denied() {
     let mut member = Connection::authenticated(&owner, "b").await;
     let (_, id) = member.join("live", "b.in", b"").await.unwrap();
     member.join("no-topics", "", b"").await.unwrap();
-    owner.run("group reset idle --topic b.in --to earliest --yes").await.ok();
+    broker.run("group reset idle --topic b.in --to earliest --yes").await.ok();
 
     let mut intruder = Connection::authenticated(&tenant, "a").await;
     for group in ["idle", "live", "no-topics"] {

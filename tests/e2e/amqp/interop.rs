@@ -290,11 +290,12 @@ async fn check_alternate_of_a_project(broker: &Broker) {
 /// Only a deploy that succeeds creates their topics, also for a module of shard 1.
 async fn check_predeclared_exchanges_of_modules(broker: &Broker) {
     let module = guest("scripted").await;
-    let flags = "--on jobs --out exchange..amq.topic --out exchange..missing";
+    let flags = "--on jobs --from latest --out exchange..amq.topic --out exchange..missing";
     let deployed = broker.try_deploy("rejected", World::Consumer, &module, flags).await;
     deployed.rejected(1, "exchange..missing does not exist");
     assert!(!broker.has_topic("exchange..amq.topic").await);
-    broker.deploy("far", World::Consumer, &module, "--on jobs --out exchange..amq.direct").await;
+    let flags = "--on jobs --from latest --out exchange..amq.direct";
+    broker.deploy("far", World::Consumer, &module, flags).await;
     // A replay of the first version needs its output.
     broker.deploy("far", World::Consumer, &module, "--on jobs --out other-output").await;
     assert!(broker.has_topic("exchange..amq.direct").await);
@@ -416,6 +417,7 @@ async fn a_dead_letter_exchange_is_looked_up_when_a_message_fails() {
 #[tokio::test]
 async fn a_redeclaration_is_compared_with_the_effective_settings() {
     let (broker, mut client) = start().await;
+    client.call(typed_exchange("y", "topic")).await;
     let number = AMQPValue::LongInt;
     let changes = [
         ("x-message-ttl", number(1000), number(5000), "--ttl 5s"),

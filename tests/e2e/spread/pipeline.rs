@@ -112,8 +112,10 @@ async fn check_rejected_deployments(broker: &Broker) {
         ("scripted", "--on even --from 1", "starting at an offset needs"),
         ("stream", "--on even --lanes 1", "must be co-partitioned"),
     ] {
+        let from = if flags.contains("--from") { "" } else { "--from latest" };
+        let flags = format!("{flags} {from}");
         let result =
-            broker.try_deploy("rejected", World::Consumer, &guest(name).await, flags).await;
+            broker.try_deploy("rejected", World::Consumer, &guest(name).await, &flags).await;
         result.rejected(1, expected);
     }
     broker.run("module describe rejected").await.rejected(1, "does not exist");
@@ -121,7 +123,7 @@ async fn check_rejected_deployments(broker: &Broker) {
 
 /// Readers that cannot do their work on records that another shard has already committed.
 async fn check_rejected_readers(broker: &Broker) {
-    deploy(broker, "writer", "--on even --out zero").await;
+    deploy(broker, "writer", "--on even --out zero --from latest").await;
     let component = guest("scripted").await;
     let router = broker.try_deploy("rejected", World::Router, &component, "--on zero --out routed");
     router.await.rejected(1, "a router sees only produced records");

@@ -200,7 +200,7 @@ async fn the_history_follows_changes_of_partitions_sources_and_tables_and_a_rese
     // One record was processed without this table, so only a dry run may include it.
     assert_fails(&fixture, "before the table gates was added").await;
     fixture.run("replay s --from earliest").await.ok();
-    fixture.deploy_script("--on in more").await;
+    fixture.deploy_script("--on in more --from latest").await;
     fixture.run("replay s --from earliest").await.ok();
 
     fixture.deploy_script("--on in --yes").await;
@@ -295,7 +295,7 @@ async fn a_parked_record_holds_its_key_until_its_source_is_removed() {
         fixture.assert_stays_incomplete("s").await;
 
         if is_added_at_once {
-            fixture.deploy_script("--on a b --paused").await;
+            fixture.deploy_script("--on a b --from latest --paused").await;
         }
         fixture.run("module resume s").await.ok();
         for count in [2, 3] {

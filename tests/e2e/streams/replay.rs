@@ -174,7 +174,7 @@ async fn outcomes_outlive_the_removal_of_their_source() {
     fixture.send_all("b", [record("k", "count n"), record("k", "fail 9")]).await;
     fixture.settled("s").await;
     fixture.deploy_script("--on a --yes").await;
-    fixture.deploy_script("--on a b --yes").await;
+    fixture.deploy_script("--on a b --from latest --yes").await;
     fixture.run("module state s get k --processed b/0@0").await.ok();
     let read = fixture.run("module state s get k --processed b/0@1").await;
     read.rejected(1, "s has dead-lettered b/0@1");

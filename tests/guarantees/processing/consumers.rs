@@ -193,7 +193,7 @@ async fn a_module_whose_init_fails_fails_its_deployment_with_the_reason() {
     } else {
         result.rejected(1, "scripted init failure");
     }
-    broker.deploy("c", World::Consumer, &component, "--on in --out out --config init=ok").await;
+    broker.deploy("c", World::Consumer, &component, &flags.replace("init=fail", "init=ok")).await;
     broker.settled("c").await;
 }
 

@@ -76,7 +76,7 @@ async fn limits_apply_immediately_and_must_fit_the_machine() {
     let component = guest("scripted").await;
     let machine = logmill_platform::current().memory_bytes();
     let limit = (machine / 2).min(4 << 30);
-    let flags = format!("--on in --out out --memory {limit} --paused");
+    let flags = format!("--on in --out out --from latest --memory {limit} --paused");
     assert!(machine / limit < 100, "400 GiB fit this machine");
     for number in 0..=machine / limit {
         broker.deploy(&format!("m{number}"), World::Consumer, &component, &flags).await;
@@ -104,7 +104,7 @@ async fn a_deploy_that_would_change_outcomes_is_rejected_when_it_is_checked() {
     assert_eq!(versions(&broker).await.len(), 2);
     deploy("--max-attempts 7 --config tag=x --check-last 1h --yes").await.ok();
     assert_eq!(versions(&broker).await.len(), 3);
-    let new = "--on in --out out --check-last 1h";
+    let new = "--on in --out out --from latest --check-last 1h";
     broker.try_deploy("new", World::Consumer, &component, new).await.ok();
 }
 

@@ -239,7 +239,7 @@ async fn stages_that_cannot_get_corrections_leave_the_repair_incomplete() {
     assert_not_repaired(&fixture, REPAIR, "second", "no longer among its sources").await;
 
     let fixture = with_bug().await;
-    deploy(&fixture, "third", "--on out --out mid --yes").await;
+    deploy(&fixture, "third", "--on out --out mid --from latest --yes").await;
     assert_not_repaired(&fixture, REPAIR, "second", "it is part of a cycle").await;
 
     let fixture = with_bug().await;

@@ -45,7 +45,8 @@ async fn a_failed_record_whose_output_feeds_a_queue_stays_a_dead_letter() {
 #[tokio::test]
 async fn a_reader_behind_later_stages_counts_and_corrections_can_be_accepted_instead() {
     let broker = with_failed_order().await;
-    broker.deploy("next", World::Consumer, &guest("stateful").await, "--on out --out last").await;
+    let flags = "--on out --out last --from latest";
+    broker.deploy("next", World::Consumer, &guest("stateful").await, flags).await;
     assert_eq!(broker.preview_repair(ALL).await.remaining.withheld_for_readers, 0);
     broker.run("queue create shipping --on last").await.ok();
     assert_eq!(broker.preview_repair(ALL).await.remaining.withheld_for_readers, 1);

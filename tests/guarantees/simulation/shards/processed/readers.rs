@@ -16,31 +16,28 @@ use crate::shards::{Driver, drive, topic};
 use crate::violation::{Checked, ensure};
 
 /// The first are the names of the groups: that one alone has retained records after a restart had ended its member.
-const EVENTS: [&str; 8] = [
+const EVENTS: [&str; 6] = [
     "native",
     "kafka",
     "retained after a crash",
     "retained after a shutdown",
     "retained while idle",
-    "retained by a renewal",
     "removed after a deletion",
-    "removed after an expiry",
 ];
 const STEPS: usize = 20;
 const TOPICS: [&str; 2] = ["t", "witness"];
 /// A Kafka member's subscription to the first topic.
 const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x01\0\x01t";
 const DAY_MS: u64 = 24 * 3_600_000;
-/// No sum of these is near the time after which a group expires.
 const WAIT_DAYS: [u64; 2] = [14, 17];
+/// The time after which a group counts as idle.
 const IDLE_DAYS: u64 = 30;
 /// How often the broker looks for idle groups.
 const IDLE_CHECK_MS: u64 = 600_000;
 
 /// A group that exists.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 struct Reader {
-    age_days: u64,
     /// The time since it last had a member.
     idle_days: u64,
     /// The event that it covers if it retains records, unless its last member has left by itself.
@@ -73,10 +70,9 @@ async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
         match what {
             "join" => {
                 let restart = Box::pin(subscribe(driver, at)).await?;
-                let reader = readers[at].unwrap_or_default();
-                readers[at] = Some(Reader { idle_days: 0, restart, ..reader });
+                readers[at] = Some(Reader { idle_days: 0, restart });
             }
-            "wait" => Box::pin(wait(driver, &mut readers)).await?,
+            "wait" => Box::pin(wait(driver, &mut readers)).await,
             "delete" if readers[at].take().is_some() => {
                 driver
                     .response(Box::pin(engine(driver).groups().delete(&group(at), &Mode::Force)))
@@ -90,18 +86,14 @@ async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
             [None, None] => {
                 start = end;
                 if was_retained {
-                    events.count(if what == "wait" {
-                        "removed after an expiry"
-                    } else {
-                        "removed after a deletion"
-                    });
+                    events.count("removed after a deletion");
                 }
             }
             [Some(only), None] => count(events, 0, only),
             [None, Some(only)] => count(events, 1, only),
             _ => {}
         }
-        let rule = "a group without offsets retains records until it is deleted or expires";
+        let rule = "a group without offsets retains records until it is deleted";
         ensure!(found == start, rule, "the start is {found} instead of {start}: {readers:?}");
     }
     Ok(())
@@ -112,11 +104,8 @@ fn count(events: &mut Events, at: usize, only: Reader) {
         events.count(EVENTS[at]);
         events.count(restart);
     }
-    if only.idle_days > IDLE_DAYS - 3 {
+    if only.idle_days > IDLE_DAYS {
         events.count("retained while idle");
-    }
-    if only.age_days > IDLE_DAYS {
-        events.count("retained by a renewal");
     }
 }
 
@@ -174,26 +163,14 @@ async fn subscribe(driver: &mut Driver, at: usize) -> Checked<Option<&'static st
     Ok(ending)
 }
 
-/// Lets days pass, and waits until the groups that are due have expired.
-async fn wait(driver: &mut Driver, readers: &mut [Option<Reader>]) -> Checked {
+/// Lets days pass, and then the time until the broker looks for idle groups.
+async fn wait(driver: &mut Driver, readers: &mut [Option<Reader>]) {
     let days = driver.pick(&WAIT_DAYS);
     driver.clock.advance(days * DAY_MS).await;
-    for (at, slot) in readers.iter_mut().enumerate() {
-        let Some(reader) = slot else { continue };
-        reader.age_days += days;
+    driver.clock.advance(IDLE_CHECK_MS).await;
+    for reader in readers.iter_mut().flatten() {
         reader.idle_days += days;
-        if reader.idle_days > IDLE_DAYS {
-            *slot = None;
-            let has_expired = async || {
-                let is_stored = engine(driver).groups().is_stored(&group(at));
-                ensure!(!is_stored, "an idle group expires", "{}", EVENTS[at]);
-                Ok(())
-            };
-            driver.clock.advance(IDLE_CHECK_MS).await;
-            driver.eventually(has_expired).await?;
-        }
     }
-    Ok(())
 }
 
 /// Produces to both topics, and commits their ends. Returns the start and the end of the first.
