@@ -158,7 +158,10 @@ impl Shards {
     /// which retention and compaction wait.
     pub(crate) async fn follow_table_readers(self) {
         loop {
-            self.db.readers.fetch_remote(&self.db.peers).await;
+            let ask = |shard, id, partitions| {
+                self.db.peers.call(shard, PeerRequest::table_positions(id, partitions))
+            };
+            self.db.readers.fetch_remote(&ask).await;
             tokio::time::sleep(TABLE_DELAY).await;
         }
     }

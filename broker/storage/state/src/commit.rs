@@ -54,12 +54,12 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use crate::clock::Clock;
-use crate::database::WaitingTopics;
 use crate::internal::CopyPlan;
 use crate::keys::KeyWindow;
 use crate::limits::{
     CHECKPOINT_LOG_BYTES, CHECKPOINT_PART, MODULES_BYTES_MAX, PROPOSALS_BYTES_MAX,
 };
+use crate::readers::WaitingTopics;
 use crate::views::Views;
 use crate::views::producers::ActiveProducer;
 use crate::{Commit, Committed, Error, Outcome, Rejection};

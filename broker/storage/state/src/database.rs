@@ -18,14 +18,12 @@ pub mod lanes;
 mod meter;
 pub mod peers;
 mod read;
-mod readers;
 pub mod repairs;
 mod state_history;
 mod table_copies;
 mod topics;
 pub mod transactions;
 mod trim;
-mod waiting;
 pub mod watermarks;
 
 use std::collections::BTreeMap;
@@ -44,6 +42,7 @@ use crate::clock::Clock;
 use crate::commit::Sequencer;
 use crate::keys::Keys;
 use crate::limits::READS_MAX;
+use crate::readers::{ReaderPositions, WaitingTopics};
 use crate::recovery::RecoveredState;
 use crate::schedule_ids::ScheduleIds;
 use crate::views::Views;
@@ -64,12 +63,10 @@ pub use discards::{Discard, Discarder, Extent, JointDiscards};
 pub use holds::{StartHold, StartHolds};
 pub use meter::DeliveryMeter;
 pub use read::{Isolation, Reader};
-pub use readers::ReaderPositions;
 pub use state_history::StateRetention;
 pub use table_copies::TableCopies;
 pub use topics::TopicLookup;
 pub use trim::Trimmer;
-pub use waiting::WaitingTopics;
 
 /// The durable state of one shard, as a set of parts that all features of the engine share.
 pub struct Database {

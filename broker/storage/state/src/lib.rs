@@ -36,6 +36,7 @@ pub mod limits;
 pub mod maintenance;
 pub mod module_objects;
 mod read_memory;
+pub mod readers;
 pub mod recovery;
 pub mod schedule_ids;
 pub mod secrets_key;

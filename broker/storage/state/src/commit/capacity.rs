@@ -14,8 +14,8 @@ use logmill_log::{Log, NewEntry, StoredBatch};
 use logmill_model::{CommitClass, Offset, PartitionId};
 use parking_lot::Mutex;
 
-use crate::database::WaitingTopics;
 use crate::limits::{FORWARDING_BYTES_MAX, FORWARDING_RECORDS_MAX};
+use crate::readers::WaitingTopics;
 use crate::{Commit, Rejection};
 
 /// Measures partitions, including their batches in flight, and compares them with their size

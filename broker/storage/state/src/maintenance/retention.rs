@@ -35,11 +35,12 @@ use tokio_util::sync::CancellationToken;
 use super::Pass;
 use super::processed::{self, Subscriptions};
 use crate::database::repairs::{HeldHistory, history_holds};
-use crate::database::{Database, Reader, Trimmer, WaitingTopics};
+use crate::database::{Database, Reader, Trimmer};
 use crate::internal::{DeploymentRecord, RepairPhase, ReplaysRecord, StartRecord, TopicRecord};
 use crate::limits::{
     AGE_CHECK_MS_MAX, AUDIT_BYTES, CORRECTIONS_KEPT_MS_MIN, SENT_REQUESTS_BYTES, STARTS_MAX,
 };
+use crate::readers::WaitingTopics;
 use crate::views::Views;
 use crate::{Append, Commit, Error, Rejection};
 

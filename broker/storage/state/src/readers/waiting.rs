@@ -2,7 +2,7 @@
 //!
 //! Retention finds the *limit start* of each partition: the offset before which the limits would
 //! remove everything. In a waiting topic, it removes only the part of that which all
-//! [readers](super::readers) have processed. A partition that has reached its size limit accepts
+//! [readers](super) have processed. A partition that has reached its size limit accepts
 //! records as long as retention can make room, that is, while its readers are past the limit start.
 
 use std::collections::HashMap;
@@ -36,7 +36,7 @@ fn waiting_topic(catalog: &Catalog, id: TopicId) -> Option<&TopicRecord> {
 }
 
 impl WaitingTopics {
-    pub(super) fn new(log: &Arc<dyn Log>, readers: &Arc<ReaderPositions>) -> Self {
+    pub(crate) fn new(log: &Arc<dyn Log>, readers: &Arc<ReaderPositions>) -> Self {
         Self { log: Arc::clone(log), readers: Arc::clone(readers), limit_starts: Mutex::default() }
     }
 

@@ -6,6 +6,8 @@
 //! shard, so their positions are [fetched](ReaderPositions::fetch_remote). **A position that is
 //! unknown counts as offset 0**, and so keeps everything.
 
+mod waiting;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -14,10 +16,12 @@ use logmill_catalog::{Catalog, DeploymentSet, Role};
 use logmill_model::{DeploymentId, DeploymentName, LaneId, Offset, PartitionId, ShardId};
 use parking_lot::Mutex;
 
-use super::peers::{PeerRequest, Peers};
+use crate::Error;
 use crate::views::Views;
 use crate::views::cursors::LaneCursor;
 use crate::views::quarantine::Quarantine;
+
+pub use waiting::WaitingTopics;
 
 /// The positions of one deployment's lanes in another shard, by the partition of a table. A position
 /// is `None` if the deployment has no lanes there.
@@ -33,7 +37,7 @@ pub struct ReaderPositions {
 }
 
 impl ReaderPositions {
-    pub(super) fn new(views: &Arc<Views>, quarantine: &Arc<Quarantine>, shard: ShardId) -> Self {
+    pub(crate) fn new(views: &Arc<Views>, quarantine: &Arc<Quarantine>, shard: ShardId) -> Self {
         Self {
             views: Arc::clone(views),
             quarantine: Arc::clone(quarantine),
@@ -131,7 +135,11 @@ impl ReaderPositions {
 
     /// Asks the other shards how far their lanes have copied those of this shard's tables that are
     /// compacted or wait for deployments. A shard that does not respond keeps its last report.
-    pub async fn fetch_remote(&self, peers: &Peers) {
+    /// `ask` returns the result of [`in_copies`](Self::in_copies) in a shard.
+    pub async fn fetch_remote<Response: Future<Output = Result<Vec<Option<Offset>>, Error>>>(
+        &self,
+        ask: &(impl Fn(ShardId, DeploymentId, Vec<PartitionId>) -> Response + Sync),
+    ) {
         let catalog = self.views.catalog();
         let mut wanted = HashMap::new();
         for (name, record) in catalog.deployments_in(DeploymentSet::Modules) {
@@ -149,7 +157,7 @@ impl ReaderPositions {
         self.remote.lock().retain(|key, _| wanted.contains_key(key));
 
         let fetches = wanted.into_iter().map(|((id, shard), partitions)| async move {
-            match peers.call(shard, PeerRequest::table_positions(id, partitions.clone())).await {
+            match ask(shard, id, partitions.clone()).await {
                 Ok(positions) => {
                     let reported = partitions.into_iter().zip(positions).collect();
                     self.remote.lock().insert((id, shard), reported);
