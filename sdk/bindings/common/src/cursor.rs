@@ -3,7 +3,6 @@
 //!
 //! A *member* is a subscription that belongs to a consumer group.
 
-use std::io::Write as _;
 use std::sync::Arc;
 
 use futures::stream::BoxStream;
@@ -49,8 +48,6 @@ enum Source {
         /// Whether the subscription belongs to a group. A member reads one record at a time,
         /// because each read counts the previous record as processed.
         is_member: bool,
-        /// Whether the warning about undecidable records has been written to stderr.
-        has_warned: bool,
     },
     /// Any other sequence. The stream keeps its work in progress if [`Cursor::next`] is canceled.
     Stream(BoxStream<'static, Result>),
@@ -64,12 +61,7 @@ impl From<Cursor> for Value {
 
 impl Cursor {
     pub(crate) fn records(topic: TopicName, subscriber: Subscriber, is_member: bool) -> Self {
-        Self::new(Source::Records {
-            topic,
-            subscriber: Box::new(subscriber),
-            is_member,
-            has_warned: false,
-        })
+        Self::new(Source::Records { topic, subscriber: Box::new(subscriber), is_member })
     }
 
     /// Creates a cursor that returns each item of a stream as a list of one item.
@@ -96,26 +88,16 @@ impl Cursor {
         let mut source = self.lock()?;
         let next = async {
             match source.as_mut()? {
-                Source::Records { topic, subscriber, is_member, has_warned } => {
+                Source::Records { topic, subscriber, is_member } => {
                     let convert = |record| Value::record(topic.as_str(), record);
                     let records = if *is_member {
-                        let record = subscriber.next().await;
-                        record.map(|record| record.map(|record| vec![convert(record)]))
+                        let record = subscriber.next().await?;
+                        record.map(|record| vec![convert(record)])
                     } else {
-                        let batch = subscriber.next_batch().await;
-                        batch.map(|batch| batch.map(|batch| batch.records().map(convert).collect()))
+                        let batch = subscriber.next_batch().await?;
+                        batch.map(|batch| batch.records().map(convert).collect())
                     };
-                    // The calling language does not see the log of the Rust client.
-                    if let Some(omitted) = subscriber.unevaluated()
-                        && !std::mem::replace(has_warned, true)
-                    {
-                        let _ = writeln!(
-                            std::io::stderr(),
-                            "logmill: topic {topic}: {}",
-                            omitted.warning()
-                        );
-                    }
-                    Some(records?.map(Value::List).map_err(Failure::from))
+                    Some(records.map(Value::List).map_err(Failure::from))
                 }
                 Source::Stream(stream) => stream.next().await,
             }

@@ -107,7 +107,7 @@ class Omitted:
     removed: int
     """The number of offsets that retention removed before the group read them."""
     unevaluated: int
-    """The number of records for which `where` cannot be decided, such as those that are not JSON."""
+    """The number of records for which `where` cannot be decided, such as those without JSON."""
     first_error: str | None
     """Why `where` cannot be decided for the first of those records."""
 

@@ -323,7 +323,7 @@ def test_a_range_is_read_as_arrow_batches(client: Client, topic: str, producer: 
         "create_time": datetime.fromtimestamp(1, timezone.utc),
     }
     with pytest.warns(RuntimeWarning, match="lack records"):
-        client.read_arrow(topic, where="value.missing > 1").read_all()
+        client.read_arrow(topic, where="value.n > 'text'").read_all()
     records = client.read_arrow(topic, text=True)
     total = duckdb.from_arrow(records).aggregate("sum((value ->> 'n')::int), count(*)")
     assert total.fetchall() == [(45, 11)]
