@@ -74,7 +74,8 @@ async fn a_slow_module_init_does_not_block_other_changes() {
     let component = guest("hostile").await;
     let broker = looping().await;
     wait_for_call(&broker).await;
-    let slow = broker.try_deploy("slow", World::Consumer, &component, "--on in --config init=loop");
+    let flags = "--on in --from latest --config init=loop";
+    let slow = broker.try_deploy("slow", World::Consumer, &component, flags);
     let others = async {
         for number in 0..3 {
             let from = if number == 0 { "--from latest" } else { "" };

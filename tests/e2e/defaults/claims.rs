@@ -205,7 +205,7 @@ async fn a_redrive_to_a_module_that_was_created_again_needs_consent() {
     broker.run("module delete m --yes").await.ok();
     deploy(&broker, "scripted", &format!("{flags} --from latest --config fixed=1")).await;
 
-    broker.run("dlq redrive m").await.rejected(1, "--accept probable-duplicates");
+    broker.run("dlq redrive m --offset 0").await.rejected(1, "--accept probable-duplicates");
     assert_eq!(broker.values("out").await, ["1 done"]);
 }
 

@@ -2,7 +2,6 @@
 //! is paused before its traffic becomes dead letters.
 
 use std::collections::BTreeSet;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use logmill_client::{DeploymentStatus, World};
 use logmill_tests::amqp::{Connection, consumer};
@@ -36,10 +35,9 @@ async fn dead_letter_attempts(broker: &Broker, name: &str) -> Vec<u64> {
 }
 
 /// Kills the broker, and starts it with a clock that is this far ahead.
-async fn restart_after(broker: Broker, minutes: u128) -> Broker {
+async fn restart_after(broker: Broker, minutes: u64) -> Broker {
     let mut setup = Setup::on(&broker.kill().await);
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
-    let start_ms = now_ms + minutes * 60_000;
+    let start_ms = logmill_engine::clock::now().plus_ms(minutes * 60_000).0;
     setup.variables.push((START_TIME_VARIABLE.to_owned(), start_ms.to_string()));
     Broker::start_with(PROGRAM, setup).await
 }

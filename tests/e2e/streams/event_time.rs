@@ -72,10 +72,9 @@ async fn a_time_in_the_future_does_not_hold_its_batch_back() {
 #[tokio::test]
 async fn the_slowest_partition_closes_windows_after_the_grace() {
     let fixture = Fixture::start(&[("a", 1), ("b", 1)]).await;
-    let flags = format!(
-        "--on a b --event-time header:time --grace 500ms --max-attempts 2 --backoff fixed:1ms"
-    );
-    fixture.deploy_script(&flags).await;
+    let flags =
+        "--on a b --event-time header:time --grace 500ms --max-attempts 2 --backoff fixed:1ms";
+    fixture.deploy_script(flags).await;
     // Each has the topic, the event time, the script and the watermark afterward.
     for (topic, time_ms, script, expected) in [
         ("a", 1100, "window 1000", 0),

@@ -76,9 +76,10 @@ async fn limits_apply_immediately_and_must_fit_the_machine() {
     let component = guest("scripted").await;
     let machine = logmill_platform::current().memory_bytes();
     let limit = (machine / 2).min(4 << 30);
-    let flags = format!("--on in --out out --from latest --memory {limit} --paused");
+    let flags = format!("--on in --out out --memory {limit} --paused");
     assert!(machine / limit < 100, "400 GiB fit this machine");
     for number in 0..=machine / limit {
+        let flags = format!("{flags} --from latest");
         broker.deploy(&format!("m{number}"), World::Consumer, &component, &flags).await;
     }
     for number in 0..machine / 2 / limit {
