@@ -305,7 +305,7 @@ impl TopicWriter {
     /// order in the log is fixed, and the returned future resolves when they are durable. Records
     /// that were sent to the owner of another shard are durable when this returns.
     ///
-    /// Records with explicit idempotency keys [take one commit per shard](Self::write_to_owners).
+    /// Records with explicit idempotency keys take one commit per shard.
     ///
     /// # Errors
     /// As [`append`](Self::append); not owner or unknown if another shard does not respond; topic

@@ -6,7 +6,7 @@
 //! of a backlog all use up their attempts together, after the good ones are done. For the same
 //! reason, a record does not join if a later one has already succeeded.
 //!
-//! Once the streak has [`BROKEN_RECORDS_MAX`] records, new records wait, and only those that are
+//! Once the streak has `BROKEN_RECORDS_MAX` records, new records wait, and only those that are
 //! parked get attempts. If one of them succeeds, the fault was temporary, and the lanes continue. If
 //! that many become dead letters instead, the deployment is paused.
 //!
