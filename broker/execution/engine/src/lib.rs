@@ -12,6 +12,7 @@
 mod audit;
 mod backup;
 mod components;
+mod cron_skips;
 mod dead_letters;
 mod deletion;
 mod deployments;

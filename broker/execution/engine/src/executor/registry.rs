@@ -3,6 +3,7 @@
 //! They are stored outside the catalog, in internal topics of their own, and have their own lock,
 //! so that no deploy delays the revocation of a token.
 
+use logmill_catalog::planner::crons::expression::Expression;
 use logmill_catalog::planner::crons::first_occurrence;
 use logmill_model::{
     CommitClass, CronName, MissedRuns, PartitionId, Record, RecordBatch, Timestamp, TokenName,
@@ -12,9 +13,8 @@ use logmill_state::{Append, Commit};
 use logmill_wire::{CronEntry, SkippedRuns};
 
 use crate::Error;
+use crate::cron_skips::report_skipped;
 use crate::executor::{ApplyError, Executor, Request};
-use crate::schedules::Expression;
-use crate::schedules::cron::report_skipped;
 
 /// Returns the runs that a cron entry has missed by `now` besides its next one, if there are any.
 fn missed_after_next(cron: &CronRecord, now: Timestamp) -> Option<SkippedRuns> {

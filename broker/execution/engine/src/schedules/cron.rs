@@ -15,6 +15,7 @@ use logmill_state::schedule_ids::Lock;
 use logmill_wire::SkippedRuns;
 
 use super::{Delivered, Deliverer};
+use crate::cron_skips::report_skipped;
 use crate::limits::{SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS};
 use crate::topics::Topics;
 use crate::topics::produce::Produce;
@@ -122,11 +123,4 @@ impl DueEntry {
         }
         Ok(())
     }
-}
-
-/// Logs and counts that a cron entry has skipped runs.
-pub(crate) fn report_skipped(name: &CronName, SkippedRuns { first_ts, last_ts }: SkippedRuns) {
-    metrics::counter!("logmill_cron_skips_total").increment(1);
-    let (first, last) = (first_ts.to_rfc3339(), last_ts.to_rfc3339());
-    tracing::warn!(%name, first, last, "a cron entry has skipped missed runs");
 }
