@@ -16,7 +16,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use logmill_catalog::Role;
-use logmill_model::{Csn, Header, PartitionId, Record, Timestamp, TopicName, World};
+use logmill_model::{Csn, DeadLetter, Header, PartitionId, Record, Timestamp, TopicName, World};
 use logmill_runtime::spans;
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordWrite, SwapStep};
@@ -96,7 +96,7 @@ pub(super) enum Writer {
     Repair,
     /// Possibly a lane, in an attempt that was not replayed. Its value may be newer than the replay's.
     Unknown,
-    /// A client, another deployment or another shard.
+    /// A client, another deployment or another shard; or the broker, if the record is a dead letter.
     Other,
 }
 
@@ -383,7 +383,13 @@ impl LastValues {
                     let is_repaired = record
                         .control(REPAIRED_BY)
                         .is_some_and(|by| by == job.record.name.as_str());
-                    let writer = if is_repaired { Writer::Repair } else { batch_writer };
+                    let writer = if is_repaired {
+                        Writer::Repair
+                    } else if DeadLetter::from_record(&record).is_some() {
+                        Writer::Other
+                    } else {
+                        batch_writer
+                    };
                     let append_ts = envelope.append_ts;
                     let stored = StoredValue { hash: content_hash(&record), append_ts, writer };
                     self.update(name, key, |state| {
