@@ -86,6 +86,26 @@ async fn a_job_that_exhausts_its_attempts_in_a_retry_loop_is_kept() {
 }
 
 #[tokio::test]
+async fn a_failed_job_waits_until_its_route_only_destination_has_a_binding() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create failed --route-only").await.ok();
+    broker.run("queue create work --on work --ttl 1ms --route-to failed").await.ok();
+    broker.produce("work", &["job"]).await;
+    broker
+        .described("work", |found| {
+            let reason = found.lanes[0].waiting.as_deref().unwrap_or_default();
+            reason.contains("has no binding") || found.counts.dead_lettered > 0
+        })
+        .await;
+
+    broker.run("binding create b --on failed --out kept").await.ok();
+    // A new version tries again at once, instead of within a minute.
+    broker.run("queue create work --ttl 2ms --yes").await.ok();
+    broker.described("work", |found| found.counts.dead_lettered == 1).await;
+    assert_eq!(broker.values("kept").await, ["job"]);
+}
+
+#[tokio::test]
 async fn a_route_only_topic_discards_no_unmatched_record_unasked() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("topic create events --route-only").await.ok();

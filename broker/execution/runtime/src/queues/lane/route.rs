@@ -184,6 +184,13 @@ impl Route {
             Some("is written only by the broker; change the route")
         } else if views.catalog().has_user(topic, Role::Router) {
             Some("has a router, which sees only produced records; replace it with a binding")
+        } else if matches!(self.definition.target, RouteTarget::Topic(_))
+            && views.catalog().is_route_only(topic)
+            && !views.catalog().has_user(topic, Role::Binding)
+        {
+            Some(
+                "is route-only and has no binding, so it would discard the record; bind it to another topic",
+            )
         } else {
             None
         }
