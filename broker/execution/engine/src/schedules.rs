@@ -9,7 +9,7 @@
 //! block others. After a rejection, a topic's groups are halved until the record that causes it is
 //! alone, and can be skipped for a while.
 
-pub(crate) mod cron;
+mod cron;
 pub(crate) mod crons;
 pub(crate) mod delayed;
 mod group;

@@ -42,6 +42,8 @@
 //! | 34 | [`GenerationRecord`] | `_groups` | `generation/GROUP` |
 //! | 35 | [`MemberRecord`] | `_groups` | `member/LENGTH OF ID/ID/GROUP` |
 //! | 36 | [`DiscardsRecord`] | `_discards` | topic u64, partition u32, first offset u64, big-endian |
+//! | 38 | The layout that a stream module has declared for a name | `_state`, as the value of a [`StateRecord`] | see [`StateKey`] |
+//! | 39 | The size of a lane's declared layouts | the same | the same |
 //! | 40 | [`ScheduleRecord`] | `_schedules` | `schedule/`, and the id as 16 bytes |
 //! | 41 | [`SchedulesRecord::Delivered`] | `_schedules` | the same |
 //! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `places/`, in snapshots only |
