@@ -195,6 +195,27 @@ async fn a_redrive_after_the_idempotency_window_needs_consent() {
 }
 
 #[tokio::test]
+async fn a_pause_beyond_the_idempotency_window_lets_no_duplicate_or_redrive_count_twice() {
+    let broker = Broker::start(PROGRAM).await;
+    let flags = "--on in --out out --idempotency header:id --idempotency-window 10m";
+    deploy(&broker, "scripted", flags).await;
+    for (value, id) in [("0 reject", "a"), ("1 done", "a"), ("2 done", "b"), ("3 done", "c")] {
+        handle(&broker, "in", value, &format!("--header id={id}")).await;
+    }
+    deploy(&broker, "scripted", "--config fixed=1").await;
+    broker.run("module pause m").await.ok();
+    broker.run("dlq redrive m").await.ok();
+    produce(&broker, "in", "4 done", "--header id=b").await;
+
+    let broker = half_an_hour_later(broker).await;
+    produce(&broker, "in", "5 done", "--header id=c").await;
+    broker.run("module resume m").await.ok();
+    broker.settled("m").await;
+    assert_eq!(broker.values("out").await, ["1 done", "2 done", "3 done", "5 done"]);
+    broker.assert_needs_no_repair("m").await;
+}
+
+#[tokio::test]
 async fn a_redrive_to_a_module_that_was_created_again_needs_consent() {
     let broker = Broker::start(PROGRAM).await;
     let flags = "--on in --out out --idempotency key";

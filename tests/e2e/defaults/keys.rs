@@ -162,6 +162,22 @@ async fn a_duplicate_is_neither_delayed_nor_routed_again() {
 }
 
 #[tokio::test]
+async fn a_duplicate_with_a_delay_that_outlasts_its_key_is_not_stored() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create t").await.ok();
+    for flags in ["first --idempotency-key 1", "again --idempotency-key 1 --delay 2d"] {
+        broker.run(&format!("produce t {flags}")).await.ok();
+    }
+    broker.run("produce t last --idempotency-key 2 --delay 2d").await.ok();
+
+    let broker = restart_at(broker, clock::now().0 + 3 * DAY_MS).await;
+    let values = until("the delayed records arrive", async || {
+        Some(broker.values("t").await).filter(|values| values.contains(&"last".to_owned()))
+    });
+    assert_eq!(values.await, ["first", "last"]);
+}
+
+#[tokio::test]
 async fn copies_with_the_same_key_are_all_stored() {
     let broker = Broker::start(PROGRAM).await;
     for source in ["orders", "payments"] {

@@ -238,6 +238,11 @@ impl DeploymentId {
     /// The bit that is set in the IDs that [`forwarder`](Self::forwarder) returns.
     const FORWARDER: u64 = 1 << 63;
 
+    /// Iterates over the deployment's partitions of `_claims` and `_keys`, which store its claims.
+    pub fn claim_partitions(self) -> impl Iterator<Item = PartitionId> {
+        PartitionId::claims_of(self).into_iter().chain(PartitionId::keys_of(self))
+    }
+
     /// Returns the pseudo-deployment that owns the cursors with which a shard tracks the records of
     /// `topic` that `shard` forwards to it. No real deployment has such an ID.
     pub fn forwarder(shard: ShardId, topic: TopicId) -> Self {

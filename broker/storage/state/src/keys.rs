@@ -6,6 +6,10 @@
 //! **No key is forgotten early:** at the limit of the [memory budget](crate::budget), new keys are
 //! rejected or wait. Only a repair may [release](StoredKey::release) a claim.
 //!
+//! A consumer looks a key up as of the time at which its record was appended, so that a pause or a
+//! backlog lets no duplicate through. Its claims therefore stay in memory until it has
+//! processed the records of their window, unless new claims need the room.
+//!
 //! A key becomes durable with its *source*. In a topic with a dedupe window, that is the record
 //! itself. Otherwise it is an append to `_claims`, by a consumer's lane or, for the explicit keys of
 //! a topic, by the sequencer.
@@ -26,7 +30,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::budget::{Account, Budgets, Holder};
 use crate::fingerprints::Fingerprint;
-use crate::internal::{KeyPage, RecordPosition, ResourceName, StoredKey};
+use crate::internal::{KeyPage, RecordPosition, ResourceName, StoredKey, TopicRecord};
 use crate::limits::{UNSAVED_BYTES_MAX, UNSAVED_BYTES_MIN};
 use list::KeyList;
 use table::{KeyTable, PREFETCH_BUCKETS};
@@ -49,6 +53,13 @@ impl Keys {
     /// Returns the window with a consumer's claims; `None` if there is no such consumer.
     pub fn claims(&self, deployment: DeploymentId) -> Option<Arc<KeyWindow>> {
         self.windows.read().get(&PartitionId::keys_of(deployment)?).cloned()
+    }
+
+    /// Returns when `topic` has stored a record with the explicit key that has this hash; `None` if the
+    /// key is free at `now`. That record may not be durable yet.
+    pub fn stored_at(&self, topic: &TopicRecord, key: u128, now: Timestamp) -> Option<Timestamp> {
+        let stored = self.fed_by(PartitionId::new(topic.id, 0))?.get(key.into(), now)?;
+        (stored.time.ms_until(now) < topic.explicit_key_ms(false)).then_some(stored.time)
     }
 
     /// Returns the window that gets the keys of a partition of a topic, or of `_claims`; `None` if
@@ -91,13 +102,16 @@ impl Keys {
             }
         };
 
-        let holder = match owner {
-            ResourceName::Topic(name) => Holder::Topic(name),
-            ResourceName::Deployment(name) => Holder::Deployment(name),
+        // A topic compares the key of a record as soon as that arrives.
+        let (holder, processed_until) = match owner {
+            ResourceName::Topic(name) => (Holder::Topic(name), None),
+            ResourceName::Deployment(name) => (Holder::Deployment(name), Some(Timestamp::ZERO)),
         };
         let account = || self.budgets.account(BudgetKind::Keys, holder.clone(), catalog);
         let mut windows = self.windows.write();
-        let window = windows.entry(pages).or_insert_with(|| KeyWindow::new(pages, account()));
+        let window = windows
+            .entry(pages)
+            .or_insert_with(|| KeyWindow::new(pages, account(), processed_until));
         if let Some(window_ms) = window_ms {
             window.set_window(window_ms);
             let mut state = window.state.lock();
@@ -113,7 +127,8 @@ impl Keys {
         self.windows.write().remove(&pages);
     }
 
-    /// Frees the memory of the keys that have expired by `now`, in all windows.
+    /// Frees the memory of the keys that have expired by `now` and that no unprocessed record needs,
+    /// in all windows.
     pub fn expire(&self, now: Timestamp) {
         for window in self.all() {
             window.state.lock().expire(now);
@@ -124,7 +139,9 @@ impl Keys {
     /// `now`.
     pub(crate) fn correct_time(&self, now: Timestamp) {
         for window in self.all() {
-            window.state.lock().table.list.correct_time(now);
+            let mut state = window.state.lock();
+            state.table.list.correct_time(now);
+            state.processed_until = state.processed_until.map(|time| time.min(now));
         }
     }
 
@@ -151,6 +168,9 @@ struct WindowState {
     /// The account in the memory budget for keys, which is charged for the window's keys and their
     /// index.
     account: Account,
+    /// For a consumer, the time as of which its claims are freed. It has processed the records that
+    /// were appended earlier, or has run out of memory since.
+    processed_until: Option<Timestamp>,
     /// How many of the newest keys are not saved to `_keys` yet.
     unsaved_keys: usize,
     /// The size of the batches that were appended to the sources since the last save, in bytes.
@@ -161,9 +181,15 @@ struct WindowState {
 }
 
 impl KeyWindow {
-    fn new(pages: PartitionId, account: Account) -> Arc<Self> {
-        let table = KeyTable::new(KeyList::new(u64::MAX));
-        let state = WindowState { table, account, unsaved_keys: 0, unsaved_bytes: 0, loss: None };
+    fn new(pages: PartitionId, account: Account, processed_until: Option<Timestamp>) -> Arc<Self> {
+        let state = WindowState {
+            table: KeyTable::new(KeyList::new(u64::MAX)),
+            account,
+            processed_until,
+            unsaved_keys: 0,
+            unsaved_bytes: 0,
+            loss: None,
+        };
         Arc::new(Self { pages, state: Mutex::new(state) })
     }
 
@@ -230,12 +256,23 @@ impl KeyWindow {
         self.state.lock().table.prefetch(keys);
     }
 
-    /// Frees the keys that have expired by `now`, and returns how many more the memory budget
-    /// allows.
-    pub fn room(&self, now: Timestamp) -> u64 {
+    /// Notes that this window's consumer has processed all records that were appended before `time`,
+    /// and frees the claims that had expired by then. Returns the time before which no claim is kept.
+    pub(crate) fn note_processed(&self, time: Timestamp) -> Timestamp {
         let mut state = self.state.lock();
-        state.expire(now);
-        if state.table.list.is_full() { 0 } else { state.account.room() / KEY_BYTES }
+        let until = state.free_as_of(time);
+        until.minus_ms(state.table.list.window_ms)
+    }
+
+    /// Returns how many more keys the memory budget allows. If that is less than `wanted`, first
+    /// frees all keys that have expired by `now`: a consumer that is behind would otherwise never
+    /// get room to catch up.
+    pub fn room(&self, wanted: u64, now: Timestamp) -> u64 {
+        let mut state = self.state.lock();
+        if state.room() < wanted {
+            state.free_as_of(now);
+        }
+        state.room()
     }
 
     /// Adds the keys of a commit that is being sequenced.
@@ -282,9 +319,23 @@ impl KeyWindow {
 }
 
 impl WindowState {
+    /// Frees the keys that have expired by `now`, and that no unprocessed record needs.
     fn expire(&mut self, now: Timestamp) {
-        self.table.expire(now);
+        self.table.expire(self.processed_until.map_or(now, |until| until.min(now)));
         self.charge();
+    }
+
+    /// Stops keeping keys for the records that were appended before `time`, and frees them. Returns
+    /// the latest time for which that was done.
+    fn free_as_of(&mut self, time: Timestamp) -> Timestamp {
+        self.processed_until = self.processed_until.map(|until| until.max(time));
+        let until = self.processed_until.unwrap_or(time);
+        self.expire(until);
+        until
+    }
+
+    fn room(&self) -> u64 {
+        if self.table.list.is_full() { 0 } else { self.account.room() / KEY_BYTES }
     }
 
     /// Updates the account to the current memory of the table.

@@ -13,7 +13,10 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use logmill_catalog::{Catalog, DeploymentSet, Role};
-use logmill_model::{DeploymentId, DeploymentName, LaneId, Offset, PartitionId, ShardId};
+use logmill_log::Log;
+use logmill_model::{
+    DeploymentId, DeploymentName, LaneId, Offset, PartitionId, ShardId, Timestamp,
+};
 use parking_lot::Mutex;
 
 use crate::Error;
@@ -74,6 +77,26 @@ impl ReaderPositions {
             Some((name, local.into_iter().chain(remote).min()?))
         });
         in_source.chain(in_table).collect()
+    }
+
+    /// Returns when the oldest record was appended that a module's lanes in this shard have yet to
+    /// process, redriven ones included; `now` if there is none. An unknown time counts as zero.
+    pub(crate) async fn processed_until(
+        &self,
+        log: &dyn Log,
+        module: DeploymentId,
+        now: Timestamp,
+    ) -> Timestamp {
+        let mut oldest = now;
+        for (lane, cursor) in self.views.lanes_of(module) {
+            let first = cursor.first_unsettled();
+            if first >= log.end_offset(lane.source) {
+                continue;
+            }
+            let Ok(batches) = log.read(lane.source, first, 1).await else { return Timestamp::ZERO };
+            oldest = batches.iter().map(|batch| batch.envelope.append_ts).fold(oldest, Ord::min);
+        }
+        oldest
     }
 
     /// Returns the position that `read` finds in a lane's cursor, or offset 0 if damage has made the

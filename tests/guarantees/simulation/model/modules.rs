@@ -40,13 +40,24 @@ impl Model {
         let is_seen =
             claim.as_ref().and_then(|key| deployment.claims.get(key)).is_some_and(|(ms, by)| {
                 let is_concurrent = *ms == self.now_ms && by != lane;
-                ms + CLAIM_MS > self.now_ms && !(has_failed && is_concurrent)
+                ms + CLAIM_MS > entry.entered_ms && !(has_failed && is_concurrent)
             });
         if is_seen {
             self.exercised.mark(spec.on, Feature::Claims);
             return Ok(Outcome::Dropped);
         }
-        let outcome = match entry.content.value.split(' ').nth(1) {
+        // A claim that expired before a redrive or a reset may not have been freed by then.
+        let action = entry.content.value.split(' ').nth(1);
+        if let Some(ms) = claim.as_ref().and_then(|key| deployment.possible_claims.get_mut(key))
+            && *ms + CLAIM_MS > entry.append_ms
+            && decision.verdict == TracedVerdict::Drop
+        {
+            if action == Some("drop") {
+                *ms = self.now_ms;
+            }
+            return Ok(Outcome::Dropped);
+        }
+        let outcome = match action {
             Some("drop") => Outcome::Dropped,
             _ if deployment.is_odd() => Outcome::Done,
             Some("reject") => return Ok(Outcome::Rejected),
@@ -54,6 +65,7 @@ impl Model {
             Some("flaky") if entry.failures == 0 => return Ok(Outcome::Failed),
             _ => Outcome::Done,
         };
+        deployment.possible_claims.extend(claim.clone().map(|key| (key, self.now_ms)));
         deployment.claims.extend(claim.map(|key| (key, (self.now_ms, *lane))));
         if outcome == Outcome::Done {
             let mut count = 0;

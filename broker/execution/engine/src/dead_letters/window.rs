@@ -5,7 +5,7 @@
 //! failure, so it is certain to last for one window from the first failure, and no longer.
 
 use logmill_catalog::Catalog;
-use logmill_model::{DeadLetter, DeploymentName, HttpOutput, PartitionId, Timestamp, TopicName};
+use logmill_model::{DeadLetter, DeploymentName, HttpOutput, Timestamp, TopicName};
 use logmill_state::database::Database;
 
 /// Decides whether the claims that a deployment has made since a failure may have expired.
@@ -27,8 +27,7 @@ impl ClaimExpiry {
         };
         let Some(consumer) = active.consumer() else { return Self::default() };
         // Only its claims show that a module's code makes any.
-        let claims = [PartitionId::claims_of(deployment.id), PartitionId::keys_of(deployment.id)];
-        let has_claimed = claims.into_iter().flatten().any(|id| db.log.end_offset(id).0 > 0);
+        let has_claimed = deployment.id.claim_partitions().any(|id| db.log.end_offset(id).0 > 0);
         if consumer.idempotency.is_none() && !has_claimed {
             return Self::default();
         }

@@ -355,11 +355,9 @@ impl Cursors {
     async fn truncate_claims(&self, lane: LaneId) -> Vec<SegmentsRecord> {
         // A page of keys may follow the last commit of a lane.
         self.db.sequencer.wait_for_proposed().await;
-        let partitions =
-            [PartitionId::claims_of(lane.deployment), PartitionId::keys_of(lane.deployment)];
         let at_end =
             |id| SegmentsRecord::Start(id, Some(StartRecord::at(self.db.log.end_offset(id))));
-        partitions.into_iter().flatten().map(at_end).collect()
+        lane.deployment.claim_partitions().map(at_end).collect()
     }
 
     /// Moves lanes in one commit, together with the `claims` records that forget their deployment's
@@ -478,11 +476,11 @@ impl Cursors {
         let repeating = moves.iter().filter(|planned| planned.repeated() > 0);
         let lanes = Vec::from_iter(repeating.map(|planned| planned.lane));
         let Some(deployment) = lanes.first().map(|lane| lane.deployment) else { return Ok(()) };
-        let has_records = |partition: Option<PartitionId>| {
-            partition.is_some_and(|partition| !self.db.log.ends(partition).is_empty())
-        };
+        let has_records = |partition: PartitionId| !self.db.log.ends(partition).is_empty();
 
-        if request.forget_state.is_none() && has_records(PartitionId::state_of(deployment)) {
+        if request.forget_state.is_none()
+            && PartitionId::state_of(deployment).is_some_and(has_records)
+        {
             let store = self.reconciler.deployment_store(name, deployment).await?;
             if lanes.iter().any(|lane| store.lane(lane.source).bytes() > 0) {
                 return Err(rejected(
@@ -492,10 +490,9 @@ impl Cursors {
             }
         }
 
-        let claims = [PartitionId::claims_of(deployment), PartitionId::keys_of(deployment)];
         if request.forgets_state()
             && request.forget_claims.is_none()
-            && claims.into_iter().any(has_records)
+            && deployment.claim_partitions().any(has_records)
         {
             return Err(rejected(
                 name,

@@ -21,8 +21,8 @@ use crate::{Error, StateError};
 
 impl Schedules {
     /// Durably schedules a record, which is produced to its topic when it is due, as if by a
-    /// client. A request with the same idempotency key is reported as a duplicate until ten minutes
-    /// after the delivery. A later one is scheduled, and its key is compared when it is due.
+    /// client. A request is reported as a duplicate if its idempotency key is that of a record which
+    /// is pending, or which the topic remembers. The key is compared again when the record is due.
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`]; [`StateError::Invalid`] if
@@ -91,6 +91,16 @@ impl Schedules {
             if let Some(deliver_ts) = before {
                 return Ok(ScheduleDescription { id, topic, deliver_ts, duplicate: true });
             }
+        }
+
+        // The topic may have forgotten the key by the time that the record is due.
+        let keys =
+            fingerprints::from_batch(records, db.views.catalog().key_scope(&definition)).keys;
+        if let Some(&(_, key)) = keys.first()
+            && let Some(deliver_ts) = db.keys.stored_at(&definition, key, now)
+        {
+            db.sequencer.wait_for_proposed().await;
+            return Ok(ScheduleDescription { id, topic, deliver_ts, duplicate: true });
         }
 
         db.delivery_meter.check_room(schedule.topic)?;

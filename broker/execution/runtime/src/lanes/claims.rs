@@ -70,6 +70,22 @@ pub struct Claimant {
     pub(crate) record: RecordPosition,
 }
 
+/// When a record claims a key.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ClaimTime {
+    /// When the record was appended to its source, at the latest `now`. A claim that had not expired
+    /// by then makes the record a duplicate, however long it has waited.
+    pub arrival: Timestamp,
+    pub now: Timestamp,
+}
+
+impl From<Timestamp> for ClaimTime {
+    /// Returns the time of a record that has just arrived.
+    fn from(now: Timestamp) -> Self {
+        Self { arrival: now, now }
+    }
+}
+
 /// The result of claiming a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClaimLookup {
@@ -105,7 +121,7 @@ impl Claims {
     }
 
     /// Claims a key for a record, if the key is free.
-    fn try_claim(&self, key: Fingerprint, by: Claimant, now: Timestamp) -> ClaimLookup {
+    fn try_claim(&self, key: Fingerprint, by: Claimant, time: ClaimTime) -> ClaimLookup {
         let Some(window) = &self.window else { return ClaimLookup::Full };
         let mut in_flight = self.in_flight.lock();
         match in_flight.claimant(key) {
@@ -116,7 +132,7 @@ impl Claims {
             Some(_) => return ClaimLookup::Held,
             None => {}
         }
-        if let Some(claim) = window.get(key, now) {
+        if let Some(claim) = window.get(key, time.arrival) {
             return ClaimLookup::Seen(claim.record);
         }
 
@@ -126,8 +142,8 @@ impl Claims {
             Some(_) => {}
             None => {
                 if in_flight.admitted == 0 {
-                    let taken = in_flight.held.len() + in_flight.reserved.len();
-                    let room = window.room(now).saturating_sub(taken as u64);
+                    let taken = (in_flight.held.len() + in_flight.reserved.len()) as u64;
+                    let room = window.room(taken + 1, time.now).saturating_sub(taken);
                     in_flight.admitted = room.min(ADMITTED_MAX);
                 }
                 if in_flight.admitted == 0 {
@@ -232,10 +248,10 @@ impl HeldKeys {
         &mut self,
         key: &[u8],
         record: RecordPosition,
-        now: Timestamp,
+        time: ClaimTime,
     ) -> (Fingerprint, ClaimLookup) {
         let fingerprint = Fingerprint::from_key(key);
-        let lookup = self.try_claim_fingerprint(fingerprint, record, now);
+        let lookup = self.try_claim_fingerprint(fingerprint, record, time);
         if lookup == ClaimLookup::First {
             self.invocation_bytes += key.len();
         }
@@ -248,9 +264,9 @@ impl HeldKeys {
         &mut self,
         fingerprint: Fingerprint,
         record: RecordPosition,
-        now: Timestamp,
+        time: ClaimTime,
     ) -> ClaimLookup {
-        let lookup = self.claims.try_claim(fingerprint, Claimant { lane: self.lane, record }, now);
+        let lookup = self.claims.try_claim(fingerprint, Claimant { lane: self.lane, record }, time);
         if lookup == ClaimLookup::First {
             self.invocation_bytes += HELD_OVERHEAD_BYTES;
             self.keys.push(StoredKey { fingerprint, record, time: StoredKey::TIME_OF_ENTRY });

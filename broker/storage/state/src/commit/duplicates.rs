@@ -66,7 +66,7 @@ impl CommitValidator {
 
             let mut classified = Classified::default();
             if let Some(Comparison { keys, window, .. }) = self.comparison(append) {
-                let room = window.room(time);
+                let room = window.room(keys.len() as u64, time);
                 // Skip the full classification if the batch fits and begins with a new key: it is
                 // then stored, whatever its other keys are.
                 let is_taken = |(_, key): &(u32, u128)| window.get((*key).into(), time).is_some();

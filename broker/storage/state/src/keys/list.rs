@@ -23,7 +23,7 @@ const OFFSET_BITS: u32 = 28;
 /// entry gets the address [`Address::NONE`].
 const CHUNK_KEYS_MAX: usize = u16::MAX as usize;
 /// A chunk spans at most the window divided by this number, so that few expired keys stay in
-/// memory.
+/// memory. If the list covers a longer time, that counts instead, so that it has few chunks.
 const WINDOW_PART: u64 = 32;
 /// The number of chunks at which a list counts as full, which is about 3 billion keys. It stays
 /// well below the 65,536 chunks that addresses can tell apart.
@@ -153,7 +153,8 @@ impl KeyList {
 
     /// Whether the newest chunk can take a key with this time, even if the key has a new source.
     fn has_open_chunk(&self, time: Timestamp) -> bool {
-        let span_ms = (self.window_ms / WINDOW_PART).clamp(1, 1 << TIME_BITS);
+        let covered_ms = self.chunks.front().map_or(0, |first| first.first_time.ms_until(time));
+        let span_ms = (self.window_ms.max(covered_ms) / WINDOW_PART).clamp(1, 1 << TIME_BITS);
         self.chunks.back().is_some_and(|chunk| {
             (1..1 << SOURCE_BITS).contains(&self.open.len())
                 && chunk.entries.len() < CHUNK_KEYS_MAX

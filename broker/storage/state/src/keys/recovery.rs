@@ -56,6 +56,8 @@ impl Keys {
         for (name, _) in catalog.deployments() {
             if let Some(window) = self.open(catalog, ResourceName::Deployment(name.clone())) {
                 let sources = vec![PartitionId::new(TopicId::CLAIMS, window.pages.index)];
+                // Retention has removed the claims that no unprocessed record needs.
+                let now = Timestamp::ZERO;
                 recoveries.push(
                     Recovery { log, window, sources, scope: IdempotencyScope::Topic, now }.run(),
                 );
@@ -74,6 +76,7 @@ struct Recovery<'a> {
     /// For a topic, whether idempotency keys must be unique in the whole topic or only per record
     /// key, which determines how they are hashed.
     scope: IdempotencyScope,
+    /// The keys that have expired by this time are left out.
     now: Timestamp,
 }
 

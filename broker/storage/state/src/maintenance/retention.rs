@@ -168,10 +168,11 @@ impl Retention {
         let catalog = db.views.catalog();
         let now = db.clock.confirmed_now();
         let is_changed = std::mem::replace(&mut self.revision, catalog.end()) != catalog.end();
-        let all_rules;
+        let mut all_rules;
         let rules = if is_changed || self.is_age_due(now) {
             db.waiting_topics.forget_changed(&catalog);
             all_rules = self.rules(db, &catalog, now);
+            all_rules.extend(self.claims_rules(db, &catalog, now).await);
             &all_rules
         } else {
             &self.by_size
@@ -240,16 +241,6 @@ impl Retention {
             .map(|(_, topic)| self.topic_rule(topic, now))
             .collect();
         for (name, deployment) in catalog.deployments_in(DeploymentSet::Modules) {
-            let Some(version) = catalog.active_version(name) else { continue };
-            if let Some(consumer) = version.settings.consumer() {
-                let id = deployment.id;
-                for pages in
-                    [PartitionId::claims_of(id), PartitionId::keys_of(id)].into_iter().flatten()
-                {
-                    let cutoff = self.cutoff(pages, Some(consumer.idempotency_window_ms), now);
-                    rules.push(RetentionRule::by_age(pages, cutoff));
-                }
-            }
             rules.extend(self.timers_rule(db, catalog, name, now));
             rules.extend(self.requests_rule(db, deployment, now));
         }
@@ -284,6 +275,31 @@ impl Retention {
         self.by_size = by_size.map(|rule| RetentionRule { cutoff: None, ..rule.clone() }).collect();
         rules
             .retain(|rule| rule.cutoff.is_some() || rule.bytes.is_some() || rule.sources.is_some());
+        rules
+    }
+
+    /// Frees the claims that have expired for all unprocessed records of their consumer, if a check
+    /// is due. Returns the rules that remove the same claims from the log.
+    async fn claims_rules(
+        &mut self,
+        db: &Database,
+        catalog: &Catalog,
+        now: Timestamp,
+    ) -> Vec<RetentionRule> {
+        let mut rules = Vec::new();
+        for (name, deployment) in catalog.deployments_in(DeploymentSet::Modules) {
+            let id = deployment.id;
+            let consumer = catalog.settings(name).and_then(|settings| settings.consumer());
+            let Some((consumer, window)) = consumer.zip(db.keys.claims(id)) else { continue };
+            if let Some(by_age) =
+                self.cutoff(window.pages, Some(consumer.idempotency_window_ms), now)
+                && id.claim_partitions().any(|pages| !db.log.ends(pages).is_empty())
+            {
+                let processed = db.readers.processed_until(&*db.log, id, now).await;
+                let cutoff = Some(by_age.min(window.note_processed(processed)));
+                rules.extend(id.claim_partitions().map(|id| RetentionRule::by_age(id, cutoff)));
+            }
+        }
         rules
     }
 

@@ -81,6 +81,12 @@ impl LaneCursor {
         first_in_source(&self.parked_records, &self.leases).unwrap_or(self.record.next)
     }
 
+    /// Returns the source offset of a module's first record without an outcome, wherever that is read
+    /// from.
+    pub(crate) fn first_unsettled(&self) -> Offset {
+        self.parked_records.range(..).next().map_or(self.record.next, |(offset, _)| offset)
+    }
+
     /// Returns the positions of the dead letters that were redriven to this lane, and have no
     /// outcome yet.
     pub fn dead_letters(&self) -> impl Iterator<Item = RecordPosition> + '_ {

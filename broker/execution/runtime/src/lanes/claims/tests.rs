@@ -60,7 +60,7 @@ fn at(index: u32, offset: u64) -> RecordPosition {
 }
 
 fn try_claim(keys: &mut HeldKeys, key: &str, offset: u64, now: Timestamp) -> ClaimLookup {
-    keys.try_claim(key.as_bytes(), at(keys.lane.index, offset), now).1
+    keys.try_claim(key.as_bytes(), at(keys.lane.index, offset), now.into()).1
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn a_lane_stops_waiting_for_a_key_when_its_holder_commits_or_fails() {
     };
     for is_committed in [false, true] {
         let mut a = bench.lane(0);
-        let (key, lookup) = a.try_claim(b"k", at(0, 1), NOW);
+        let (key, lookup) = a.try_claim(b"k", at(0, 1), NOW.into());
         assert_eq!(lookup, ClaimLookup::First);
         let waiting = waits(key);
         for _ in 0..10 {

@@ -15,7 +15,7 @@ use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_wasm::{Claim, StateLimitExceeded};
 
 use super::CallClaims;
-use crate::lanes::claims::{ClaimLookup, Claims, HeldKeys};
+use crate::lanes::claims::{ClaimLookup, ClaimTime, Claims, HeldKeys};
 use crate::limits::{CLAIMS_CALL_BYTES_MAX, CLAIMS_RECORDED_MAX};
 
 /// The error for an invocation that claims more bytes of keys than it may.
@@ -52,7 +52,7 @@ pub(crate) struct ClaimBuffer {
     held: HeldKeys,
     /// The position of the current record.
     record: RecordPosition,
-    now: Timestamp,
+    time: ClaimTime,
     /// Whether the current record may claim again the keys that were committed for this same record
     /// when it became a dead letter after an HTTP call that may have had an effect. See
     /// [`CallClaims::pass_own_claims`].
@@ -74,7 +74,7 @@ impl ClaimBuffer {
             lane,
             held,
             record,
-            now: Timestamp::ZERO,
+            time: ClaimTime::default(),
             passes_own_claims: false,
             wait: None,
             results: Vec::new(),
@@ -111,7 +111,7 @@ impl ClaimBuffer {
     /// run's commit. Returns their size in bytes.
     pub(super) fn commit_reserved(&mut self, reserved: &[Fingerprint]) -> usize {
         for key in reserved {
-            self.held.try_claim_fingerprint(*key, self.record, self.now);
+            self.held.try_claim_fingerprint(*key, self.record, self.time);
         }
         self.held.keep()
     }
@@ -125,7 +125,7 @@ impl ClaimBuffer {
     }
 
     fn try_claim(&mut self, key: &[u8]) -> (Fingerprint, ClaimLookup) {
-        let (fingerprint, lookup) = self.held.try_claim(key, self.record, self.now);
+        let (fingerprint, lookup) = self.held.try_claim(key, self.record, self.time);
         match lookup {
             ClaimLookup::Seen(owner) if self.passes_own_claims && owner == self.record => {
                 return (fingerprint, ClaimLookup::Own);
@@ -156,9 +156,13 @@ impl CallClaims for ClaimBuffer {
         let now = now.max(self.db.views.time());
         self.release();
         self.record = record;
-        self.now = now;
+        self.time = now.into();
         self.wait = None;
         self.passes_own_claims = false;
+    }
+
+    fn set_arrival(&mut self, append_ts: Timestamp) {
+        self.time.arrival = append_ts.min(self.time.now);
     }
 
     fn pass_own_claims(&mut self) {

@@ -225,7 +225,7 @@ async fn a_lane_that_waits_for_a_worker_holds_no_key_longer_than_its_commit_take
     let mut other = HeldKeys::none(claims, DEAD);
     soon(async {
         loop {
-            match other.try_claim(b"key", OTHER, bench.db.clock.now()).1 {
+            match other.try_claim(b"key", OTHER, bench.db.clock.now().into()).1 {
                 ClaimLookup::Held => tokio::task::yield_now().await,
                 ClaimLookup::Seen(_) => break,
                 lookup => panic!("{lookup:?}"),
@@ -277,7 +277,8 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
     let claims = bench.deployment_store.claims(&bench.db);
     let mut other = HeldKeys::none(claims, DEAD);
     for key in RUN_RECORDS..3 * RUN_RECORDS {
-        let (_, lookup) = other.try_claim(key.to_string().as_bytes(), OTHER, bench.db.clock.now());
+        let (_, lookup) =
+            other.try_claim(key.to_string().as_bytes(), OTHER, bench.db.clock.now().into());
         assert!(matches!(lookup, ClaimLookup::Seen(_)), "{key}: {lookup:?}");
     }
     bench.close().await;

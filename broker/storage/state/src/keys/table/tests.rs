@@ -69,6 +69,13 @@ fn keys_are_found_across_full_chunks_and_full_tables_of_sources() {
     }
 }
 
+#[test]
+fn keys_that_are_kept_long_beyond_their_window_do_not_use_up_the_chunks() {
+    let mut table = table(1);
+    table.insert((0..70_000_u32).map(|time| key(time.into(), time.into())));
+    assert!(!table.list.is_full());
+}
+
 /// Each key has a chunk of its own.
 #[test]
 fn reused_addresses_do_not_confuse_the_chains() {

@@ -355,6 +355,49 @@ fn claims_older_than_their_window_are_removed_permanently() {
 }
 
 #[test]
+fn a_claim_outlasts_its_window_and_a_restart_while_a_record_from_that_window_is_unprocessed() {
+    use crate::internal::{CursorRecord, CursorsRecord, KeyPage, RecordPosition, StoredKey};
+
+    run(async {
+        let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+        let bench = Bench::open(&storage, &mock_clock);
+        bench.set(TopicPolicy::default()).await;
+        bench.append(PartitionId::CATALOG, &consumer(10_000)).await;
+        let lane = LaneId { deployment: DeploymentId(3), source: PARTITION };
+        let cursor = |next| {
+            let record =
+                CursorRecord { revision: next + 1, ..LaneCursor::new(1, Offset(next)).record };
+            [CursorsRecord::Cursor(lane, Some(record)).encode()]
+        };
+        bench.append(PartitionId::CURSORS, &cursor(0)).await;
+
+        let claims = PartitionId::claims_of(lane.deployment).unwrap();
+        let record = RecordPosition { partition: PARTITION, offset: Offset(0) };
+        let key = StoredKey { fingerprint: 17.into(), record, time: MockClock::BEGIN };
+        bench.append(claims, &KeyPage::encode([key].into_iter())).await;
+        mock_clock.advance(9_000);
+        let arrival = bench.db.clock.now();
+        bench.produce(1).await;
+        let is_taken = async |bench: &Bench| {
+            bench.pass().await;
+            bench.db.keys.expire(bench.db.clock.now());
+            let window = bench.db.keys.claims(lane.deployment).unwrap();
+            (window.get(key.fingerprint, arrival).is_some(), !bench.db.log.ends(claims).is_empty())
+        };
+
+        mock_clock.advance(20_000);
+        bench.produce(1).await;
+        assert_eq!(is_taken(&bench).await, (true, true));
+        bench.close().await;
+        let bench = Bench::open(&storage, &mock_clock);
+        assert_eq!(is_taken(&bench).await, (true, true));
+        bench.append(PartitionId::CURSORS, &cursor(1)).await;
+        assert_eq!(is_taken(&bench).await, (false, false));
+        bench.close().await;
+    });
+}
+
+#[test]
 fn decisions_are_kept_as_long_as_the_records_of_an_earlier_versions_source() {
     run(async {
         let mock_clock = MockClock::new();
