@@ -6,14 +6,16 @@
 //! ```
 //!
 //! Deploying again under the same name creates a new version, which continues where the previous
-//! one stopped. Fields that are `None` come from that version, else from the defaults.
+//! one stopped. The request is `complete`, so fields that are `None` get their defaults, and `from`
+//! applies only to the first version.
 #![expect(clippy::print_stdout, reason = "an example prints what it did")]
 
 use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 use logmill_client::{
-    Client, ConnectOptions, DeployRequest, DeploymentPatch, OutputGrant, TopicName, World,
+    Client, ConnectOptions, DeployRequest, DeploymentPatch, OutputGrant, StartPosition, TopicName,
+    World,
 };
 
 #[tokio::main]
@@ -37,9 +39,11 @@ async fn main() -> anyhow::Result<()> {
             patch: DeploymentPatch {
                 on: Some(vec![source.parse()?]),
                 out: Some(vec![OutputGrant { alias: None, topic }]),
+                from: Some(StartPosition::Latest),
                 max_attempts: Some(3),
                 ..DeploymentPatch::default()
             },
+            complete: true,
             ..DeployRequest::new(name.parse()?, module.digest)
         })
         .await?;
