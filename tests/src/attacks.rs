@@ -105,7 +105,8 @@ impl Attack {
                 }
                 if self == Self::Traces {
                     let component = guest("hostile").await;
-                    broker.deploy("traced", World::Consumer, &component, "--on attacked").await;
+                    let flags = "--on attacked --from latest";
+                    broker.deploy("traced", World::Consumer, &component, flags).await;
                     broker.settled("traced").await;
                 }
             }
