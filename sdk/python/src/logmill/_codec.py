@@ -120,14 +120,19 @@ def codec_for(kind: type[T] | Codec[T]) -> Codec[T]:
 
 
 def decode(codec: Codec[T], data: bytes, name: str, place: str = "entry") -> T:
-    """Decodes a stored value. Raises a `DecodeError` that names its origin: the `place`, such as
-    `entry` or `table`, and its `name`.
-    """
+    """Decodes a stored value, or raises the error of `invalid_value`."""
     try:
         return codec.decode(data)
     except ValueError as error:
-        advice = f"; {WAYS_OUT}" if place == "entry" else ""
-        raise DecodeError(f"invalid value in {place} {name}: {error}{advice}") from None
+        raise invalid_value(error, name, place) from None
+
+
+def invalid_value(cause: ValueError, name: str, place: str = "entry") -> DecodeError:
+    """Returns the error for a stored value that cannot be decoded. It names the value's origin: the
+    `place`, such as `entry` or `table`, and its `name`.
+    """
+    advice = f"; {WAYS_OUT}" if place == "entry" else ""
+    return DecodeError(f"invalid value in {place} {name}: {cause}{advice}")
 
 
 def join_fields(first: bytes, rest: bytes) -> bytes:

@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Any, Generic, TypeVar, overload
 
 from . import _host, _layout, keyed
-from ._codec import Codec, codec_for, copy_default, decode
+from ._codec import Codec, codec_for, copy_default, decode, invalid_value
 from ._convert import U64_MAX, duration_ms, wrong_type
 from ._owner import Owner, clock_ms, key_format
 from .keyed import Due, Entry, TimeDomain, Timer
@@ -43,7 +43,13 @@ class _State(Owner, Generic[T]):
         if self._declared_in is not _host.batch:
             self._declare()
         data = _host.current.keyed_get(name)
-        return copy_default(default) if data is None else decode(self._codec, data, name)
+        if data is None:
+            return copy_default(default)
+        # This is `decode`, without the cost of its call.
+        try:
+            return self._codec.decode(data)
+        except ValueError as error:
+            raise invalid_value(error, name) from None
 
     def _store(self, name: str, value: T, due: Due | None) -> T:
         """Writes an entry, with `due` or else a renewed time to live. Returns `value`."""
