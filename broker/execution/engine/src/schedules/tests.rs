@@ -234,8 +234,8 @@ async fn an_idempotency_key_delays_one_record_even_after_its_delivery() {
     let engine = machine.start().await;
     assert!(engine.schedules().create(keyed("t", 0)).await.unwrap().duplicate);
     machine.mock_clock.advance(10 * MINUTE);
-    // The request is accepted now, and its record is dropped when it is due.
-    assert!(!engine.schedules().create(keyed("t", 0)).await.unwrap().duplicate);
+    // Only the topic still remembers the key.
+    assert!(engine.schedules().create(keyed("t", 0)).await.unwrap().duplicate);
     delay(&engine, "t", "next", 1).await;
     machine.mock_clock.advance(1);
     assert_eq!(wait_for(&engine, "t", 2).await, ["v", "next"]);
