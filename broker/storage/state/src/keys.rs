@@ -102,7 +102,7 @@ impl Keys {
             }
         };
 
-        // A topic compares the key of a record as soon as that arrives.
+        // Only a consumer can fall behind its records, so only its keys wait for its progress.
         let (holder, processed_until) = match owner {
             ResourceName::Topic(name) => (Holder::Topic(name), None),
             ResourceName::Deployment(name) => (Holder::Deployment(name), Some(Timestamp::ZERO)),

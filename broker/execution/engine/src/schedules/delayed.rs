@@ -93,7 +93,7 @@ impl Schedules {
             }
         }
 
-        // The topic may have forgotten the key by the time that the record is due.
+        // Compare the key with those of the topic now, since they may expire during the delay.
         let keys =
             fingerprints::from_batch(records, db.views.catalog().key_scope(&definition)).keys;
         if let Some(&(_, key)) = keys.first()

@@ -70,7 +70,8 @@ pub struct Claimant {
     pub(crate) record: RecordPosition,
 }
 
-/// When a record claims a key.
+/// The two times of a claim: `arrival` decides whether the key is taken, and `now` which keys may be
+/// freed to make room for it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ClaimTime {
     /// When the record was appended to its source, at the latest `now`. A claim that had not expired

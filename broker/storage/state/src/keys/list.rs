@@ -23,7 +23,8 @@ const OFFSET_BITS: u32 = 28;
 /// entry gets the address [`Address::NONE`].
 const CHUNK_KEYS_MAX: usize = u16::MAX as usize;
 /// A chunk spans at most the window divided by this number, so that few expired keys stay in
-/// memory. If the list covers a longer time, that counts instead, so that it has few chunks.
+/// memory. A list that keeps keys beyond their window divides the age of its oldest key instead, so
+/// that it does not run out of chunks.
 const WINDOW_PART: u64 = 32;
 /// The number of chunks at which a list counts as full, which is about 3 billion keys. It stays
 /// well below the 65,536 chunks that addresses can tell apart.

@@ -56,7 +56,8 @@ impl Keys {
         for (name, _) in catalog.deployments() {
             if let Some(window) = self.open(catalog, ResourceName::Deployment(name.clone())) {
                 let sources = vec![PartitionId::new(TopicId::CLAIMS, window.pages.index)];
-                // Retention has removed the claims that no unprocessed record needs.
+                // Load even expired claims, since unprocessed records may need them. Retention has
+                // removed the others from the log.
                 let now = Timestamp::ZERO;
                 recoveries.push(
                     Recovery { log, window, sources, scope: IdempotencyScope::Topic, now }.run(),
