@@ -41,11 +41,10 @@ async fn produce(broker: &Broker, numbers: std::ops::Range<u32>) {
     producer.flush().await.unwrap();
 }
 
-/// Reads records until there are none for a moment.
-async fn read(member: &mut Subscriber, into: &mut Vec<u32>) {
-    while let Ok(next) = tokio::time::timeout(Duration::from_millis(300), member.next()).await {
-        into.push(text(&next.unwrap().unwrap().record).parse().unwrap());
-    }
+/// Reads the number of a member's next record.
+async fn read(member: &mut Subscriber) -> u32 {
+    let next = within("a member gets a record", member.next()).await;
+    text(&next.unwrap().unwrap().record).parse().unwrap()
 }
 
 #[tokio::test]
@@ -57,20 +56,29 @@ async fn members_share_the_partitions_and_resume_from_committed_offsets() {
     let second = broker.client().await;
     let mut a = join(&first).await;
     let mut seen = Vec::new();
-    read(&mut a, &mut seen).await;
-    assert_eq!(seen.len(), 100);
+    for _ in 0..100 {
+        seen.push(read(&mut a).await);
+    }
     let mut b = join(&second).await;
     wait_until_stable(&broker, 2).await;
     produce(&broker, 100..200).await;
-    let before = seen.len();
-    read(&mut a, &mut seen).await;
-    let read_by_a = seen.len() - before;
-    read(&mut b, &mut seen).await;
+    let mut read_by_a = 0;
+    for _ in 100..200 {
+        tokio::select! {
+            number = read(&mut a) => {
+                seen.push(number);
+                read_by_a += 1;
+            }
+            number = read(&mut b) => seen.push(number),
+        }
+    }
     assert!((1..100).contains(&read_by_a), "{read_by_a}");
     a.close().await;
     wait_until_stable(&broker, 1).await;
     produce(&broker, 200..300).await;
-    read(&mut b, &mut seen).await;
+    for _ in 200..300 {
+        seen.push(read(&mut b).await);
+    }
     b.close().await;
     seen.sort_unstable();
     assert_eq!(seen, (0..300).collect::<Vec<_>>(), "each record is read exactly once");
