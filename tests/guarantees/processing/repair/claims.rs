@@ -96,10 +96,7 @@ async fn a_failed_payment_that_is_sent_again_after_the_window_counts_once() {
     assert!(plain.stdout.contains("--accept probable-duplicates"), "{plain}");
     assert_eq!(broker.describe("r").await.open_dead_letters, 1);
     broker.run("dlq redrive r --accept probable-duplicates").await.ok();
-    // It is still recognized as a duplicate if retention has not freed the expired claim yet.
-    let found =
-        broker.described("r", |found| found.counts.done + found.counts.duplicates == 2).await;
-    assert_eq!(found.open_dead_letters, 0);
+    broker.described("r", |found| found.counts.done == 2).await;
 }
 
 #[tokio::test]

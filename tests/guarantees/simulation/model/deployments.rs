@@ -36,8 +36,6 @@ pub(crate) struct Deployment {
     pub(crate) letters: Vec<(Position, Letter)>,
     /// When each key was claimed, and in which lane.
     pub(crate) claims: BTreeMap<String, (u64, LaneId)>,
-    /// When each key may last have been claimed. A dropped record may also have been a duplicate.
-    pub(crate) possible_claims: BTreeMap<String, u64>,
     /// All leases that workers have received.
     pub(crate) tickets: Vec<Ticket>,
     pub(crate) has_session: bool,
@@ -78,7 +76,6 @@ impl Deployment {
             lanes: BTreeMap::new(),
             letters: Vec::new(),
             claims: BTreeMap::new(),
-            possible_claims: BTreeMap::new(),
             tickets: Vec::new(),
             has_session: false,
             used_ms: 0,

@@ -46,18 +46,7 @@ impl Model {
             self.exercised.mark(spec.on, Feature::Claims);
             return Ok(Outcome::Dropped);
         }
-        // A claim that expired before a redrive or a reset may not have been freed by then.
-        let action = entry.content.value.split(' ').nth(1);
-        if let Some(ms) = claim.as_ref().and_then(|key| deployment.possible_claims.get_mut(key))
-            && *ms + CLAIM_MS > entry.append_ms
-            && decision.verdict == TracedVerdict::Drop
-        {
-            if action == Some("drop") {
-                *ms = self.now_ms;
-            }
-            return Ok(Outcome::Dropped);
-        }
-        let outcome = match action {
+        let outcome = match entry.content.value.split(' ').nth(1) {
             Some("drop") => Outcome::Dropped,
             _ if deployment.is_odd() => Outcome::Done,
             Some("reject") => return Ok(Outcome::Rejected),
@@ -65,7 +54,6 @@ impl Model {
             Some("flaky") if entry.failures == 0 => return Ok(Outcome::Failed),
             _ => Outcome::Done,
         };
-        deployment.possible_claims.extend(claim.clone().map(|key| (key, self.now_ms)));
         deployment.claims.extend(claim.map(|key| (key, (self.now_ms, *lane))));
         if outcome == Outcome::Done {
             let mut count = 0;

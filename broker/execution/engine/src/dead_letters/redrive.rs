@@ -327,7 +327,7 @@ impl DeadLetters {
         let Some(mut delivery) = self.load_delivery(dlq, lane) else {
             return vec![RedriveOutcome::Accepted; candidates.len()];
         };
-        let outcomes = delivery.redrive(candidates, |_| true).into_iter();
+        let outcomes = delivery.redrive(candidates, |_| true, self.db.entry_time()).into_iter();
         outcomes
             .map(|outcome| match outcome {
                 RedriveOutcome::NoRoom(_) => RedriveOutcome::Accepted,

@@ -422,9 +422,6 @@ impl Consumer {
         let stream = self.stream.as_ref().zip(call.stream.as_ref());
         store.begin(position, call.now, call.record.key(), stream)?;
         store.calls.begin(&self.call_rules, position, call.now, call.history.as_deref());
-        if let Some(append_ts) = call.append_ts {
-            store.claims.set_arrival(append_ts);
-        }
         // A dead letter keeps its claims while one of its HTTP calls is pinned, even if a reset has
         // deleted its history.
         if let Some(letter) = &call.dead_letter

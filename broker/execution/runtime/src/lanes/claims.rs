@@ -74,8 +74,9 @@ pub struct Claimant {
 /// freed to make room for it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ClaimTime {
-    /// When the record was appended to its source, at the latest `now`. A claim that had not expired
-    /// by then makes the record a duplicate, however long it has waited.
+    /// When the record was appended, or else given to its lane again by a redrive or a reset; at the
+    /// latest `now`. A claim that had not expired by then makes the record a duplicate, however long
+    /// it has waited.
     pub arrival: Timestamp,
     pub now: Timestamp,
 }

@@ -92,7 +92,7 @@ pub async fn redrive(
     let (outcomes, status_change) = {
         let dead_letters = db.views.dead_letters();
         let is_open = |position| dead_letters.status(position) == DeadLetterStatus::Open;
-        let outcomes = delivery.redrive(candidates, is_open);
+        let outcomes = delivery.redrive(candidates, is_open, db.entry_time());
         let statuses =
             candidates.iter().zip(&outcomes).filter_map(|(candidate, outcome)| match outcome {
                 RedriveOutcome::Accepted => Some((candidate.position, DeadLetterStatus::Redriven)),

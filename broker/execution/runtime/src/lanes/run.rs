@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use logmill_model::{
     BatchPacker, DeadLetter, DiskLevel, FailureReason, LogLevel, Offset, PartitionId, RecordView,
-    VerdictRef,
+    Timestamp, VerdictRef,
 };
 use logmill_state::database::Database;
 use logmill_state::delivery::{Delivery, ExpiryPolicy, InputOffset, RecordInfo, Settlement};
@@ -248,6 +248,7 @@ impl Run {
             .map(Box::new);
             attempt.started = self.result.times.first_invocation.is_none().then(Instant::now);
 
+            self.store.claims.set_arrival(self.arrival(call));
             match self.context.prepare(&mut self.store, call, failure) {
                 Ok(None) => {
                     let hook = self.context.before_call.as_ref();
@@ -262,6 +263,14 @@ impl Run {
                 Err(blocker) => self.end_before(blocker),
             }
         }
+    }
+
+    /// Returns when the lane was last given an invocation's record: by its append, a reset or a redrive.
+    fn arrival(&self, call: &Call) -> Timestamp {
+        let delivery = &self.deliveries[call.at.input];
+        let parked = call.dead_letter.as_ref().and_then(|_| delivery.parked_record(call.at.offset));
+        let again = delivery.cursor().reset_ts.max(parked.and_then(|parked| parked.redriven_ts));
+        call.append_ts.max(again).unwrap_or(call.now)
     }
 
     /// Returns the failure of an attempt that fails without invoking the module: its outputs were

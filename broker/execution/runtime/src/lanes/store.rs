@@ -54,10 +54,6 @@ pub trait CallClaims: Send + 'static {
     /// kept.
     fn begin(&mut self, record: RecordPosition, now: Timestamp);
 
-    /// Sets when the current record was appended to its source. A replay needs no such time, since
-    /// it knows which records the lane has found to be duplicates.
-    fn set_arrival(&mut self, _append_ts: Timestamp) {}
-
     /// Lets the current record claim again the keys that were committed for it when it became a
     /// dead letter with a pinned HTTP call.
     fn pass_own_claims(&mut self) {}

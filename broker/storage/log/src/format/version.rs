@@ -12,7 +12,7 @@ use serde::Deserialize;
 /// It is in the header of every log file, and in the field `format` of `cluster.json`, `shards.json`
 /// and the descriptions of backups. Those places never change, so that any broker can report the
 /// number.
-pub const FORMAT_VERSION: u8 = 32;
+pub const FORMAT_VERSION: u8 = 33;
 
 /// The earliest format that this broker reads. **It never rises within a major release.**
 pub const FORMAT_MIN: u8 = 30;

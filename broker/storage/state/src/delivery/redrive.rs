@@ -58,14 +58,16 @@ impl Delivery {
         &mut self,
         candidates: &[RedriveCandidate],
         is_open: impl Fn(RecordPosition) -> bool,
+        now: Timestamp,
     ) -> Vec<RedriveOutcome> {
-        candidates.iter().map(|candidate| self.redrive_one(candidate, &is_open)).collect()
+        candidates.iter().map(|candidate| self.redrive_one(candidate, &is_open, now)).collect()
     }
 
     fn redrive_one(
         &mut self,
         candidate: &RedriveCandidate,
         is_open: impl Fn(RecordPosition) -> bool,
+        now: Timestamp,
     ) -> RedriveOutcome {
         let RedriveCandidate { source, position, since, is_edited, key, changed_calls } =
             *candidate;
@@ -94,7 +96,7 @@ impl Delivery {
 
         let record = ParkedRecord::from(RecordInfo::new(key));
         let place = Some(Box::new(position));
-        self.park(source, ParkedRecord { place, changed_calls, ..record });
+        self.park(source, ParkedRecord { place, changed_calls, redriven_ts: Some(now), ..record });
         RedriveOutcome::Accepted
     }
 }

@@ -82,7 +82,10 @@ fn a_redriven_record_does_not_overtake_a_later_one_of_its_key_that_waits_for_a_c
     let mut cursors = new_cursors(waiting.0);
     let mut delivery = Delivery::load(policy(Order::Key, 9), &cursors.by_lane[&LANE], now);
     delivery.settle(waiting, AttemptResult::Waiting { ticket: 1 }, info);
-    assert_eq!(delivery.redrive(&[candidate(1)], |_| true), [RedriveOutcome::Accepted]);
+    assert_eq!(
+        delivery.redrive(&[candidate(1)], |_| true, Timestamp::ZERO),
+        [RedriveOutcome::Accepted]
+    );
     assert_eq!(delivery.next_due(), None);
 
     delivery.commit().records(LANE).for_each(|record| cursors.apply(record));
@@ -122,7 +125,7 @@ fn lost_records_are_counted_once_and_the_others_stay_parked() {
 fn no_dead_letter_overtakes_one_that_has_no_room() {
     let mut delivery = Delivery::load(policy(Order::Key, 9), &LaneCursor::new(1, Offset(9)), LATER);
     delivery.set_room(OPEN_RECORD_BYTES);
-    let outcomes = delivery.redrive(&[1, 2, 3].map(candidate), |_| true);
+    let outcomes = delivery.redrive(&[1, 2, 3].map(candidate), |_| true, Timestamp::ZERO);
     assert_eq!(outcomes[0], RedriveOutcome::Accepted);
     assert!(
         outcomes[1..].iter().all(|outcome| matches!(outcome, RedriveOutcome::NoRoom(_))),
@@ -134,7 +137,10 @@ fn no_dead_letter_overtakes_one_that_has_no_room() {
 fn a_redriven_record_comes_before_all_later_ones_of_its_key() {
     let mut delivery = Delivery::load(policy(Order::Key, 9), &LaneCursor::new(1, Offset(9)), LATER);
     delivery.settle(Offset(9), failed(0), info);
-    assert_eq!(delivery.redrive(&[candidate(5)], |_| true), [RedriveOutcome::Accepted]);
+    assert_eq!(
+        delivery.redrive(&[candidate(5)], |_| true, Timestamp::ZERO),
+        [RedriveOutcome::Accepted]
+    );
     assert_eq!(delivery.admit(Offset(10), info), Admission::Later);
     for offset in [5, 9, 10] {
         let due = [5, 9, 10].map(|at| delivery.is_due(Offset(at), LATER));
@@ -476,7 +482,7 @@ impl World {
             changed_calls: None,
             key,
         };
-        let outcomes = self.delivery.redrive(&[candidate], |_| true);
+        let outcomes = self.delivery.redrive(&[candidate], |_| true, Timestamp::ZERO);
         let has_room = self.model.open().count() < self.model.max;
         assert_eq!(outcomes == [RedriveOutcome::Accepted], has_room, "{outcomes:?}");
         if has_room {

@@ -434,6 +434,9 @@ pub struct ParkedRecord {
     /// The operator's choice of what to do if the module no longer repeats the record's HTTP calls.
     /// It is set by a redrive, until the record's next run.
     pub changed_calls: Option<ChangedCalls>,
+    /// When the record was redriven, if it was. It is a duplicate if its idempotency key was taken
+    /// at that time.
+    pub redriven_ts: Option<Timestamp>,
 }
 
 /// The state of a parked record whose handler has made HTTP calls. A *ticket* numbers the calls
@@ -492,6 +495,7 @@ impl ParkedRecord {
             requeued: None,
             calls: None,
             changed_calls: None,
+            redriven_ts: None,
         }
     }
 

@@ -109,3 +109,20 @@ async fn a_released_key_is_free_until_it_is_claimed_again_and_recovery_keeps_tha
         db = open(&storage);
     }
 }
+
+#[tokio::test]
+async fn a_clock_that_was_ahead_frees_no_later_claim_before_its_duplicates_are_processed() {
+    let db = open(&filled().await);
+    let window = db.keys.claims(DEPLOYMENT).unwrap();
+    window.set_window(10_000);
+    let now = db.entry_time();
+    window.note_processed(now.plus_ms(3_600_000));
+    db.keys.correct_time(now);
+
+    let claim = StoredKey { time: now, ..key(KEYS) };
+    append(&db, PartitionId::claims_of(DEPLOYMENT).unwrap(), &KeyPage::encode([claim].into_iter()))
+        .await;
+    db.keys.expire(now.plus_ms(60_000));
+    assert_eq!(window.get(claim.fingerprint, now), Some(claim));
+    db.sequencer.close().await.unwrap();
+}

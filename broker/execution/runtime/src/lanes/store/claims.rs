@@ -82,6 +82,11 @@ impl ClaimBuffer {
         }
     }
 
+    /// Sets the [arrival](ClaimTime::arrival) of the record whose invocation begins next.
+    pub(crate) fn set_arrival(&mut self, arrival: Timestamp) {
+        self.time.arrival = arrival;
+    }
+
     pub(super) fn deployment_claims(&self) -> &Arc<Claims> {
         &self.claims
     }
@@ -156,13 +161,9 @@ impl CallClaims for ClaimBuffer {
         let now = now.max(self.db.views.time());
         self.release();
         self.record = record;
-        self.time = now.into();
+        self.time = ClaimTime { arrival: self.time.arrival.min(now), now };
         self.wait = None;
         self.passes_own_claims = false;
-    }
-
-    fn set_arrival(&mut self, append_ts: Timestamp) {
-        self.time.arrival = append_ts.min(self.time.now);
     }
 
     fn pass_own_claims(&mut self) {

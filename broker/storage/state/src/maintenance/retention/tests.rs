@@ -356,7 +356,7 @@ fn claims_older_than_their_window_are_removed_permanently() {
 
 #[test]
 fn a_claim_outlasts_its_window_and_a_restart_while_a_record_from_that_window_is_unprocessed() {
-    use crate::internal::{CursorRecord, CursorsRecord, KeyPage, RecordPosition, StoredKey};
+    use crate::internal::{CursorRecord, KeyPage, ParkedRecord};
 
     run(async {
         let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
@@ -391,7 +391,14 @@ fn a_claim_outlasts_its_window_and_a_restart_while_a_record_from_that_window_is_
         bench.close().await;
         let bench = Bench::open(&storage, &mock_clock);
         assert_eq!(is_taken(&bench).await, (true, true));
-        bench.append(PartitionId::CURSORS, &cursor(1)).await;
+
+        // The record has failed, and is redriven.
+        let set = LaneCursor::new(1, Offset(0)).record.open_set(lane);
+        let parked = |record| [CursorsRecord::Parked(set, Offset(0), record).encode()];
+        let redriven = ParkedRecord { place: Some(Box::new(record)), ..ParkedRecord::new(0) };
+        bench.append(PartitionId::CURSORS, &[parked(Some(redriven)), cursor(1)].concat()).await;
+        assert_eq!(is_taken(&bench).await, (true, true));
+        bench.append(PartitionId::CURSORS, &[parked(None), cursor(1)].concat()).await;
         assert_eq!(is_taken(&bench).await, (false, false));
         bench.close().await;
     });
